@@ -1,5 +1,5 @@
-//! A writer of `newc` cpio archives, the format of initramfs. The kernel unpacks several archives behind each other, so a
-//! pod's own segment can simply be appended to the base.
+//! Writer for `newc` cpio archives, the initramfs format. The kernel unpacks concatenated archives,
+//! so a per-pod segment can be appended to the base image.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -9,11 +9,13 @@ const FILE: u32 = 0o100_000;
 const LINK: u32 = 0o120_000;
 const CHARACTER_DEVICE: u32 = 0o020_000;
 const TRAILER: &str = "TRAILER!!!";
-/// Archives are padded to this many bytes, as cpio does; anything that is a multiple of four serves the kernel.
+/// Archive padding in bytes, matching cpio(1). The kernel accepts any multiple of four.
 const BLOCK_SIZE: usize = 512;
 
-/// An archive in the making. Paths have no leading slash; folders above an entry are made on their own; entries come out
-/// in order of their paths with no time stamps, so the same content is the same bytes.
+/// An in-memory cpio archive.
+///
+/// Paths have no leading slash, and parent directories are created implicitly. Entries are written
+/// in path order without timestamps, so the output is reproducible.
 #[derive(Debug, Default)]
 pub struct Archive {
     entries: BTreeMap<String, Entry>,
@@ -27,12 +29,12 @@ struct Entry {
 }
 
 impl Archive {
-    /// Adds a folder.
+    /// Adds a directory.
     pub fn dir(&mut self, path: &str, mode: u32) {
         self.add(path, Entry { mode: DIRECTORY | mode, device: (0, 0), data: Vec::new() });
     }
 
-    /// Adds a file, owned by root.
+    /// Adds a file owned by root.
     pub fn file(&mut self, path: &str, mode: u32, data: impl Into<Vec<u8>>) {
         self.add(path, Entry { mode: FILE | mode, device: (0, 0), data: data.into() });
     }
@@ -47,16 +49,16 @@ impl Archive {
         self.add(path, Entry { mode: CHARACTER_DEVICE | mode, device: (major, minor), data: Vec::new() });
     }
 
-    /// Whether something is at `path`.
+    /// Returns whether an entry exists at `path`.
     #[must_use]
     pub fn contains(&self, path: &str) -> bool {
         self.entries.contains_key(path)
     }
 
-    /// Writes the whole archive.
+    /// Writes the archive to `out`.
     ///
     /// # Errors
-    /// When `out` fails, or when an entry is larger than the format allows (4 GiB).
+    /// Fails if `out` fails or an entry exceeds the format's 4 GiB limit.
     pub fn write(&self, out: &mut impl Write) -> io::Result<()> {
         let mut written = 0;
         for (index, (path, entry)) in self.entries.iter().enumerate() {
@@ -80,7 +82,8 @@ impl Archive {
     }
 }
 
-/// Header, name and data, each padded to four bytes. Returns how many bytes that was.
+/// Writes the header, name and data with four-byte padding, and returns the number of bytes
+/// written.
 fn write_entry(out: &mut impl Write, inode: usize, path: &str, entry: &Entry) -> io::Result<usize> {
     let too_large = |_| io::Error::new(io::ErrorKind::FileTooLarge, format!("{path} is too large for an initramfs"));
     let size = u32::try_from(entry.data.len()).map_err(too_large)?;
@@ -122,7 +125,7 @@ mod tests {
         archive.link("bin/sh", "busybox");
         archive.character_device("dev/console", 0o600, 5, 1);
         let mut bytes = Vec::new();
-        archive.write(&mut bytes).expect("a vector takes everything");
+        archive.write(&mut bytes).unwrap();
         bytes
     }
 
@@ -142,9 +145,9 @@ mod tests {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
-            .expect("busybox is a tool of this test: install busybox-static");
-        child.stdin.take().expect("a pipe").write_all(&archive()).expect("busybox reads");
-        let output = child.wait_with_output().expect("busybox ends");
+            .expect("this test requires busybox: install busybox-static");
+        child.stdin.take().unwrap().write_all(&archive()).unwrap();
+        let output = child.wait_with_output().unwrap();
         let listing = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "{listing}");
         for expected in

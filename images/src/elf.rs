@@ -1,14 +1,15 @@
-//! As much of ELF as an image needs: is a program static, and which libraries does `ldd` name.
+//! Minimal ELF support: detects dynamically linked programs and parses `ldd` output.
 
-/// `PT_INTERP` of the program header table.
+/// Program header type of the interpreter segment.
 const PT_INTERP: u32 = 3;
 
-/// Whether a 64-bit little-endian ELF file asks for a loader. What is not such a file counts as dynamic.
+/// Returns whether a 64-bit little-endian ELF file has an interpreter. Any other input is treated
+/// as dynamic.
 pub(super) fn is_dynamic(file: &[u8]) -> bool {
     has_interpreter(file).unwrap_or(true)
 }
 
-/// The absolute paths in the output of `ldd`.
+/// Extracts the absolute library paths from `ldd` output.
 pub(super) fn libraries(ldd: &str) -> Vec<String> {
     let paths = ldd.lines().filter_map(|line| {
         let path = line.rsplit("=>").next()?.trim();
@@ -41,7 +42,7 @@ mod tests {
 
     #[test]
     fn treats_unparsable_files_as_dynamic() {
-        assert!(is_dynamic(&std::fs::read("/proc/self/exe").expect("our own program")));
+        assert!(is_dynamic(&std::fs::read("/proc/self/exe").unwrap()));
         assert!(is_dynamic(b"#!/bin/sh"));
         assert!(is_dynamic(b"\x7fELF\x02\x01"));
     }

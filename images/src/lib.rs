@@ -1,4 +1,5 @@
-//! The guest image: one initramfs that all microVMs of a node share, and a small segment of its own for each pod.
+//! Builds the guest initramfs: a base image shared by all microVMs on a node, plus a small segment
+//! per pod.
 //!
 //! ```text
 //! base:  /init = nova-init   /nova/{nova-relay,nova-shim,nova-lab}   /nova/modules/*.ko   /bin/busybox + links
@@ -6,7 +7,8 @@
 //! pod:   /nova/guest.json (0600)
 //! ```
 //!
-//! Nothing is compressed: unpacking gzip under an emulator costs more than loading the larger file.
+//! The image is not compressed, because gzip decompression under emulation is slower than loading
+//! the larger file.
 
 pub mod cpio;
 mod elf;
@@ -20,81 +22,66 @@ use std::process::Command;
 
 pub use modules::Machine;
 
-/// Folder of the modules in the guest.
+/// Kernel module directory inside the guest.
 const MODULE_DIR: &str = "nova/modules";
-/// Programs of ours that go to `/nova`, when they are in the folder of guest binaries; the first two must be.
+/// Guest programs copied into the image if present. The first two are required.
 const PROGRAMS: [&str; 4] = ["nova-init", "nova-relay", "nova-shim", "nova-lab"];
 
-/// Why an image cannot be built.
+/// An error building the guest image.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// A file is missing.
+    /// A required file is missing.
     #[error("{path} is missing: {remedy}")]
-    Missing {
-        /// Where it was looked for.
-        path: PathBuf,
-        /// What to do.
-        remedy: &'static str,
-    },
-    /// The kernel's folder has no such module.
-    #[error(
-        "no module {name} under {dir}: install the modules of the guest kernel, or name their folder with --modules"
-    )]
-    NoModule {
-        /// Module name.
-        name: String,
-        /// Folder that was searched.
-        dir: PathBuf,
-    },
-    /// A tool failed.
+    Missing { path: PathBuf, remedy: &'static str },
+    /// A module was not found in the kernel's module directory.
+    #[error("no module {name} under {dir}: install the guest kernel's modules, or set --modules to their directory")]
+    NoModule { name: String, dir: PathBuf },
+    /// An external tool failed.
     #[error("{0} failed: is it installed?")]
     Tool(String),
-    /// The system refused.
+    /// A file could not be read or written.
     #[error("cannot read or write {path}")]
     Io {
-        /// Where.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// What goes into the base image.
+/// Inputs of the base image. Programs are copied along with their shared libraries.
 #[derive(Debug, Clone)]
 pub struct ImageSpec {
-    /// Folder with the guest programs; their libraries are copied too.
+    /// Directory containing the guest programs.
     pub bin_dir: PathBuf,
-    /// busybox of this machine; its libraries are copied too.
+    /// Host path of busybox.
     pub busybox: PathBuf,
-    /// curl of this machine; its libraries are copied too.
+    /// Host path of curl.
     pub curl: Option<PathBuf>,
-    /// ping of this machine; its libraries are copied too.
+    /// Host path of ping.
     pub ping: Option<PathBuf>,
     /// `/lib/modules/<version>` of the guest kernel.
     pub modules: PathBuf,
-    /// Decides which bus drivers are loaded.
+    /// Machine type, which selects the bus drivers to load.
     pub machine: Machine,
-    /// Modules that are put into the image beside the usual ones, and not loaded.
+    /// Additional modules to include but not load.
     pub extra_modules: Vec<String>,
-    /// Files of this machine that are put into the image as they are, with their libraries: `from`, or `from=to`.
+    /// Additional host files to include unstripped, as `from` or `from=to`.
     pub extra_files: Vec<String>,
 }
 
 /// A built base image.
 #[derive(Debug, Clone)]
 pub struct BaseImage {
-    /// The archive.
     pub file: PathBuf,
-    /// Paths in the guest of the modules to load, in order.
+    /// Guest paths of the modules to load, in load order.
     pub modules: Vec<String>,
 }
 
 impl ImageSpec {
-    /// Builds the base image into `file`.
+    /// Builds the base image and writes it to `file`.
     ///
     /// # Errors
-    /// When something that the image needs is missing.
+    /// Fails if a required program or kernel module is missing.
     pub fn build(&self, file: &Path) -> Result<BaseImage, ImageError> {
         let mut archive = cpio::Archive::default();
         add_skeleton(&mut archive);
@@ -134,7 +121,7 @@ impl ImageSpec {
     fn add_busybox(&self, archive: &mut cpio::Archive) -> Result<(), ImageError> {
         if !self.busybox.exists() {
             let path = self.busybox.clone();
-            return Err(ImageError::Missing { path, remedy: "install busybox, or name it with --busybox" });
+            return Err(ImageError::Missing { path, remedy: "install busybox, or set --busybox" });
         }
         add_program(archive, &self.busybox, "bin/busybox")?;
         let applets = run(Command::new(&self.busybox).arg("--list"))?;
@@ -152,10 +139,8 @@ impl ImageSpec {
 }
 
 impl BaseImage {
-    /// Writes the base and a segment with `guest_json` to `file`, readable by its owner only: it holds the boot token.
-    ///
-    /// # Errors
-    /// When a file cannot be read or written.
+    /// Writes the base image followed by a segment containing `guest_json` to `file`. The file has
+    /// mode 0600 because it contains the boot token.
     pub fn write_with_pod_segment(&self, guest_json: &[u8], file: &Path) -> Result<(), ImageError> {
         let _ = fs::remove_file(file);
         let mut out = create(file, 0o600)?;
@@ -185,10 +170,8 @@ fn add_skeleton(archive: &mut cpio::Archive) {
     archive.file("etc/resolv.conf", 0o644, "# no resolver in the guest: names are resolved by the supervisor\n");
 }
 
-/// Adds a program without its symbols, and every library that it needs, at the places where its loader looks for them.
-///
-/// # Errors
-/// When one of them cannot be read.
+/// Adds a stripped copy of `program` at `dest`, and its shared libraries at the paths its loader
+/// expects.
 pub fn add_program(archive: &mut cpio::Archive, program: &Path, dest: &str) -> Result<(), ImageError> {
     let data = read_stripped(program)?;
     let is_dynamic = elf::is_dynamic(&data);
@@ -196,11 +179,11 @@ pub fn add_program(archive: &mut cpio::Archive, program: &Path, dest: &str) -> R
     if is_dynamic { add_libraries(archive, program) } else { Ok(()) }
 }
 
-/// Adds modules of the kernel that `folder`, a `/lib/modules/<version>`, is for, unpacked, to the folder `place`. Returns their paths in
-/// the same order, without those that are built in.
+/// Adds decompressed kernel modules from `dir` (a `/lib/modules/<version>`) to the directory
+/// `dest`. Returns their guest paths in the same order, omitting built-in modules.
 ///
 /// # Errors
-/// When the kernel has no such module, or it cannot be read.
+/// Returns [`ImageError::NoModule`] if the kernel lacks one of the modules.
 pub fn add_modules(
     archive: &mut cpio::Archive,
     dir: &Path,
@@ -219,7 +202,7 @@ pub fn add_modules(
     Ok(added)
 }
 
-/// Adds any file. Only a program or a library has libraries of its own.
+/// Adds an arbitrary file and, if it is an ELF object, its shared libraries.
 fn add_file(archive: &mut cpio::Archive, file: &Path, dest: &str) -> Result<(), ImageError> {
     let data = read(file)?;
     let is_elf = data.starts_with(b"\x7fELF");
@@ -245,8 +228,10 @@ fn run(command: &mut Command) -> Result<String, ImageError> {
     }
 }
 
-/// Symbols and debug information are most of a program, and the image is in the guest's memory twice while it unpacks.
-/// Without `strip` the program goes in as it is.
+/// Reads a stripped copy of a program, or the original if `strip` fails.
+///
+/// Symbols and debug information make up most of a binary, and the image occupies guest memory
+/// twice while it is unpacked.
 fn read_stripped(path: &Path) -> Result<Vec<u8>, ImageError> {
     let temp_file = tempfile::NamedTempFile::new().map_err(io_error(path))?;
     let stripped = run(Command::new("strip").arg("-o").arg(temp_file.path()).arg(path));
@@ -267,9 +252,9 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> ImageError {
     move |source| ImageError::Io { path, source }
 }
 
-/// User of nova-relay in the guest.
+/// UID of `nova-relay` in the guest.
 pub const RELAY_UID: u32 = 64001;
-/// User of the app in the guest.
+/// UID of the app in the guest.
 pub const APP_UID: u32 = 64002;
 
 #[cfg(test)]
@@ -291,19 +276,19 @@ mod tests {
 
     #[test]
     fn reports_missing_guest_program() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let spec = spec(dir.path());
-        let error = spec.build(&dir.path().join("out")).expect_err("nothing is there");
+        let error = spec.build(&dir.path().join("out")).expect_err("build should fail without guest programs");
         assert!(error.to_string().contains("nova-init is missing: build"), "{error}");
     }
 
     #[test]
     fn adds_program_with_libraries() {
         let mut archive = cpio::Archive::default();
-        // `ldd` is a program of its own: /proc/self would be that.
-        let program = std::env::current_exe().expect("a path");
-        add_program(&mut archive, &program, "init").expect("added");
-        let libraries = elf::libraries(&run(Command::new("ldd").arg(&program)).expect("ldd"));
+        // `/proc/self/exe` would resolve to `ldd` itself.
+        let program = std::env::current_exe().unwrap();
+        add_program(&mut archive, &program, "init").unwrap();
+        let libraries = elf::libraries(&run(Command::new("ldd").arg(&program)).unwrap());
         assert!(libraries.iter().any(|library| library.contains("libc.so")), "{libraries:?}");
         assert!(libraries.iter().all(|library| archive.contains(library.trim_start_matches('/'))));
     }
@@ -311,13 +296,13 @@ mod tests {
     #[test]
     fn adds_extra_files_with_libraries() {
         let mut archive = cpio::Archive::default();
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let text = dir.path().join("text");
-        fs::write(&text, "no program").expect("written");
-        add_file(&mut archive, &text, "etc/text").expect("added");
-        let program = std::env::current_exe().expect("a path");
-        add_file(&mut archive, &program, "lib/module.so").expect("added");
-        let libraries = elf::libraries(&run(Command::new("ldd").arg(&program)).expect("ldd"));
+        fs::write(&text, "no program").unwrap();
+        add_file(&mut archive, &text, "etc/text").unwrap();
+        let program = std::env::current_exe().unwrap();
+        add_file(&mut archive, &program, "lib/module.so").unwrap();
+        let libraries = elf::libraries(&run(Command::new("ldd").arg(&program)).unwrap());
         assert!(archive.contains("etc/text") && archive.contains("lib/module.so") && !libraries.is_empty());
         assert!(libraries.iter().all(|library| archive.contains(library.trim_start_matches('/'))));
     }
@@ -325,13 +310,13 @@ mod tests {
     #[test]
     fn appends_private_pod_segment() {
         use std::os::unix::fs::MetadataExt;
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let base = BaseImage { file: dir.path().join("base"), modules: Vec::new() };
-        fs::write(&base.file, [0; 512]).expect("a base");
+        fs::write(&base.file, [0; 512]).unwrap();
         let file = dir.path().join("pod");
-        base.write_with_pod_segment(b"{}", &file).expect("written");
-        let bytes = fs::read(&file).expect("read");
+        base.write_with_pod_segment(b"{}", &file).unwrap();
+        let bytes = fs::read(&file).unwrap();
         assert_eq!(bytes.get(512..518), Some(&b"070701"[..]));
-        assert_eq!(fs::metadata(&file).expect("there").mode() & 0o777, 0o600);
+        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
     }
 }

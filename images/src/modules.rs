@@ -1,4 +1,4 @@
-//! Kernel modules of the guest, in the order in which they load.
+//! Guest kernel modules and their load order.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::{ImageError, io_error, read};
 
-/// Machine type of the VMM, which decides the bus that the vsock device sits on.
+/// QEMU machine type, which determines the bus of the vsock device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Machine {
     /// QEMU's `microvm`: virtio-mmio, no PCI.
@@ -18,9 +18,10 @@ pub enum Machine {
 }
 
 impl Machine {
-    /// Modules in load order: virtio.ko needs virtio_ring.ko although its name says otherwise.
+    /// Returns the required modules in load order. Despite the names, `virtio.ko` depends on
+    /// `virtio_ring.ko`.
     pub(super) fn modules(self) -> &'static [&'static str] {
-        /// For the app's pings.
+        /// Needed for pings from the app.
         const TUN: &str = "tun";
         const VSOCK: [&str; 3] = ["vsock", "vmw_vsock_virtio_transport_common", "vmw_vsock_virtio_transport"];
         match self {
@@ -40,7 +41,7 @@ impl Machine {
     }
 }
 
-/// A `/lib/modules/<version>` folder.
+/// An index of a `/lib/modules/<version>` directory.
 pub(super) struct ModuleDir {
     root: PathBuf,
     files: BTreeMap<String, PathBuf>,
@@ -62,7 +63,7 @@ impl ModuleDir {
         Ok(Self { root: root.to_path_buf(), files, builtin })
     }
 
-    /// The module, unpacked; nothing when it is built into the kernel.
+    /// Returns the decompressed module, or `None` if it is built into the kernel.
     pub(super) fn read(&self, name: &str) -> Result<Option<Vec<u8>>, ImageError> {
         let Some(path) = self.files.get(name) else {
             let suffix = format!("/{name}.ko");
@@ -106,13 +107,13 @@ mod tests {
 
     #[test]
     fn distinguishes_missing_from_builtin() {
-        let root = tempfile::tempdir().expect("a folder");
-        fs::create_dir_all(root.path().join("kernel/net")).expect("a folder");
-        fs::write(root.path().join("kernel/net/vsock.ko"), "module").expect("a module");
-        fs::write(root.path().join("modules.builtin"), "kernel/drivers/virtio/virtio.ko\n").expect("a list");
-        let dir = ModuleDir::open(root.path()).expect("opens");
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("kernel/net")).unwrap();
+        fs::write(root.path().join("kernel/net/vsock.ko"), "module").unwrap();
+        fs::write(root.path().join("modules.builtin"), "kernel/drivers/virtio/virtio.ko\n").unwrap();
+        let dir = ModuleDir::open(root.path()).unwrap();
         assert!(matches!(dir.read("virtio_mmio"), Err(ImageError::NoModule { .. })));
-        assert_eq!(dir.read("virtio").expect("built in"), None);
-        assert_eq!(dir.read("vsock").expect("there").as_deref(), Some(&b"module"[..]));
+        assert_eq!(dir.read("virtio").unwrap(), None);
+        assert_eq!(dir.read("vsock").unwrap().as_deref(), Some(&b"module"[..]));
     }
 }

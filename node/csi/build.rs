@@ -1,10 +1,11 @@
-//! Compiles what a kubelet speaks with a CSI driver, without `protoc`.
+//! Compiles the CSI and kubelet plugin registration protocols without `protoc`.
 fn main() {
     println!("cargo:rerun-if-changed=proto");
-    let files = protox::compile(["csi.proto", "pluginregistration.proto"], ["proto"]).expect("the protocols compile");
-    // The clients are for tests. They have no connection of their own, so they bring nothing into the program.
+    let files = protox::compile(["csi.proto", "pluginregistration.proto"], ["proto"])
+        .expect("failed to compile the protocol definitions");
+    // Clients are only used by tests. Without a transport they add no dependencies to the binary.
     let config = tonic_prost_build::configure().build_transport(false);
-    // It may hold secrets.
+    // This request may contain secrets.
     let config = config.skip_debug(["csi.v1.NodePublishVolumeRequest"]);
-    config.compile_fds(files).expect("gRPC code must generate");
+    config.compile_fds(files).expect("failed to generate gRPC code");
 }

@@ -1,75 +1,80 @@
-//! What a supervisor that is not root asks of the broker, which owns the pods' folders: to open a socket in one of them. Each question and
-//! each answer is one message of a SEQPACKET socket; an open descriptor travels beside the answer.
+//! The socket broker protocol.
+//!
+//! The broker owns the per-pod socket directories and opens sockets in them for unprivileged
+//! supervisors. Each request and each response is a single `SOCK_SEQPACKET` message. A successful
+//! response carries a file descriptor (`SCM_RIGHTS`).
 //!
 //! ```text
-//! supervisor --> broker   offset 0        1       2                  2+n
-//!                                version  what    pod uid (n bytes)  0   name (the rest)
-//!                                         1 dial a socket of the app
-//!                                         2 the listener of a socket that apps call on
+//! supervisor --> broker   offset 0        1          2                  2+n
+//!                                version  operation  pod UID (n bytes)  0    socket name (remainder)
+//!                                         1 connect to an app's socket
+//!                                         2 get the listener of a socket that apps connect to
 //! broker --> supervisor   offset 0        1
-//!                                version  outcome: 0 done, with one descriptor; else a `Refusal`
+//!                                version  outcome: 0 success, with one descriptor; otherwise a `BrokerError`
 //! ```
 
 use crate::ids::PodUid;
 use crate::uds::SocketFile;
 
-/// Version of the messages.
 const VERSION: u8 = 1;
-/// Longest question, in bytes.
+/// Maximum length of a request, in bytes.
 pub const MAX_REQUEST_LEN: usize = 512;
-/// Length of an answer, in bytes.
+/// Length of a response, in bytes.
 pub const RESPONSE_LEN: usize = 2;
 
-/// A question. Who asks is the socket's peer, and nothing in here.
+/// A request to the broker. It carries no identity: the broker authenticates the client by its peer
+/// credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerRequest {
-    /// What is wanted.
+    /// The operation to perform on the socket.
     pub operation: BrokerOperation,
-    /// Whose folder it is in.
+    /// The pod whose directory contains the socket.
     pub pod: PodUid,
-    /// The socket.
+    /// The socket's file name within that directory.
     pub file: SocketFile,
 }
 
-/// What is wanted of the broker.
+/// An operation that the broker performs for a supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BrokerOperation {
-    /// A connection to a socket of the app.
+    /// Connect to a socket that the app listens on.
     Dial,
-    /// The listener of a socket on which the app calls out. All that ask get the same one.
+    /// Get the listener of a socket that the app uses for outbound calls. All clients share the
+    /// same listener.
     Listen,
 }
 
-/// Why there is no descriptor. Label of a metric and detail of an audit line, so the set is closed.
+/// The reason a broker request yielded no descriptor. A closed set, used as a metric label and
+/// audit detail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BrokerError {
-    /// There is no such socket, or nobody listens on it: as with a port on which nobody listens yet.
+    /// The socket does not exist or has no listener, like a TCP port that is not open yet.
     Absent,
-    /// A link stands there. It is not followed.
+    /// The path is a symlink. Symlinks are never followed.
     Symlink,
-    /// Something else than a socket for streams stands there.
+    /// The path is not a stream socket.
     NotASocket,
-    /// The socket's mode keeps us out.
+    /// The socket's permissions deny access.
     Denied,
-    /// The app does not accept: its queue is full.
+    /// The app is not accepting connections and its listen backlog is full.
     Overloaded,
-    /// The folder is not one that the carrier made.
+    /// The directory was not created by the CSI driver.
     UnmanagedDir,
-    /// The question was malformed, or this user may not ask.
+    /// The request was malformed, or the client's UID is not authorized.
     Forbidden,
-    /// The broker failed.
+    /// The broker failed or did not respond.
     Failed,
-    /// The app has filled the folder: no socket can be made in it.
+    /// The app has filled the directory, so no socket can be created in it.
     DirFull,
 }
 
-/// Bytes that are no message.
+/// The error returned when decoding an invalid broker message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is no message of the broker's protocol")]
+#[error("malformed broker message")]
 pub struct MalformedMessageError;
 
 impl BrokerRequest {
-    /// The question as one message.
+    /// Encodes the request as a single message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let operation = match self.operation {
@@ -83,10 +88,10 @@ impl BrokerRequest {
         bytes
     }
 
-    /// Reads one message.
+    /// Decodes a request.
     ///
     /// # Errors
-    /// When it is none, or names something that is no pod or no clean name.
+    /// Fails if the message is malformed or too long, or if the pod UID or socket name is invalid.
     pub fn decode(message: &[u8]) -> Result<Self, MalformedMessageError> {
         let [VERSION, operation, rest @ ..] = message else { return Err(MalformedMessageError) };
         let operation = match operation {
@@ -94,7 +99,11 @@ impl BrokerRequest {
             2 => BrokerOperation::Listen,
             _ => return Err(MalformedMessageError),
         };
-        let end = rest.iter().position(|byte| *byte == 0).filter(|_| message.len() <= MAX_REQUEST_LEN).ok_or(MalformedMessageError)?;
+        let end = rest
+            .iter()
+            .position(|byte| *byte == 0)
+            .filter(|_| message.len() <= MAX_REQUEST_LEN)
+            .ok_or(MalformedMessageError)?;
         let text = |bytes| std::str::from_utf8(bytes).map_err(|_| MalformedMessageError);
         let pod = PodUid::new(text(&rest[..end])?).map_err(|_| MalformedMessageError)?;
         let file = SocketFile::new(text(&rest[end + 1..])?).map_err(|_| MalformedMessageError)?;
@@ -103,7 +112,7 @@ impl BrokerRequest {
 }
 
 impl BrokerError {
-    /// All of them: each is counted from zero.
+    /// All variants, in wire order. Used to initialize every counter to zero.
     pub const ALL: [Self; 9] = [
         Self::Absent,
         Self::Symlink,
@@ -116,7 +125,7 @@ impl BrokerError {
         Self::DirFull,
     ];
 
-    /// The refusal as a word.
+    /// Returns the code used in metrics and audit records.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -132,49 +141,53 @@ impl BrokerError {
         }
     }
 
-    /// What it means, and what to do.
+    /// Returns the code followed by an explanation and a suggested fix.
     #[must_use]
     pub fn remedy(self) -> &'static str {
         match self {
             Self::Absent => {
-                "absent: nobody listens on it; start the app, which must remove the file of the one before and bind again"
+                "absent: the socket has no listener; start the app, which must remove any stale socket file \
+                 and bind again"
             }
             Self::Symlink => {
-                "symlink: a link stands there, and none is followed; let the app bind its socket there itself"
+                "symlink: the path is a symlink, which is never followed; have the app bind its socket \
+                 directly at this path"
             }
-            Self::NotASocket => "not_a_socket: something else than a socket for streams stands there; remove it",
+            Self::NotASocket => "not_a_socket: the path is not a stream socket; remove it",
             Self::Denied => {
-                "denied: its mode keeps the supervisor out; let the app give it mode 0660 after bind, and leave it the pod's group"
+                "denied: the socket's permissions deny access to the supervisor; have the app set mode 0660 \
+                 after bind and keep the pod's group"
             }
-            Self::Overloaded => "overloaded: the app does not accept, and its queue is full",
+            Self::Overloaded => "overloaded: the app is not accepting connections and its listen backlog is full",
             Self::UnmanagedDir => {
-                "not_ours: its folder is not one that the CSI driver made; mount the driver's volume, or in a lab set [sockets] any_file_system"
+                "not_ours: the directory was not created by the CSI driver; mount the driver's volume, or in \
+                 a lab set [sockets] any_file_system"
             }
             Self::Forbidden => {
-                "forbidden: the broker does not answer this user; name it with --supervisor-uid of nova-uds-csi"
+                "forbidden: the broker does not serve this user; pass its UID to nova-uds-csi with --supervisor-uid"
             }
-            Self::Failed => "broker_failed: the broker did not answer, or failed; look at the log of nova-uds-csi",
-            Self::DirFull => "folder_full: the app has filled the folder of its pod; let it remove files",
+            Self::Failed => "broker_failed: the broker failed or did not respond; check the nova-uds-csi log",
+            Self::DirFull => "folder_full: the app has filled its pod's directory; have it remove files",
         }
     }
 }
 
-/// The answer as one message.
+/// Encodes a response as a single message.
 #[must_use]
 pub fn encode_response(response: Result<(), BrokerError>) -> [u8; RESPONSE_LEN] {
-    let outcome =
-        response.err().map_or(0, |error| 1 + BrokerError::ALL.iter().position(|candidate| *candidate == error).unwrap_or(0));
+    let outcome = response
+        .err()
+        .map_or(0, |error| 1 + BrokerError::ALL.iter().position(|candidate| *candidate == error).unwrap_or(0));
     [VERSION, u8::try_from(outcome).unwrap_or(u8::MAX)]
 }
 
-/// Reads an answer.
-///
-/// # Errors
-/// When it is none.
+/// Decodes a response. The inner result is the outcome reported by the broker.
 pub fn decode_response(message: &[u8]) -> Result<Result<(), BrokerError>, MalformedMessageError> {
     match message {
         [VERSION, 0] => Ok(Ok(())),
-        [VERSION, outcome] => BrokerError::ALL.get(usize::from(*outcome) - 1).map(|error| Err(*error)).ok_or(MalformedMessageError),
+        [VERSION, outcome] => {
+            BrokerError::ALL.get(usize::from(*outcome) - 1).map(|error| Err(*error)).ok_or(MalformedMessageError)
+        }
         _ => Err(MalformedMessageError),
     }
 }
@@ -187,8 +200,8 @@ mod tests {
     fn round_trips_and_rejects_malformed() {
         let request = |operation| BrokerRequest {
             operation,
-            pod: PodUid::new("0d3c7b1e-9f52").expect("a uid"),
-            file: SocketFile::new("app.sock").expect("a name"),
+            pod: PodUid::new("0d3c7b1e-9f52").unwrap(),
+            file: SocketFile::new("app.sock").unwrap(),
         };
         for operation in [BrokerOperation::Dial, BrokerOperation::Listen] {
             assert_eq!(BrokerRequest::decode(&request(operation).encode()), Ok(request(operation)));

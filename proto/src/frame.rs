@@ -1,37 +1,40 @@
-//! Records of the framed mode: they carry half-close and reset over muxers that lose them (several hybrid vsock muxers do).
+//! Record format of the framed mode, which preserves half-close and reset across hybrid vsock
+//! muxers that drop them.
 //!
 //! ```text
 //! type u8 | length u16, big endian | payload
 //! DATA 0  | 1..=MAX_PAYLOAD        | bytes
-//! FIN  1  | 0                      | the sender will write no more; it still reads
+//! FIN  1  | 0                      | the sender has finished writing but still reads
 //! RST  2  | 0                      | the sender's peer was reset; nothing follows
 //! ```
 //!
-//! A connection that ends without FIN or RST in a direction was cut: the receiver treats it as a reset, never as an end.
+//! EOF without a preceding FIN or RST means that the stream was truncated. The receiver treats it
+//! as a reset, never as a clean close.
 
-/// Bytes of a record's head.
+/// Length of a record header, in bytes.
 pub const HEADER_LEN: usize = 3;
-/// Longest payload of a DATA record, in bytes.
+/// Maximum payload length of a DATA record, in bytes.
 pub const MAX_PAYLOAD: usize = 65_535;
 
-/// The head of a record.
+/// A record header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Record {
-    /// This many payload bytes follow (at least one).
+    /// A payload of the given length (at least one byte) follows.
     Data(usize),
-    /// No more bytes in this direction.
+    /// End of data in this direction.
     Fin,
     /// The stream was reset.
     Rst,
 }
 
-/// A record head that breaks the layout. The connection cannot be resynchronised: close it.
+/// An invalid record header. The stream cannot be resynchronized and must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("broken record head")]
+#[error("invalid record header")]
 pub struct InvalidRecordError;
 
 impl Record {
-    /// The head on the wire. A `Data` longer than [`MAX_PAYLOAD`] is cut to it: send the rest as another record.
+    /// Encodes the header. A `Data` length is clamped to [`MAX_PAYLOAD`]; send the remainder in
+    /// another record.
     #[must_use]
     pub fn encode(self) -> [u8; HEADER_LEN] {
         let (kind, len) = match self {
@@ -43,10 +46,10 @@ impl Record {
         [kind, high, low]
     }
 
-    /// Parses a head.
+    /// Parses a record header.
     ///
     /// # Errors
-    /// On an unknown type, an empty DATA record, or a FIN or RST with a payload.
+    /// Fails on an unknown type, an empty DATA record, or a FIN or RST with a payload.
     pub fn parse(header: [u8; HEADER_LEN]) -> Result<Self, InvalidRecordError> {
         match (header[0], usize::from(u16::from_be_bytes([header[1], header[2]]))) {
             (0, len) if len > 0 => Ok(Self::Data(len)),

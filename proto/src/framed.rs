@@ -1,15 +1,16 @@
-//! A byte stream over the records of [`crate::frame`], for links that lose half-close and reset.
+//! A byte stream over [`crate::frame`] records, for transports that drop half-close and reset.
 //!
 //! ```text
-//! write --DATA--> ... --shutdown: FIN--> the peer reads the end; it may go on writing
+//! write --DATA--> ... --shutdown: FIN--> the peer reads EOF and may keep writing
 //!                 ... --abort:    RST--> the peer reads ConnectionReset
-//!                 ... --dropped-------> the peer reads ConnectionReset: an end without FIN is a cut, never an end
+//!                 ... --dropped-------> the peer reads ConnectionReset (EOF without FIN is truncation)
 //! ```
 //!
-//! Reading needs no buffer: records land in the caller's buffer and their heads are squeezed out in place; a read of a long record
-//! is cut so that the next head comes at its end, where nothing has to be moved for it. Writing copies
-//! only what the inner stream does not take at once, into one buffer that is kept. So an idle connection costs no memory,
-//! and, as with any buffered writer, `flush` must be called before waiting for something else.
+//! Reads are unbuffered: records land in the caller's buffer and their headers are stripped in
+//! place. Reads of large records are limited so that the next header falls at the end of the buffer
+//! and no payload has to move. Writes copy only the bytes that the inner stream does not accept
+//! immediately, into one reused buffer, so an idle connection needs no buffer memory. As with any
+//! buffered writer, call `flush` before waiting on anything else.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -19,10 +20,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::frame::{HEADER_LEN, MAX_PAYLOAD, Record};
 
-/// From this length on, moving a payload to the front of a buffer costs more than reading the head in front of it alone.
+/// Record length from which shifting the payload within the buffer costs more than a separate read
+/// for its header.
 const LARGE_RECORD_LEN: usize = 8 * 1024;
 
-/// Records over `S`, seen as a plain stream with half-close.
+/// A stream with half-close and reset, implemented as records over `S`.
 #[derive(Debug)]
 pub struct FramedStream<S> {
     inner: S,
@@ -30,42 +32,48 @@ pub struct FramedStream<S> {
     writer: Writer,
 }
 
-/// A stream that carries half-close, by itself (`Raw`) or with records.
+/// A stream that supports half-close, either natively or through framing.
 #[derive(Debug)]
 pub enum Channel<S> {
-    /// The link carries half-close.
+    /// The transport supports half-close natively.
     Raw(S),
-    /// The link loses half-close.
+    /// The transport drops half-close, so records are used.
     Framed(FramedStream<S>),
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
-    /// Starts with a record head in both directions: the hello and the status byte must be through.
+    /// Wraps `inner`, which must be at a record boundary in both directions (after the hello and
+    /// status byte).
     pub fn new(inner: S) -> Self {
         Self { inner, reader: Reader::default(), writer: Writer::default() }
     }
 
-    /// The stream below.
+    /// Returns a reference to the underlying stream.
     pub fn get_ref(&self) -> &S {
         &self.inner
     }
 
-    /// Sends RST, so that the peer reads `ConnectionReset`; the caller then drops the stream. What was accepted before
-    /// and not sent yet goes first, therefore the caller sets a deadline. In the middle of an announced record nothing is
-    /// sent: the peer reads the same from the cut.
+    /// Sends RST so that the peer reads `ConnectionReset`. The stream should be dropped afterwards.
+    ///
+    /// Buffered data is flushed first, so the caller should apply a timeout. No RST is sent in the
+    /// middle of an announced record; the peer then sees the truncation as a reset.
     ///
     /// # Errors
-    /// Those of the inner stream. The peer then sees an end without FIN, which is a reset too.
+    /// Returns errors from the underlying stream. The peer then sees EOF without FIN, which is also
+    /// a reset.
     pub async fn abort(&mut self) -> io::Result<()> {
         self.writer.close_with(Record::Rst);
         std::future::poll_fn(|cx| self.poll_flush_all(cx)).await
     }
 
-    /// Begins a DATA record of `len` bytes, at most [`MAX_PAYLOAD`], that go past this stream: the caller flushes, puts
-    /// exactly so many into the stream below, and tells [`FramedStream::passed`] of them before it writes anything else here.
+    /// Starts a DATA record of `len` bytes (at most [`MAX_PAYLOAD`]) whose payload bypasses this
+    /// wrapper.
+    ///
+    /// Before any other write, the caller must flush, write exactly `len` bytes to the underlying
+    /// stream, and report them with [`FramedStream::advance_announced`].
     ///
     /// # Errors
-    /// Those of the inner stream, and `BrokenPipe` after the end.
+    /// Returns errors from the underlying stream, or `BrokenPipe` after shutdown or abort.
     pub fn poll_announce(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<io::Result<()>> {
         if self.writer.closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -76,7 +84,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Counts bytes of an announced record that the stream below has taken.
+    /// Records that `bytes` of the announced payload were written directly to the underlying
+    /// stream.
     pub fn advance_announced(&mut self, bytes: usize) {
         self.writer.announced = self.writer.announced.saturating_sub(bytes);
     }
@@ -88,12 +97,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
-    /// Records if `framed`, else the stream as it is.
+    /// Wraps `inner`, with record framing if `framed` is set.
     pub fn new(inner: S, framed: bool) -> Self {
         if framed { Self::Framed(FramedStream::new(inner)) } else { Self::Raw(inner) }
     }
 
-    /// The stream below.
+    /// Returns a reference to the underlying stream.
     pub fn get_ref(&self) -> &S {
         match self {
             Self::Raw(inner) => inner,
@@ -102,7 +111,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
     }
 }
 
-/// What the next inbound byte belongs to.
+/// The state of the record decoder.
 #[derive(Debug, Clone, Copy)]
 enum ReadState {
     Header,
@@ -116,7 +125,7 @@ struct Reader {
     state: ReadState,
     header: [u8; HEADER_LEN],
     header_len: usize,
-    /// Length of the last record.
+    /// Payload length of the most recent DATA record.
     last_record_len: usize,
 }
 
@@ -127,7 +136,8 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// Most bytes of the next read: behind a long record no payload is read in front of which a head would have to go.
+    /// Returns the size limit for the next read. After a large record, reads stop at the end of the
+    /// next header so that no payload has to be shifted.
     fn read_limit(&self) -> usize {
         match self.state {
             ReadState::Header if self.last_record_len >= LARGE_RECORD_LEN => HEADER_LEN - self.header_len,
@@ -136,8 +146,11 @@ impl Reader {
         }
     }
 
-    /// Squeezes the heads out of `bytes`, returns how many payload bytes are left at its front. Stops at FIN, RST and
-    /// broken heads; what was before them is still delivered. After FIN nothing counts any more.
+    /// Strips record headers from `bytes` in place and returns the length of the payload left at
+    /// the front.
+    ///
+    /// Stops at FIN, RST or an invalid header. Payload before that point is still delivered;
+    /// anything after it is ignored.
     fn strip_headers(&mut self, bytes: &mut [u8]) -> usize {
         let (mut pos, mut payload_len) = (0, 0);
         while pos < bytes.len() {
@@ -172,8 +185,8 @@ impl Reader {
                 ReadState::Payload(len)
             }
             Ok(Record::Fin) => ReadState::Eof,
-            Ok(Record::Rst) => ReadState::Failed(io::ErrorKind::ConnectionReset, "the peer reset the stream"),
-            Err(_) => ReadState::Failed(io::ErrorKind::InvalidData, "broken record head"),
+            Ok(Record::Rst) => ReadState::Failed(io::ErrorKind::ConnectionReset, "stream reset by peer"),
+            Err(_) => ReadState::Failed(io::ErrorKind::InvalidData, "invalid record header"),
         };
     }
 }
@@ -192,7 +205,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FramedStream<S> {
             ready!(poll_read_limited(&mut this.inner, cx, buf, this.reader.read_limit()))?;
             let read = &mut buf.filled_mut()[before..];
             if read.is_empty() {
-                this.reader.state = ReadState::Failed(io::ErrorKind::ConnectionReset, "the stream was cut before FIN");
+                this.reader.state = ReadState::Failed(io::ErrorKind::ConnectionReset, "stream closed without FIN");
                 continue;
             }
             let payload_len = this.reader.strip_headers(read);
@@ -204,7 +217,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FramedStream<S> {
     }
 }
 
-/// A read of so many bytes at most.
+/// Reads at most `limit` bytes.
 fn poll_read_limited<S: AsyncRead + Unpin>(
     reader: &mut S,
     cx: &mut Context<'_>,
@@ -223,17 +236,18 @@ fn poll_read_limited<S: AsyncRead + Unpin>(
 
 #[derive(Debug, Default)]
 struct Writer {
-    /// What the inner stream did not take yet: `pending[sent..]`. At most one DATA record and one end.
+    /// `pending[sent..]` has not been written to the inner stream yet. Holds at most one DATA
+    /// record and one FIN or RST.
     pending: Vec<u8>,
     sent: usize,
-    /// Bytes of an announced record that are still to go past this stream.
+    /// Remaining payload bytes of an announced record, which the caller writes directly.
     announced: usize,
     closed: bool,
 }
 
 impl Writer {
     fn close_with(&mut self, record: Record) {
-        // The peer would read it as the next bytes of an announced record.
+        // Inside an announced record, the peer would read the header as payload.
         if self.announced == 0 && (!self.closed || record == Record::Rst) {
             self.pending.extend_from_slice(&record.encode());
         }
@@ -253,7 +267,8 @@ impl Writer {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends `payload` as one record. Called with nothing pending; afterwards the record counts as accepted.
+    /// Writes `payload` as one record, buffering any part that `inner` does not accept. `pending`
+    /// must be empty.
     fn poll_record<S: AsyncWrite + Unpin>(
         &mut self,
         inner: &mut S,
@@ -295,7 +310,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FramedStream<S> {
         self.get_mut().poll_flush_all(cx)
     }
 
-    /// Sends FIN and flushes. The inner stream stays open: the other direction may still run.
+    /// Sends FIN and flushes. The inner stream stays open for reading.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.writer.close_with(Record::Fin);
@@ -366,14 +381,13 @@ mod tests {
     }
 
     fn run<T>(test: impl Future<Output = T>) -> T {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("runtime");
-        runtime
-            .block_on(async { tokio::time::timeout(std::time::Duration::from_secs(10), test).await.expect("in time") })
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(async { tokio::time::timeout(std::time::Duration::from_secs(10), test).await.unwrap() })
     }
 
     async fn read_all(wire_bytes: &[u8]) -> (Vec<u8>, Option<io::ErrorKind>) {
         let (mut wire, mut stream) = framed(wire_bytes.len().max(1));
-        wire.write_all(wire_bytes).await.expect("fits");
+        wire.write_all(wire_bytes).await.unwrap();
         drop(wire);
         let mut out = Vec::new();
         let error = stream.read_to_end(&mut out).await.err().map(|error| error.kind());
@@ -404,14 +418,14 @@ mod tests {
     fn keeps_returning_error_or_eof() {
         run(async {
             let (mut wire, mut stream) = framed(64);
-            wire.write_all(b"\x09\x00\x00\x01\x00\x00").await.expect("fits");
+            wire.write_all(b"\x09\x00\x00\x01\x00\x00").await.unwrap();
             for _ in 0..2 {
-                assert_eq!(stream.read_u8().await.expect_err("broken").kind(), io::ErrorKind::InvalidData);
+                assert_eq!(stream.read_u8().await.expect_err("invalid header").kind(), io::ErrorKind::InvalidData);
             }
             let (mut wire, mut stream) = framed(64);
-            wire.write_all(b"\x01\x00\x00\x00\x00\x01x").await.expect("fits");
+            wire.write_all(b"\x01\x00\x00\x00\x00\x01x").await.unwrap();
             for _ in 0..2 {
-                assert_eq!(stream.read(&mut [0; 8]).await.expect("ended"), 0);
+                assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0);
             }
         });
     }
@@ -420,13 +434,16 @@ mod tests {
     fn rejects_write_after_shutdown() {
         run(async {
             let (mut wire, mut stream) = framed(64);
-            stream.write_all(b"ab").await.expect("open");
-            stream.shutdown().await.expect("first");
-            stream.shutdown().await.expect("again is fine and sends nothing");
-            assert_eq!(stream.write_all(b"c").await.expect_err("ended").kind(), io::ErrorKind::BrokenPipe);
+            stream.write_all(b"ab").await.unwrap();
+            stream.shutdown().await.unwrap();
+            stream.shutdown().await.unwrap();
+            assert_eq!(
+                stream.write_all(b"c").await.expect_err("write after shutdown").kind(),
+                io::ErrorKind::BrokenPipe
+            );
             drop(stream);
             let mut sent = Vec::new();
-            wire.read_to_end(&mut sent).await.expect("read");
+            wire.read_to_end(&mut sent).await.unwrap();
             assert_eq!(sent, b"\x00\x00\x02ab\x01\x00\x00");
         });
     }
@@ -438,15 +455,15 @@ mod tests {
             let (mut client, mut server) = (FramedStream::new(a), FramedStream::new(b));
             let serve = async {
                 let mut request = Vec::new();
-                server.read_to_end(&mut request).await.expect("request");
-                server.write_all(&request.len().to_string().into_bytes()).await.expect("answer");
-                server.shutdown().await.expect("end");
+                server.read_to_end(&mut request).await.unwrap();
+                server.write_all(&request.len().to_string().into_bytes()).await.unwrap();
+                server.shutdown().await.unwrap();
             };
             let call = async {
-                client.write_all(&[7; 100_000]).await.expect("request");
-                client.shutdown().await.expect("end");
+                client.write_all(&[7; 100_000]).await.unwrap();
+                client.shutdown().await.unwrap();
                 let mut response = String::new();
-                client.read_to_string(&mut response).await.expect("answer");
+                client.read_to_string(&mut response).await.unwrap();
                 assert_eq!(response, "100000");
             };
             tokio::join!(serve, call);
@@ -459,12 +476,12 @@ mod tests {
             let (a, b) = duplex(4);
             let (mut client, mut server) = (FramedStream::new(a), FramedStream::new(b));
             let call = async {
-                client.write_all(b"hello").await.expect("accepted");
-                client.abort().await.expect("sent");
+                client.write_all(b"hello").await.unwrap();
+                client.abort().await.unwrap();
             };
             let serve = async {
                 let mut received = Vec::new();
-                let error = server.read_to_end(&mut received).await.expect_err("reset");
+                let error = server.read_to_end(&mut received).await.unwrap_err();
                 assert_eq!((&received[..], error.kind()), (&b"hello"[..], io::ErrorKind::ConnectionReset));
             };
             tokio::join!(call, serve);
@@ -475,11 +492,11 @@ mod tests {
     fn caps_record_at_max_payload() {
         run(async {
             let (wire, mut stream) = framed(1 << 20);
-            assert_eq!(stream.write(&vec![1; MAX_PAYLOAD + 10]).await.expect("open"), MAX_PAYLOAD);
-            stream.write_all(b"x").await.expect("open");
-            stream.shutdown().await.expect("end");
+            assert_eq!(stream.write(&vec![1; MAX_PAYLOAD + 10]).await.unwrap(), MAX_PAYLOAD);
+            stream.write_all(b"x").await.unwrap();
+            stream.shutdown().await.unwrap();
             let mut out = Vec::new();
-            FramedStream::new(wire).read_to_end(&mut out).await.expect("whole");
+            FramedStream::new(wire).read_to_end(&mut out).await.unwrap();
             assert_eq!(out.len(), MAX_PAYLOAD + 1);
         });
     }
@@ -488,16 +505,16 @@ mod tests {
     fn writes_announced_record_in_order() {
         run(async {
             let (mut wire, mut stream) = framed(64);
-            stream.write_all(b"ab").await.expect("open");
-            std::future::poll_fn(|cx| stream.poll_announce(cx, 3)).await.expect("open");
-            stream.flush().await.expect("sent");
-            stream.inner.write_all(b"cde").await.expect("past it");
+            stream.write_all(b"ab").await.unwrap();
+            std::future::poll_fn(|cx| stream.poll_announce(cx, 3)).await.unwrap();
+            stream.flush().await.unwrap();
+            stream.inner.write_all(b"cde").await.unwrap();
             stream.advance_announced(3);
-            stream.shutdown().await.expect("end");
+            stream.shutdown().await.unwrap();
             assert!(std::future::poll_fn(|cx| stream.poll_announce(cx, 1)).await.is_err());
             drop(stream);
             let mut sent = Vec::new();
-            wire.read_to_end(&mut sent).await.expect("read");
+            wire.read_to_end(&mut sent).await.unwrap();
             assert_eq!(sent, b"\x00\x00\x02ab\x00\x00\x03cde\x01\x00\x00");
         });
     }
@@ -506,14 +523,14 @@ mod tests {
     fn omits_rst_inside_announced_record() {
         run(async {
             let (wire, mut stream) = framed(64);
-            std::future::poll_fn(|cx| stream.poll_announce(cx, 20)).await.expect("open");
-            stream.flush().await.expect("sent");
-            stream.inner.write_all(b"abc").await.expect("past it");
+            std::future::poll_fn(|cx| stream.poll_announce(cx, 20)).await.unwrap();
+            stream.flush().await.unwrap();
+            stream.inner.write_all(b"abc").await.unwrap();
             stream.advance_announced(3);
-            stream.abort().await.expect("aborted");
+            stream.abort().await.unwrap();
             drop(stream);
             let mut received = Vec::new();
-            let error = FramedStream::new(wire).read_to_end(&mut received).await.expect_err("cut");
+            let error = FramedStream::new(wire).read_to_end(&mut received).await.expect_err("truncated record");
             assert_eq!((&received[..], error.kind()), (&b"abc"[..], io::ErrorKind::ConnectionReset));
         });
     }
@@ -531,14 +548,14 @@ mod tests {
                 let (mut sender, mut receiver) = (FramedStream::new(a), FramedStream::new(b));
                 let send = async {
                     for chunk in &writes {
-                        sender.write_all(chunk).await.expect("open");
+                        sender.write_all(chunk).await.unwrap();
                     }
-                    sender.shutdown().await.expect("end");
+                    sender.shutdown().await.unwrap();
                 };
                 let receive = async {
                     let (mut out, mut chunk) = (Vec::new(), vec![0; read_size]);
                     loop {
-                        match receiver.read(&mut chunk).await.expect("whole") {
+                        match receiver.read(&mut chunk).await.unwrap() {
                             0 => return out,
                             n => out.extend_from_slice(&chunk[..n]),
                         }
@@ -562,14 +579,14 @@ mod tests {
                 let (mut sender, mut receiver) = (FramedStream::new(a), FramedStream::new(b));
                 let send = async {
                     for chunk in &writes {
-                        sender.write_all(chunk).await.expect("open");
+                        sender.write_all(chunk).await.unwrap();
                     }
-                    sender.shutdown().await.expect("end");
+                    sender.shutdown().await.unwrap();
                 };
                 let receive = async {
                     let (mut out, mut chunk) = (Vec::new(), vec![0; read_size]);
                     loop {
-                        match receiver.read(&mut chunk).await.expect("whole") {
+                        match receiver.read(&mut chunk).await.unwrap() {
                             0 => return out,
                             n => out.extend_from_slice(&chunk[..n]),
                         }

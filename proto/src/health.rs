@@ -1,4 +1,4 @@
-//! The answer of `grpc.health.v1.Health/Check`, the health service that servers of gRPC bring along.
+//! Decodes responses of the standard gRPC health check, `grpc.health.v1.Health/Check`.
 
 use prost::Message;
 
@@ -11,7 +11,7 @@ struct HealthCheckResponse {
     status: i32,
 }
 
-/// Whether an encoded `HealthCheckResponse` says that the server serves.
+/// Returns `true` if `message` is an encoded `HealthCheckResponse` with status `SERVING`.
 #[must_use]
 pub fn is_serving(message: &[u8]) -> bool {
     HealthCheckResponse::decode(message).is_ok_and(|response| response.status == SERVING)
@@ -24,7 +24,7 @@ mod tests {
     #[test]
     fn accepts_only_serving_status() {
         assert!(is_serving(&[8, 1]));
-        // A field of tomorrow behind it.
+        // Unknown trailing fields are ignored.
         assert!(is_serving(&[8, 1, 18, 1, b'x']));
         for other in [&[][..], &[8, 0], &[8, 2], &[8, 3], &[8, 0x81, 0x80, 1], &[8], &[10, 1, 1], b"SERVING"] {
             assert!(!is_serving(other), "{other:?}");

@@ -1,27 +1,29 @@
-//! The hello: the first bytes of every connection between supervisor and relay, in both directions.
+//! The hello that opens every connection between the supervisor and the relay, in either direction.
 //!
 //! ```text
 //! offset 0   4        5      6       7            8          24           24+n
 //!        magic version kind  flags   target len n token (16) target (n bytes)
 //! ```
 //!
-//! All fields are fixed in place and the target is at most 255 bytes, so a receiver reads [`HEAD_LEN`] bytes, then `n`.
-//! A hello never says who is calling: identity is the peer CID or the socket path, set by the host. The token proves that
-//! the guest belongs to this boot of the endpoint, nothing more.
+//! The header has a fixed layout and the target is at most 255 bytes, so a receiver reads
+//! [`HEADER_LEN`] bytes and then `n` more. A hello carries no identity: the guest is identified by
+//! its CID or socket path, which the host controls. The token only proves that the guest belongs to
+//! the endpoint's current boot.
 //!
-//! After a host-to-guest hello the relay answers one [`Status`] byte. A guest-to-host hello gets no answer: the
-//! supervisor either serves the connection or closes it. What a [`Kind::Trust`] connection is served is in [`crate::trust`].
+//! The relay replies to a host-to-guest hello with one [`HelloStatus`] byte. A guest-to-host hello
+//! gets no reply: the supervisor either serves the connection or closes it. See [`crate::trust`]
+//! for the data sent on a [`HelloKind::Trust`] connection.
 
-/// First four bytes.
+/// The first four bytes of every hello.
 pub const MAGIC: [u8; 4] = *b"NOVR";
-/// The only version so far.
+/// The only supported protocol version.
 pub const VERSION: u8 = 1;
-/// Length of the fixed part, in bytes.
+/// Length of the fixed header, in bytes.
 pub const HEADER_LEN: usize = 24;
-/// Longest target, in bytes.
+/// Maximum target length, in bytes.
 pub const MAX_TARGET_LEN: usize = 255;
 
-/// What the connection is for.
+/// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum HelloKind {
@@ -31,21 +33,22 @@ pub enum HelloKind {
     Dependency = 2,
     /// Guest to host: [`crate::icmp`] messages; the target is empty.
     Icmp = 3,
-    /// Guest to host: a connection to the egress socket of the guest, served as [`Kind::Proxy`]; the target is the socket's
-    /// file name. Sockets of fixed dependencies are [`Kind::Dependency`].
+    /// Guest to host: a connection to the guest's egress socket, served like [`HelloKind::Proxy`];
+    /// the target is the socket's file name. Sockets of fixed dependencies use
+    /// [`HelloKind::Dependency`].
     Unix = 4,
-    /// Guest to host: kept open while the guest lives; the target is empty.
+    /// Guest to host: held open for the lifetime of the guest; the target is empty.
     Presence = 5,
-    /// Guest to host: asks for the CAs that the guest shall trust, and is kept open; the target is empty. See
-    /// [`crate::trust`].
+    /// Guest to host: subscribes to the CA certificates that the guest should trust; the target is
+    /// empty. See [`crate::trust`].
     Trust = 6,
-    /// Guest to host, on a port of its own: [`crate::syscalls`] messages; the target is empty.
+    /// Guest to host, on a dedicated port: [`crate::syscalls`] messages; the target is empty.
     Syscalls = 7,
     /// Host to guest: a TCP port of the app; the target is the port in decimal.
     Tcp = 16,
     /// Host to guest: a Unix socket of the app; the target is one path segment.
     Socket = 17,
-    /// Host to guest, on a port of its own: the app shall end, and the guest with it; the target is empty.
+    /// Host to guest, on a dedicated port: stops the app and then the guest; the target is empty.
     Stop = 18,
 }
 
@@ -66,7 +69,7 @@ impl HelloKind {
         })
     }
 
-    /// Whether a guest may send this kind.
+    /// Returns `true` if a guest may send this kind.
     #[must_use]
     pub fn is_from_guest(self) -> bool {
         (self as u8) < 16
@@ -77,58 +80,55 @@ impl HelloKind {
     }
 }
 
-/// Bit of `flags`: what follows the hello (and the status byte) is [`crate::frame`] records instead of raw bytes, because
-/// the muxer in between loses half-close.
+/// Flag bit indicating that [`crate::frame`] records, not raw bytes, follow the hello and status
+/// byte. Used with muxers that drop half-close.
 pub const FLAG_FRAMED: u8 = 1;
 
-/// A whole hello.
+/// A complete hello message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// What the connection is for.
+    /// The purpose of the connection.
     pub kind: HelloKind,
-    /// Records instead of raw bytes from here on.
+    /// Whether the rest of the connection uses record framing.
     pub framed: bool,
-    /// Boot token of the endpoint.
+    /// The endpoint's boot token.
     pub token: [u8; 16],
-    /// Meaning depends on the kind; printable ASCII.
+    /// A printable ASCII string whose meaning depends on `kind`.
     pub target: String,
 }
 
-/// Why a hello is refused.
+/// An error encoding or parsing a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// Does not start with [`MAGIC`].
+    /// The message does not start with [`MAGIC`].
     #[error("not a nova hello")]
     Magic,
-    /// A version that this build does not speak.
+    /// The version is not [`VERSION`].
     #[error("hello version is not supported")]
     Version,
-    /// A kind that this build does not know.
-    #[error("unknown kind of hello")]
+    /// The kind byte is not a known [`HelloKind`].
+    #[error("unknown hello kind")]
     Kind,
     /// Reserved flag bits are set.
     #[error("reserved flag bits are set")]
     Flags,
-    /// A target is missing, not wanted by the kind, too long or not printable ASCII.
-    #[error("the target does not fit the kind of hello")]
+    /// The target is missing, unexpected for this kind, too long, or not printable ASCII.
+    #[error("invalid target for this hello kind")]
     Target,
 }
 
-/// The fixed part, parsed: what is left to read is `target_len` bytes.
+/// The parsed fixed header of a hello. `target_len` more bytes complete the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HelloHeader {
-    /// What the connection is for.
+    /// The purpose of the connection.
     pub kind: HelloKind,
     framed: bool,
     token: [u8; 16],
-    /// Bytes of target that follow.
+    /// Length of the target that follows, in bytes.
     pub target_len: usize,
 }
 
-/// Parses the fixed part.
-///
-/// # Errors
-/// When a field is not exactly what the layout allows.
+/// Parses and validates the fixed header.
 pub fn parse_header(bytes: &[u8; HEADER_LEN]) -> Result<HelloHeader, HelloError> {
     if bytes[..4] != MAGIC {
         return Err(HelloError::Magic);
@@ -150,10 +150,10 @@ pub fn parse_header(bytes: &[u8; HEADER_LEN]) -> Result<HelloHeader, HelloError>
 }
 
 impl HelloHeader {
-    /// Joins the fixed part and the target bytes.
+    /// Completes the hello with the target bytes that followed the header.
     ///
     /// # Errors
-    /// When the length differs from the head's or a byte is not printable ASCII.
+    /// Returns [`HelloError::Target`] if `target` is not `target_len` bytes of printable ASCII.
     pub fn with_target(self, target: &[u8]) -> Result<Hello, HelloError> {
         if target.len() != self.target_len || !target.iter().all(u8::is_ascii_graphic) {
             return Err(HelloError::Target);
@@ -164,10 +164,10 @@ impl HelloHeader {
 }
 
 impl Hello {
-    /// The bytes on the wire.
+    /// Encodes the hello.
     ///
     /// # Errors
-    /// When the target does not fit the kind.
+    /// Returns [`HelloError::Target`] if the target is invalid for the kind.
     pub fn encode(&self) -> Result<Vec<u8>, HelloError> {
         let target = self.target.as_bytes();
         let is_valid = target.len() <= MAX_TARGET_LEN && target.iter().all(u8::is_ascii_graphic);
@@ -186,24 +186,24 @@ impl Hello {
     }
 }
 
-/// The relay's one-byte answer to a host-to-guest hello.
+/// The relay's one-byte response to a host-to-guest hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum HelloStatus {
-    /// The app accepted; its bytes follow.
+    /// The app accepted the connection; its data follows.
     Ok = 0,
     /// The app refused the connection.
     Refused = 1,
-    /// Nothing is there: no such port or socket is declared.
+    /// No such port or socket is declared.
     Absent = 2,
-    /// The relay will not: wrong token, wrong peer, wrong kind. Or it may not: the app's socket is closed to it.
+    /// The token, peer or kind is wrong, or the relay lacks permission to open the app's socket.
     Denied = 3,
-    /// The app did not accept in time.
+    /// The app did not accept the connection in time.
     Timeout = 4,
 }
 
 impl HelloStatus {
-    /// Reads the status byte.
+    /// Parses a status byte, returning `None` for unknown values.
     #[must_use]
     pub fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
@@ -224,12 +224,12 @@ mod tests {
     use super::*;
 
     fn parse(bytes: &[u8]) -> Result<Hello, HelloError> {
-        let header = parse_header(bytes[..HEADER_LEN].try_into().expect("24 bytes"))?;
+        let header = parse_header(bytes[..HEADER_LEN].try_into().unwrap())?;
         header.with_target(&bytes[HEADER_LEN..])
     }
 
     fn proxy() -> Vec<u8> {
-        Hello { kind: HelloKind::Proxy, framed: true, token: [9; 16], target: String::new() }.encode().expect("valid")
+        Hello { kind: HelloKind::Proxy, framed: true, token: [9; 16], target: String::new() }.encode().unwrap()
     }
 
     #[test]
@@ -250,12 +250,13 @@ mod tests {
 
     #[test]
     fn requires_printable_ascii_target() {
-        let hello = Hello { kind: HelloKind::Dependency, framed: false, token: [0; 16], target: "db.t.nova:5432".into() };
-        assert_eq!(parse(&hello.encode().expect("valid")), Ok(hello.clone()));
+        let hello =
+            Hello { kind: HelloKind::Dependency, framed: false, token: [0; 16], target: "db.t.nova:5432".into() };
+        assert_eq!(parse(&hello.encode().unwrap()), Ok(hello.clone()));
         for bad in ["", "a b", "a\n", "é"] {
             assert_eq!(Hello { target: bad.into(), ..hello.clone() }.encode(), Err(HelloError::Target));
         }
-        let mut bytes = hello.encode().expect("valid");
+        let mut bytes = hello.encode().unwrap();
         for bad in [b' ', b'\n', 0, 0x7f, 0xe9] {
             bytes[HEADER_LEN] = bad;
             assert_eq!(parse(&bytes), Err(HelloError::Target), "{bad}");
@@ -266,7 +267,7 @@ mod tests {
         #[test]
         fn round_trips_any_parsed_input(bytes in proptest::collection::vec(any::<u8>(), HEADER_LEN..HEADER_LEN + 300)) {
             if let Ok(hello) = parse(&bytes) {
-                prop_assert_eq!(hello.encode().expect("a parsed hello encodes"), bytes);
+                prop_assert_eq!(hello.encode().unwrap(), bytes);
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Messages of an ICMP connection: what the relay asks for and what it is told. Both directions have the same layout:
+//! Messages exchanged on an ICMP connection between the relay and the supervisor. Both directions
+//! use the same layout:
 //!
 //! ```text
 //! offset 0    1            5       7
@@ -6,19 +7,20 @@
 //!        u8   IPv4 address u16     u16          numbers are big endian
 //! ```
 //!
-//! No payload crosses: what the app put into its ping stays with the relay, and what the supervisor sends is its own. Id and
-//! sequence are those of the app; they only tell its pings apart and go no further than the supervisor. A ping that is
-//! refused or stays without an answer gets no message: to the app both are silence, and the audit log says which it was.
+//! Echo payloads are never forwarded: the relay keeps the app's payload and the supervisor sends
+//! its own. The ID and sequence number are the app's. They only match replies to requests and do
+//! not leave the supervisor. A ping that is denied or times out produces no message, so the app
+//! cannot tell the two apart; the audit log records which it was.
 
 use std::net::Ipv4Addr;
 
 /// Length of a message, in bytes.
 pub const MESSAGE_LEN: usize = 9;
 
-/// One ping of the app, by everything that tells it from its others.
+/// The fields that identify one of the app's echo requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Echo {
-    /// Who is pinged.
+    /// The address being pinged.
     pub destination: Ipv4Addr,
     /// The app's identifier.
     pub id: u16,
@@ -26,22 +28,22 @@ pub struct Echo {
     pub sequence: u16,
 }
 
-/// A whole message.
+/// An ICMP relay message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
-    /// Guest to host: please ping.
+    /// Guest to host: send an echo request.
     Request(Echo),
-    /// Host to guest: the destination answered.
+    /// Host to guest: the destination replied.
     Reply(Echo),
 }
 
-/// A message of no known type. The connection cannot be resynchronised: close it.
+/// A message of unknown type. The stream cannot be resynchronized and must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("unknown type of ICMP message")]
+#[error("unknown ICMP message type")]
 pub struct UnknownMessageError;
 
 impl Message {
-    /// The bytes on the wire.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(self) -> [u8; MESSAGE_LEN] {
         let (kind, echo) = match self {
@@ -56,7 +58,7 @@ impl Message {
     /// Parses a message.
     ///
     /// # Errors
-    /// On an unknown type; every other field may have any value.
+    /// Fails only if the type is unknown; the other fields accept any value.
     pub fn parse(bytes: [u8; MESSAGE_LEN]) -> Result<Self, UnknownMessageError> {
         let [kind, a, b, c, d, id_high, id_low, high, low] = bytes;
         let echo = Echo {

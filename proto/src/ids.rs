@@ -1,18 +1,18 @@
-//! Names with a type. A constructor validates; a value of the type is valid for ever.
+//! Identifier newtypes. Constructors validate their input, so every value is well formed.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a text is not a valid name.
+/// The error returned when a string is not a valid identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} {value:?} is not valid: {rule}")]
 pub struct InvalidIdError {
-    /// What kind of name was expected.
+    /// The kind of identifier that was expected, such as `"tenant"`.
     pub kind: &'static str,
-    /// The text that was refused, shortened to 128 characters.
+    /// The rejected input, truncated to 128 characters.
     pub value: String,
-    /// The rule it breaks.
+    /// A description of the required syntax.
     pub rule: &'static str,
 }
 
@@ -31,13 +31,13 @@ macro_rules! name_type {
             /// Validates `text`.
             ///
             /// # Errors
-            /// When the text breaks the rule of the type.
+            /// Fails if `text` does not match this identifier's syntax.
             pub fn new(text: impl Into<String>) -> Result<Self, InvalidIdError> {
                 let text = text.into();
                 if $check(&text) { Ok(Self(text)) } else { Err(invalid_id($what, &text, $rule)) }
             }
 
-            /// The name as text.
+            /// Returns the identifier as a string slice.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -90,13 +90,14 @@ fn is_image_digest(text: &str) -> bool {
     text.strip_prefix("sha256:").is_some_and(is_sha256)
 }
 
-/// Whether a text is a SHA-256 in the one way of writing it.
+/// Returns `true` if `text` is a SHA-256 digest in canonical form (64 lower-case hex digits).
 #[must_use]
 pub fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// SPIFFE ID of the specification, section 2: no port, no user info, no query, no fragment, no empty or dot segment.
+/// Validates against section 2 of the SPIFFE ID specification: no port, userinfo, query or
+/// fragment, and no empty or dot segments.
 fn is_spiffe_id(text: &str) -> bool {
     let Some(rest) = text.strip_prefix("spiffe://") else { return false };
     let Some((domain, path)) = rest.split_once('/') else { return false };
@@ -112,28 +113,28 @@ fn is_spiffe_id(text: &str) -> bool {
 }
 
 name_type!(
-    /// A workload: the subject of the policy. A DNS label, unique within its tenant.
+    /// The name of a workload, the subject of policy rules. A DNS label, unique within its tenant.
     WorkloadId, "workload id", is_dns_label, "1 to 63 of a-z, 0-9 and '-', no '-' at either end"
 );
 name_type!(
-    /// A tenant. A DNS label.
+    /// The name of a tenant. A DNS label.
     TenantId, "tenant", is_dns_label, "1 to 63 of a-z, 0-9 and '-', no '-' at either end"
 );
 name_type!(
-    /// A rule of the policy.
+    /// The identifier of a policy rule.
     RuleId, "rule id", is_label, "1 to 63 of a-z, 0-9 and '-'"
 );
 name_type!(
-    /// A port of a workload, by name.
+    /// The name of a workload's port. A DNS label.
     PortName, "port name", is_dns_label, "1 to 63 of a-z, 0-9 and '-', no '-' at either end"
 );
 name_type!(
-    /// A pod, as novalet names it. Also one path segment under the socket root.
+    /// A pod's UID, as assigned by novalet. Also used as a path segment under the socket root.
     PodUid, "pod uid", is_pod_uid, "1 to 64 of a-z, 0-9 and '-', not starting with '-'"
 );
 name_type!(
-    /// A container image, by the hash of its manifest.
-    ImageDigest, "image digest", is_image_digest, "sha256: and 64 of 0-9 and a-f"
+    /// The digest of a container image manifest (`sha256:<hex>`).
+    ImageDigest, "image digest", is_image_digest, "'sha256:' followed by 64 of 0-9 and a-f"
 );
 name_type!(
     /// A canonical SPIFFE ID with a path (SPIFFE ID specification, section 2).
@@ -141,7 +142,7 @@ name_type!(
 );
 
 impl SpiffeId {
-    /// The trust domain, without `spiffe://`.
+    /// Returns the trust domain, without the `spiffe://` scheme.
     #[must_use]
     pub fn trust_domain(&self) -> &str {
         let rest = self.0.get("spiffe://".len()..).unwrap_or_default();
@@ -149,15 +150,17 @@ impl SpiffeId {
     }
 }
 
-/// 16 bytes that novalet gives the guest at boot and the supervisor in the endpoint: proof of freshness, never of identity.
+/// A 16-byte token that novalet passes to the guest at boot and to the supervisor in the endpoint.
+///
+/// It proves freshness, never identity.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct BootToken(pub [u8; 16]);
 
 impl BootToken {
-    /// What an endpoint without a guest has. Nothing matches it.
+    /// The token of an endpoint that has no guest. It never matches.
     pub const NONE: Self = Self([0; 16]);
 
-    /// Compares without an early exit, so that timing tells a guest nothing.
+    /// Compares in constant time, so that timing does not leak the token to a guest.
     #[must_use]
     pub fn matches(&self, other: &[u8; 16]) -> bool {
         let is_same = self.0.iter().zip(other).fold(0u8, |acc, (a, b)| acc | (a ^ b)) == 0;
@@ -222,6 +225,6 @@ mod tests {
         assert_eq!(format!("{:?}", BootToken([7; 16])), "BootToken(..)");
         assert!(BootToken([7; 16]).matches(&[7; 16]));
         assert!(!BootToken([7; 16]).matches(&[8; 16]));
-        assert!(!BootToken::NONE.matches(&[0; 16]), "no guest has it");
+        assert!(!BootToken::NONE.matches(&[0; 16]), "the all-zero token must never match");
     }
 }

@@ -1,9 +1,12 @@
-//! What crosses a border of nova-runtime, and nothing else: the control protocol with novalet, that of a node agent with whoever places
-//! pods, and SPIRE's Delegated Identity API (feature `grpc`); the relay's hello and records between supervisor and guest; how a guest gets
-//! its configuration; sockets of apps on the node, and their broker; and the newtypes that both sides name things with.
+//! Wire formats and identifier types shared by the nova-runtime components.
 //!
-//! Everything here but `framed` (feature `io`) is sans-io: bytes in, values out. Parsers accept exactly what they document
-//! and refuse the rest.
+//! - gRPC (feature `grpc`): the novalet control protocol, the node agent's pod assignment protocol,
+//!   and SPIRE's Delegated Identity API.
+//! - Supervisor to guest: the relay hello, record framing and configuration delivery.
+//! - Unix sockets of apps on the node, and the socket broker protocol.
+//!
+//! Apart from `framed` (feature `io`), the codecs are sans-io. Parsers accept exactly the
+//! documented format and reject everything else.
 
 pub mod broker;
 pub mod frame;
@@ -20,7 +23,8 @@ pub mod syscalls;
 pub mod trust;
 pub mod uds;
 
-/// Generated from `proto/control.proto`: the contract between novalet (server) and the supervisor (client).
+/// The control protocol between novalet (server) and the supervisor (client), generated from
+/// `control.proto`.
 #[cfg(feature = "grpc")]
 pub mod control {
     #![allow(missing_docs, unreachable_pub, reason = "generated code")]
@@ -36,7 +40,8 @@ pub mod control {
     pub const CONNECTION_WINDOW: u32 = STREAM_WINDOW * 512;
 }
 
-/// Generated from `proto/node.proto`: what a node agent (client) is told to run, and what it says became of it.
+/// Pod assignments sent to a node agent (client) and its status reports, generated from
+/// `node.proto`.
 #[cfg(feature = "grpc")]
 pub mod node {
     #![allow(missing_docs, unreachable_pub, reason = "generated code")]
@@ -44,7 +49,8 @@ pub mod node {
     tonic::include_proto!("nova.node.v1");
 
     impl std::fmt::Debug for ContainerSpec {
-        /// Of the environment only the names: a spec is refused for the secrets in it, and they must not be in the log then.
+        /// Omits environment values: a spec that is rejected for containing secrets must not leak
+        /// them to the log.
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             let names: Vec<&String> = self.env.keys().collect();
             f.debug_struct("ContainerSpec").field("image", &self.image).field("env", &names).finish_non_exhaustive()
@@ -52,8 +58,10 @@ pub mod node {
     }
 }
 
-/// Generated from `proto/delegated_identity.proto`: how one trusted program gets the SVIDs of others, from SPIRE's agent or from
-/// whoever speaks the same protocol.
+/// SPIRE's Delegated Identity API, generated from `delegated_identity.proto`.
+///
+/// It lets a trusted process fetch SVIDs on behalf of other workloads, from the SPIRE agent or a
+/// compatible server.
 #[cfg(feature = "grpc")]
 pub mod delegated_identity {
     #![allow(missing_docs, unreachable_pub, reason = "generated code")]
@@ -61,14 +69,14 @@ pub mod delegated_identity {
     tonic::include_proto!("spire.api.agent.delegatedidentity.v1");
 
     impl std::fmt::Debug for X509SvidWithKey {
-        /// Everything but the key.
+        /// Omits the private key.
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             f.debug_struct("X509SvidWithKey").field("x509_svid", &self.x509_svid).finish_non_exhaustive()
         }
     }
 
     impl std::fmt::Debug for JwtSvid {
-        /// Everything but the token.
+        /// Omits the token.
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             f.debug_struct("JwtSvid").field("id", &self.id).finish_non_exhaustive()
         }

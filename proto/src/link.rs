@@ -1,32 +1,35 @@
-//! Ports and handshake of the guest channel.
+//! Default vsock ports and the hybrid vsock handshake of the guest link.
 //!
-//! Guest ports are configuration; these are the defaults. The supervisor never dials a guest port
-//! below [`MIN_GUEST_PORT`]: 1024 to 1027 drive kata-agent.
+//! Guest ports are configurable. The supervisor never connects to a guest port below
+//! [`MIN_GUEST_PORT`], because ports 1024 to 1027 control kata-agent.
 
-/// The guest dials the supervisor in slot 0 here, and that in slot 1 on the next port.
+/// Host port of the supervisor in slot 0. The supervisor in slot 1 uses the next port.
 pub const HOST_PORT: u32 = 15001;
-/// The guest dials the syscall supervisor here.
+/// Host port of the syscall supervisor.
 pub const SYSCALL_PORT: u32 = 15010;
-/// The node's agent asks the app of a guest to end here.
+/// Guest port on which the node agent requests shutdown of the app.
 pub const STOP_PORT: u32 = 15078;
-/// The node's agent dials a guest that waits for its configuration here.
+/// Guest port on which the node agent pushes the guest's configuration.
 pub const CONFIG_PORT: u32 = 15079;
-/// Host dials the relay in the guest here.
+/// Guest port of the relay.
 pub const GUEST_PORT: u32 = 15080;
 /// Lowest guest port that the supervisor may dial.
 pub const MIN_GUEST_PORT: u32 = 15000;
-/// Longest line of the hybrid-vsock handshake, in bytes, with its line feed (Cloud Hypervisor and Firecracker use 32).
+/// Maximum length of a hybrid vsock handshake line in bytes, including the line feed. Cloud
+/// Hypervisor and Firecracker use 32.
 pub const MAX_HYBRID_LINE_LEN: usize = 32;
-/// The line that nova-init prints on a microVM's console once the relay listens. The node agent waits for it.
+/// The line that nova-init prints to the microVM console once the relay is listening. The node
+/// agent waits for it.
 pub const RELAY_READY: &str = "nova-init: relay ready";
 
-/// The line that asks a hybrid-vsock muxer for a port of its guest.
+/// Returns the request line that asks a hybrid vsock muxer to connect to guest port `port`.
 #[must_use]
 pub fn hybrid_connect(port: u32) -> String {
     format!("CONNECT {port}\n")
 }
 
-/// The port of a hybrid-vsock request line without its line feed. Muxers differ in letter case, so case is ignored.
+/// Parses the port from a hybrid vsock request line (without its line feed). Case-insensitive,
+/// because muxers differ.
 #[must_use]
 pub fn parse_hybrid_connect(line: &[u8]) -> Option<u32> {
     let text = std::str::from_utf8(line).ok()?;
@@ -37,7 +40,8 @@ pub fn parse_hybrid_connect(line: &[u8]) -> Option<u32> {
     port.parse().ok()
 }
 
-/// Whether a muxer's answer line (without its line feed) accepts the connection: `OK <number>`.
+/// Returns `true` if a muxer's response line (without its line feed) is `OK <number>`, which
+/// accepts the connection.
 #[must_use]
 pub fn parse_hybrid_ok(line: &[u8]) -> bool {
     line.strip_prefix(b"OK ")

@@ -1,76 +1,81 @@
-//! How a guest that is started without a configuration gets it: the node's agent pushes it once, and is told what became of it.
+//! Configuration delivery for guests that boot without one. The node agent pushes it once and the
+//! guest reports the outcome.
 //!
 //! ```text
 //! agent --> guest    offset 0                4
 //!                           length n (u32)   configuration as JSON (n bytes)
 //! guest --> agent    offset 0       1                4
 //!                           outcome length m (u24)   text (m bytes)
-//!                           0 ready, 1 refused: the text says why, 2 taken: another one came first
+//!                           0 ready, 1 rejected (the text is the reason), 2 already configured
 //! ```
 //!
-//! Lengths are big endian. A configuration has 1 to [`MAX`] bytes, a text at most [`MAX_TEXT`]; only a refusal has one. The answer comes
-//! when everything serves, which may take as long as the configuration allows. A connection that ends before its first byte is none: the
-//! kernel shows the guest also those whose dialler has given up.
+//! Lengths are big endian. A configuration is 1 to [`MAX_CONFIG_LEN`] bytes. Only a rejection has a
+//! text, of at most [`MAX_TEXT_LEN`] bytes. The guest responds once all its services are up, which
+//! may take as long as the configuration allows. A connection that closes before its first byte is
+//! ignored, because the kernel also delivers connections that the client has abandoned.
 //!
-//! Who pushes is not said here: a guest takes connections of its host alone.
+//! The sender is not identified: a guest accepts connections only from its host.
 
-/// Length of the head of a configuration, in bytes.
+/// Length of the header that precedes a configuration, in bytes.
 pub const HEADER_LEN: usize = 4;
-/// Length of the head of an answer, in bytes.
+/// Length of a response header, in bytes.
 pub const RESPONSE_HEADER_LEN: usize = 4;
-/// Longest configuration, in bytes.
+/// Maximum configuration length, in bytes.
 pub const MAX_CONFIG_LEN: usize = 1 << 20;
-/// Longest text of a refusal, in bytes. What is longer is cut.
+/// Maximum length of a rejection message, in bytes. Longer messages are truncated.
 pub const MAX_TEXT_LEN: usize = 16 * 1024;
 
-/// A length that no configuration has.
+/// The error returned for an empty or oversized configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a configuration has 1 to {MAX_CONFIG_LEN} bytes")]
+#[error("configuration must be 1 to {MAX_CONFIG_LEN} bytes long")]
 pub struct InvalidLengthError;
 
-/// A head that no answer has.
+/// The error returned for a malformed response header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is not the answer of a guest to its configuration")]
+#[error("malformed response to configuration push")]
 pub struct InvalidResponseError;
 
-/// What became of a configuration.
+/// The guest's response to a pushed configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushResponse {
-    /// Everything serves: containers may start.
+    /// All guest services are up, so containers may start.
     Ready,
-    /// There is a mistake in it, or the guest could not do what it says.
+    /// The configuration is invalid or could not be applied.
     Rejected(String),
-    /// The guest had a configuration already.
+    /// The guest has already received a configuration.
     AlreadyConfigured,
 }
 
-/// The fixed part of an answer.
+/// The parsed header of a [`PushResponse`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PushResponseHeader {
     outcome: u8,
-    /// How many bytes of text follow.
+    /// Length of the text that follows, in bytes.
     pub text_len: usize,
 }
 
-/// What goes before a configuration of this many bytes.
+/// Encodes the header for a configuration of `length` bytes.
 ///
 /// # Errors
-/// When it is empty or too long.
+/// Fails if `length` is zero or exceeds [`MAX_CONFIG_LEN`].
 pub fn encode_header(length: usize) -> Result<[u8; HEADER_LEN], InvalidLengthError> {
     let valid_length = u32::try_from(length).ok().filter(|_| (1..=MAX_CONFIG_LEN).contains(&length));
     valid_length.map(u32::to_be_bytes).ok_or(InvalidLengthError)
 }
 
-/// How many bytes of configuration follow.
+/// Parses a header and returns the length of the configuration that follows.
 ///
 /// # Errors
-/// When there would be none, or too many.
+/// Fails if the length is zero or exceeds [`MAX_CONFIG_LEN`].
 pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, InvalidLengthError> {
-    usize::try_from(u32::from_be_bytes(header)).ok().filter(|length| (1..=MAX_CONFIG_LEN).contains(length)).ok_or(InvalidLengthError)
+    usize::try_from(u32::from_be_bytes(header))
+        .ok()
+        .filter(|length| (1..=MAX_CONFIG_LEN).contains(length))
+        .ok_or(InvalidLengthError)
 }
 
 impl PushResponse {
-    /// The answer on the wire.
+    /// Encodes the response, truncating a long message at a character boundary.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let (outcome, text) = match self {
@@ -78,20 +83,21 @@ impl PushResponse {
             Self::Rejected(text) => (1, &text[..text.floor_char_boundary(MAX_TEXT_LEN)]),
             Self::AlreadyConfigured => (2, ""),
         };
-        // At most MAX_TEXT, so the first of its bytes is free for the outcome.
+        // The length is at most `MAX_TEXT_LEN`, so its high byte is free to hold the outcome.
         let length = u32::try_from(text.len()).unwrap_or_default().to_be_bytes();
         let mut out = vec![outcome, length[1], length[2], length[3]];
         out.extend_from_slice(text.as_bytes());
         out
     }
 
-    /// Parses the fixed part.
+    /// Parses a response header.
     ///
     /// # Errors
-    /// On an unknown outcome, a text that is too long, or one where none belongs.
+    /// Fails on an unknown outcome, an oversized text, or a text on an outcome that has none.
     pub fn parse_header(header: [u8; RESPONSE_HEADER_LEN]) -> Result<PushResponseHeader, InvalidResponseError> {
         let [outcome, rest @ ..] = header;
-        let text_len = usize::try_from(u32::from_be_bytes([0, rest[0], rest[1], rest[2]])).map_err(|_| InvalidResponseError)?;
+        let text_len =
+            usize::try_from(u32::from_be_bytes([0, rest[0], rest[1], rest[2]])).map_err(|_| InvalidResponseError)?;
         match outcome {
             0 | 2 if text_len == 0 => Ok(PushResponseHeader { outcome, text_len }),
             1 if text_len <= MAX_TEXT_LEN => Ok(PushResponseHeader { outcome, text_len }),
@@ -101,7 +107,7 @@ impl PushResponse {
 }
 
 impl PushResponseHeader {
-    /// The whole answer. What is not UTF-8 in its text is replaced.
+    /// Completes the response with its text. Invalid UTF-8 is replaced.
     #[must_use]
     pub fn with_text(self, text: &[u8]) -> PushResponse {
         match self.outcome {
@@ -131,10 +137,12 @@ mod tests {
 
     #[test]
     fn round_trips_and_rejects_bad_responses() {
-        for response in [PushResponse::Ready, PushResponse::Rejected("relay_uid is 0".into()), PushResponse::AlreadyConfigured] {
+        for response in
+            [PushResponse::Ready, PushResponse::Rejected("relay_uid is 0".into()), PushResponse::AlreadyConfigured]
+        {
             let bytes = response.encode();
-            let (header, text) = bytes.split_first_chunk().expect("a head");
-            let header = PushResponse::parse_header(*header).expect("an answer");
+            let (header, text) = bytes.split_first_chunk().unwrap();
+            let header = PushResponse::parse_header(*header).unwrap();
             assert_eq!(header.text_len, text.len());
             assert_eq!(header.with_text(text), response);
         }

@@ -1,35 +1,41 @@
-//! What passes on a connection of kind [`crate::hello::Kind::Trust`]: the supervisor says which CAs the guest shall trust, the
-//! guest says what became of that. The connection stays open, and the supervisor speaks again when it changes.
+//! The protocol of a [`crate::hello::HelloKind::Trust`] connection.
+//!
+//! The supervisor sends the CA certificates that the guest should trust, and the guest acknowledges
+//! each update. The connection stays open, and the supervisor sends another update whenever the set
+//! changes.
 //!
 //! ```text
 //! supervisor --> guest    offset 0              4
 //!                                length n (u32) PEM (n bytes)
-//! guest --> supervisor    one byte for each: 1 installed, 0 not
+//! guest --> supervisor    one byte per update: 1 installed, 0 not installed
 //! ```
 //!
-//! The length is big endian and at most [`MAX`]. Zero means that no rule of the pod lets the supervisor look into its TLS:
-//! there is nothing to install. An end before the last byte means "not now"; after any end the guest asks again. The text holds
-//! certificates and nothing else, all that count, so that each answer replaces the one before; no key ever crosses this channel.
-//! A guest that says nothing, and ends the connection after an answer, is served as well: it may install that one alone.
+//! The length is big endian and at most [`MAX_PEM_LEN`]. Zero means that no rule of the pod allows
+//! TLS inspection, so there is nothing to install. Each update holds the complete set of
+//! certificates and replaces the previous one. Keys are never sent on this channel.
+//!
+//! EOF in the middle of an update means that it is not available yet; the guest reconnects after
+//! any EOF. A guest may also read a single update and close the connection without acknowledging
+//! it.
 
-/// Length of the fixed part, in bytes.
+/// Length of the update header, in bytes.
 pub const HEADER_LEN: usize = 4;
-/// The guest's byte for an answer that is in force for every program that starts from now on.
+/// Acknowledges that the update applies to every program started from now on.
 pub const INSTALLED: u8 = 1;
-/// The guest's byte for an answer that it cannot put in force.
+/// Reports that the guest could not install the update.
 pub const NOT_INSTALLED: u8 = 0;
-/// Most bytes of PEM: a CA with thousands of names. More is not an answer.
+/// Maximum PEM length, in bytes. Large enough for a CA with thousands of names.
 pub const MAX_PEM_LEN: usize = 256 * 1024;
 
-/// The text is longer than [`MAX`].
+/// The error returned when the PEM data exceeds [`MAX_PEM_LEN`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the certificates are longer than {MAX_PEM_LEN} bytes")]
 pub struct PemTooLongError;
 
-/// The whole answer; an empty `pem` says that there is nothing to install.
+/// Encodes an update. An empty `pem` means that there is nothing to install.
 ///
 /// # Errors
-/// When `pem` is too long.
+/// Fails if `pem` is longer than [`MAX_PEM_LEN`].
 pub fn encode(pem: &str) -> Result<Vec<u8>, PemTooLongError> {
     let length = u32::try_from(pem.len()).ok().filter(|_| pem.len() <= MAX_PEM_LEN).ok_or(PemTooLongError)?;
     let mut out = Vec::with_capacity(HEADER_LEN + pem.len());
@@ -38,10 +44,10 @@ pub fn encode(pem: &str) -> Result<Vec<u8>, PemTooLongError> {
     Ok(out)
 }
 
-/// How many bytes of PEM follow the fixed part.
+/// Parses a header and returns the length of the PEM data that follows.
 ///
 /// # Errors
-/// When there would be too many.
+/// Fails if the length exceeds [`MAX_PEM_LEN`].
 pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, PemTooLongError> {
     usize::try_from(u32::from_be_bytes(header)).ok().filter(|length| *length <= MAX_PEM_LEN).ok_or(PemTooLongError)
 }
@@ -61,9 +67,9 @@ mod tests {
     #[test]
     fn round_trips_update() {
         for pem in ["", "-----BEGIN CERTIFICATE-----\n"] {
-            let bytes = encode(pem).expect("short");
+            let bytes = encode(pem).unwrap();
             let (header, body) = bytes.split_at(HEADER_LEN);
-            assert_eq!(parse_header(header.try_into().expect("4 bytes")), Ok(pem.len()));
+            assert_eq!(parse_header(header.try_into().unwrap()), Ok(pem.len()));
             assert_eq!(body, pem.as_bytes());
         }
     }

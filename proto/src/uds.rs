@@ -1,13 +1,14 @@
-//! Delivery to a Unix socket of an app: what a pod asks for, and where its socket is on the node. Nothing here reads or opens anything.
+//! Delivery to an app's Unix socket: parses a pod's request and resolves it to a path on the node.
+//! Performs no I/O.
 //!
 //! ```text
-//! the pod says        <volume>/<file>               in an annotation, or an EndpointPolicy says it for its service
-//! the pod mounts      a volume of the CSI driver    the only kind whose file system is ours: no link in it is ever followed
-//! the node has        <root>/<pod uid>/<file>       one folder for each pod, whatever its volume is called
+//! request       <volume>/<file>           from a pod annotation, or the EndpointPolicy of its service
+//! volume        a CSI driver volume       the only file system we control; symlinks in it are never followed
+//! node path     <root>/<pod uid>/<file>   one directory per pod, regardless of the volume's name
 //! ```
 //!
-//! Whoever decides on a pod uses this: the webhook when it is made, the node agent when it is placed, the plugin when it is mounted, and the
-//! supervisor when it is called. So they cannot disagree.
+//! The admission webhook, the node agent, the CSI plugin and the supervisor all use this module, so
+//! they cannot disagree about a pod.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,72 +16,75 @@ use std::str::FromStr;
 
 use crate::ids::PodUid;
 
-/// Name of the CSI driver, unless a site has another.
+/// Default name of the CSI driver.
 pub const DRIVER: &str = "csi.aether.io";
-/// Folder of the pods' folders, unless a site has another.
+/// Default parent directory of the per-pod socket directories.
 pub const ROOT: &str = "/run/aether/uds";
-/// The annotation of a pod that asks for delivery to a socket.
+/// The pod annotation that requests delivery to a Unix socket.
 pub const ANNOTATION: &str = "endpoint.aether.io/uds-socket";
-/// The label of pods that belong to the mesh; without it, or with another value than `true`, the annotation means nothing.
+/// The label that marks a pod as part of the mesh. The annotation is ignored unless this label is
+/// `true`.
 pub const MANAGED_LABEL: &str = "aether.io/managed";
-/// Longest path of a Unix socket, in bytes.
+/// Maximum length of a Unix socket path in bytes (`sun_path` without the terminating NUL).
 pub const MAX_SOCKET_PATH_LEN: usize = 107;
-/// Length of the uid that Kubernetes gives a pod, in bytes.
+/// Length of a Kubernetes pod UID, in bytes.
 pub const UID_LEN: usize = 36;
-/// Longest file name below [`ROOT`], in bytes, whatever the volume is called.
+/// Maximum length of a socket file name under [`ROOT`], in bytes. Independent of the volume name.
 pub const MAX_FILE_NAME_LEN: usize = MAX_SOCKET_PATH_LEN - ROOT.len() - 1 - UID_LEN - 1;
-/// The socket in the folder of a pod on which its app calls out, over HTTP.
+/// The socket in a pod's directory on which its app makes outbound HTTP calls.
 pub const EGRESS_SOCKET: &str = "mesh.sock";
-/// How the names of all sockets begin on which apps call out. No app serves on such a one: who calls the app would then call out in its name.
+/// Name prefix reserved for egress sockets. Apps may not serve on one, because their callers could
+/// then make outbound calls with the app's identity.
 const EGRESS_PREFIX: &str = "mesh.";
 
-/// What a pod asks for: a file in one of its volumes.
+/// A pod's request for delivery to a socket in one of its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SocketRequest {
-    /// The volume, by its name in the pod.
+    /// The volume's name in the pod spec.
     pub volume: String,
-    /// The socket in it.
+    /// The socket's file name within the volume.
     pub file: SocketFile,
 }
 
-/// The name of a socket: one clean part of a path.
+/// A socket file name: a single, validated path segment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SocketFile(String);
 
-/// A volume of a pod.
+/// A volume declared by a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// Its name in the pod.
+    /// The volume's name in the pod spec.
     pub name: String,
-    /// Whether the CSI driver makes it.
+    /// Whether the volume is provisioned by the CSI driver.
     pub is_csi: bool,
 }
 
-/// Why a pod gets no delivery to a socket. Label of a metric, so the set is closed.
+/// The reason a pod's socket request was rejected. A closed set, used as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum UdsRejectReason {
-    /// This node does not deliver to sockets.
+    /// Socket delivery is disabled on this node.
     Disabled,
-    /// The pod has more than one volume of the driver.
+    /// The pod has more than one CSI driver volume.
     MultipleVolumes,
-    /// Its uid is not known.
+    /// The pod's UID is unknown.
     NoUid,
-    /// What it asks for is not `<volume>/<file>`.
+    /// The request is not of the form `<volume>/<file>`.
     BadRequest,
-    /// It has no volume of this name.
+    /// The pod declares no volume with this name.
     VolumeNotDeclared,
-    /// Another driver makes this volume, so links in it could lead anywhere.
+    /// The volume is not provisioned by the CSI driver, so symlinks in it could point anywhere.
     NotCsi,
-    /// The name of the file is no single part of a path, or that of a socket on which apps call out.
+    /// The file name is not a single path segment, or is reserved for egress sockets.
     BadFile,
-    /// The socket's path would be longer than the kernel takes.
+    /// The socket path would exceed the kernel's limit.
     PathTooLong,
-    /// The pod is a virtual machine: its sockets are in its own kernel, and none on the node leads there.
+    /// The pod is a virtual machine, so its sockets are in the guest kernel and unreachable from
+    /// the node.
     RuntimeMismatch,
 }
 
 impl UdsRejectReason {
-    /// All of them: each is counted from zero.
+    /// All variants. Used to initialize every counter to zero.
     pub const ALL: [Self; 9] = [
         Self::Disabled,
         Self::MultipleVolumes,
@@ -93,7 +97,7 @@ impl UdsRejectReason {
         Self::RuntimeMismatch,
     ];
 
-    /// The reason as a word.
+    /// Returns the reason code.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -119,27 +123,30 @@ impl fmt::Display for UdsRejectReason {
 impl std::error::Error for UdsRejectReason {}
 
 impl SocketFile {
-    /// Takes one clean part of a path.
+    /// Validates `name` as a single path segment.
     ///
     /// # Errors
-    /// [`Reason::BadFile`] for nothing, `.`, `..`, and names with a slash or a control character.
+    /// Returns [`UdsRejectReason::BadFile`] if `name` is empty, `.` or `..`, or contains a slash or
+    /// a control character.
     pub fn new(name: &str) -> Result<Self, UdsRejectReason> {
         if is_segment(name) { Ok(Self(name.to_owned())) } else { Err(UdsRejectReason::BadFile) }
     }
 
-    /// The socket on which an app calls one destination, whatever its client names. `None` if a path would be too long with it.
+    /// Returns the egress socket dedicated to `host:port`, or `None` if its path would be too long.
+    ///
+    /// Calls on this socket reach that destination regardless of the host that the client names.
     #[must_use]
     pub fn for_egress(host: &str, port: u16) -> Option<Self> {
         Self::new(&format!("{EGRESS_PREFIX}{host}_{port}.sock")).ok().filter(|file| file.0.len() <= MAX_FILE_NAME_LEN)
     }
 
-    /// The name.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether apps call out on a socket of this name; else it is one on which an app is called.
+    /// Returns `true` if apps make outbound calls on this socket, `false` if an app serves on it.
     #[must_use]
     pub fn is_egress(&self) -> bool {
         self.0.starts_with(EGRESS_PREFIX)
@@ -149,7 +156,7 @@ impl SocketFile {
 impl FromStr for SocketRequest {
     type Err = UdsRejectReason;
 
-    /// `<volume>/<file>`. Which volumes there are and how long a path may be is for [`resolve`] to say.
+    /// Parses `<volume>/<file>`. [`resolve`] checks the volume and the path length.
     fn from_str(text: &str) -> Result<Self, UdsRejectReason> {
         let (volume, file) = text.split_once('/').ok_or(UdsRejectReason::BadRequest)?;
         if !is_segment(volume) || file.contains('/') {
@@ -166,11 +173,16 @@ impl fmt::Display for SocketRequest {
     }
 }
 
-/// The socket that `request` means, for a pod with these volumes.
+/// Resolves `request` to a socket path for a pod with the given volumes.
 ///
 /// # Errors
-/// The first reason why there is none.
-pub fn resolve(root: &Path, pod: Option<&PodUid>, volumes: &[Volume], request: &str) -> Result<PathBuf, UdsRejectReason> {
+/// Returns the first reason that applies.
+pub fn resolve(
+    root: &Path,
+    pod: Option<&PodUid>,
+    volumes: &[Volume],
+    request: &str,
+) -> Result<PathBuf, UdsRejectReason> {
     if volumes.iter().filter(|volume| volume.is_csi).count() > 1 {
         return Err(UdsRejectReason::MultipleVolumes);
     }
@@ -187,35 +199,35 @@ pub fn resolve(root: &Path, pod: Option<&PodUid>, volumes: &[Volume], request: &
     }
 }
 
-/// The path of a pod's socket.
+/// Returns the node path of a pod's socket.
 ///
 /// # Errors
-/// [`Reason::PathTooLong`]: the kernel would not take it.
+/// Returns [`UdsRejectReason::PathTooLong`] if the path does not fit in `sun_path`.
 pub fn socket_path(root: &Path, pod: &PodUid, file: &SocketFile) -> Result<PathBuf, UdsRejectReason> {
     let path = root.join(pod.as_str()).join(&file.0);
     if path.as_os_str().len() > MAX_SOCKET_PATH_LEN { Err(UdsRejectReason::PathTooLong) } else { Ok(path) }
 }
 
-/// What is checked before there is a pod: that any pod with a volume of this name could have this socket below [`ROOT`].
-///
-/// # Errors
-/// Why no pod could.
+/// Validates a request before a pod exists: checks its syntax and that the path would fit under
+/// [`ROOT`].
 pub fn check_request(request: &str) -> Result<SocketRequest, UdsRejectReason> {
     let request: SocketRequest = request.parse()?;
     if request.file.0.len() > MAX_FILE_NAME_LEN { Err(UdsRejectReason::PathTooLong) } else { Ok(request) }
 }
 
-/// Who has asked for delivery to a socket.
+/// The source of a socket request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin<'a> {
     /// The pod's own annotation.
     Annotation,
-    /// The policy of this name, for the whole service.
+    /// The named `EndpointPolicy`, which applies to the whole service.
     Policy(&'a str),
 }
 
-/// What counts for a pod: its annotation, or else the policy of its service, of which the smallest name counts if there are several.
-/// `policies` are names with what they ask for.
+/// Selects the request that applies to a pod: its annotation, or else the policy whose name sorts
+/// first.
+///
+/// `policies` yields `(name, request)` pairs.
 #[must_use]
 pub fn select_request<'a>(
     annotation: Option<&'a str>,
@@ -236,7 +248,7 @@ mod tests {
     use super::*;
 
     fn pod() -> PodUid {
-        PodUid::new("0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c").expect("a uid")
+        PodUid::new("0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c").unwrap()
     }
 
     fn volumes() -> Vec<Volume> {
@@ -281,7 +293,7 @@ mod tests {
         assert_eq!(check_request(&file(55)), Err(UdsRejectReason::PathTooLong));
         let long = [Volume { name: "v".repeat(63), is_csi: true }];
         let resolve_under = |root: &str, length| resolve(Path::new(root), Some(&pod()), &long, &file(length));
-        assert_eq!(resolve_under(ROOT, 54).expect("fits").as_os_str().len(), MAX_SOCKET_PATH_LEN);
+        assert_eq!(resolve_under(ROOT, 54).unwrap().as_os_str().len(), MAX_SOCKET_PATH_LEN);
         assert_eq!(resolve_under(ROOT, 55), Err(UdsRejectReason::PathTooLong));
         assert!(resolve_under("/run/aether/uds2", 53).is_ok());
         assert_eq!(resolve_under("/run/aether/uds2", 54), Err(UdsRejectReason::PathTooLong));
@@ -289,10 +301,10 @@ mod tests {
 
     #[test]
     fn reserves_prefix_for_egress_sockets() {
-        let egress = SocketFile::for_egress("db.t.nova", 5432).expect("short");
+        let egress = SocketFile::for_egress("db.t.nova", 5432).unwrap();
         assert_eq!(egress.as_str(), "mesh.db.t.nova_5432.sock");
         assert!(egress.is_egress() && SocketFile::new(EGRESS_SOCKET).is_ok_and(|file| file.is_egress()));
-        assert!(!SocketFile::new("mesh").expect("a name").is_egress());
+        assert!(!SocketFile::new("mesh").unwrap().is_egress());
         let longest = "h".repeat(MAX_FILE_NAME_LEN - "mesh._80.sock".len());
         assert!(SocketFile::for_egress(&longest, 80).is_some());
         assert_eq!(SocketFile::for_egress(&longest, 443), None);

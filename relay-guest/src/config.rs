@@ -1,5 +1,7 @@
-//! Values that both configurations hold: the guest's (`nova-init` reads it) and the relay's (a part of it, handed over on
-//! a pipe). Each lists all its mistakes at once.
+//! Types shared by the guest configuration, which `nova-init` reads, and the subset that it passes
+//! to the relay.
+//!
+//! Validation reports all errors at once.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
@@ -7,61 +9,61 @@ use std::path::PathBuf;
 use nova_proto::hello::MAX_TARGET_LEN;
 use serde::{Deserialize, Serialize};
 
-/// How the guest reaches its host.
+/// The transport between the guest and its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum HostLink {
-    /// A microVM: AF_VSOCK.
+    /// `AF_VSOCK`, for a microVM.
     Vsock {
-        /// The only peer that may dial the relay: 2, the host.
+        /// The only CID allowed to connect to the relay. The host's is 2.
         host_cid: u32,
     },
-    /// A process guest: Unix sockets `host_<port>` and `guest_<port>` in one folder.
+    /// Unix sockets `host_<port>` and `guest_<port>`, for a process guest.
     Unix {
-        /// The folder.
+        /// The directory that contains the sockets.
         dir: PathBuf,
     },
 }
 
-/// What the supervisor may reach in the guest.
+/// A target in the guest that the supervisor may connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IngressTarget {
     /// A TCP port of the app on 127.0.0.1.
     Tcp(u16),
-    /// A Unix socket of the app: a file name in the socket folder.
+    /// A Unix socket of the app, given as a file name in the socket directory.
     Socket(String),
 }
 
-/// A destination with an address of its own inside the guest.
+/// A destination that has a dedicated address inside the guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Dependency {
-    /// The name that the app uses and the policy decides on.
+    /// The host name that the app uses and the policy matches.
     pub host: String,
-    /// Its port.
+    /// The destination port, which the relay also listens on.
     pub port: u16,
-    /// Where the relay listens for it, in 127.0.0.0/8.
+    /// The relay's listen address for this dependency, in 127.0.0.0/8.
     pub guest_ip: Ipv4Addr,
-    /// File name of its egress socket; `<host>_<port>.sock` if none.
+    /// File name of its egress socket. Defaults to `<host>_<port>.sock`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket: Option<String>,
 }
 
 impl Dependency {
-    /// The hello's target.
+    /// Returns the `host:port` target sent in the hello.
     #[must_use]
     pub fn target(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
 
-    /// Where the app reaches it.
+    /// Returns the address that the app connects to.
     #[must_use]
     pub fn listen_addr(&self) -> SocketAddrV4 {
         SocketAddrV4::new(self.guest_ip, self.port)
     }
 
-    /// The file name of its egress socket.
+    /// Returns the file name of its egress socket.
     #[must_use]
     pub fn socket_name(&self) -> String {
         self.socket.clone().unwrap_or_else(|| format!("{}_{}.sock", self.host, self.port))
@@ -72,19 +74,19 @@ impl Dependency {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EgressSocket {
-    /// Its file name in the folder of egress sockets.
+    /// The file name in the egress socket directory.
     pub name: String,
-    /// The dependency it leads to, as in a hello; none: it is the proxy.
+    /// The dependency's `host:port` target, or `None` for the general proxy socket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dependency: Option<String>,
 }
 
-/// All mistakes of a configuration, one a line.
+/// All validation errors of a configuration, displayed one per line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the configuration is not valid:\n  {}", .0.join("\n  "))]
+#[error("invalid configuration:\n  {}", .0.join("\n  "))]
 pub struct ConfigError(pub Vec<String>);
 
-/// Collects mistakes.
+/// Collects validation errors.
 #[derive(Debug, Default)]
 pub(crate) struct Diagnostics(Vec<String>);
 
@@ -100,20 +102,21 @@ impl Diagnostics {
     }
 }
 
-/// Letters, digits, '.', '-' and '_': nothing that could add a line to a hosts file or a field to a target.
+/// Returns whether `text` has only host name characters, so that it cannot inject a hosts file line
+/// or a target field.
 pub(crate) fn is_host_name(text: &str) -> bool {
     (1..=253).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))
 }
 
-/// One path segment that a hello can carry.
+/// Returns whether `text` is a single path segment that fits in a hello.
 pub(crate) fn is_socket_name(text: &str) -> bool {
     (1..=MAX_TARGET_LEN).contains(&text.len())
         && !matches!(text, "." | "..")
         && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
 }
 
-/// The boot token as 32 hex digits.
+/// Serde adapter that encodes the boot token as 32 hex digits.
 pub(crate) mod token_hex {
     use nova_proto::ids::BootToken;
     use serde::de::Error;
@@ -129,7 +132,7 @@ pub(crate) mod token_hex {
         parse(&text).ok_or_else(|| D::Error::custom("boot_token must be 32 hex digits"))
     }
 
-    /// The text never shows in an error: it is a secret.
+    /// Parses a token. The input is secret and must never appear in an error.
     pub(crate) fn parse(text: &str) -> Option<BootToken> {
         if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
@@ -151,7 +154,7 @@ mod tests {
         for bad in ["", "00", "+0000000000000000000000000000000", "0g000000000000000000000000000000", &"0".repeat(33)] {
             assert_eq!(token_hex::parse(bad), None, "{bad}");
         }
-        let token = token_hex::parse("000102030405060708090A0b0c0d0e0f").expect("valid");
+        let token = token_hex::parse("000102030405060708090A0b0c0d0e0f").unwrap();
         assert_eq!(token.0, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
     }
 

@@ -1,11 +1,14 @@
-//! What nova-init hands to the relay on its standard input, a Unix socket: descriptors that only root can make, then the
-//! configuration.
+//! The handover from nova-init to the relay: file descriptors that only root can create, followed
+//! by the configuration.
+//!
+//! Both are sent over the relay's standard input, which is a Unix socket.
 //!
 //! ```text
-//! ' ' + descriptors, at most BATCH a message ... | JSON | end
+//! (' ' + SCM_RIGHTS batch)* | JSON | EOF
 //! ```
 //!
-//! Each batch rides on a space, which JSON ignores, so without descriptors there is nothing but the JSON.
+//! Each batch is attached to a single space, which JSON ignores. Without descriptors the stream is
+//! plain JSON.
 
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::mem::MaybeUninit;
@@ -19,25 +22,22 @@ use rustix::net::{
 
 use crate::relay::config::RelayConfig;
 
-/// Descriptors in one message; the kernel takes 253.
+/// Descriptors per message. The kernel's limit is 253 (`SCM_MAX_FD`).
 const MAX_FDS_PER_MESSAGE: usize = 128;
-/// Longest configuration that is read, in bytes.
+/// Maximum configuration size, in bytes.
 const MAX_CONFIG_BYTES: usize = 1 << 20;
 
-/// What root made for the relay.
+/// File descriptors that nova-init creates as root for the relay.
 #[derive(Debug, Default)]
 pub struct RelayFds {
-    /// Listening, one for each of the configuration's `egress_sockets`.
+    /// One listener per entry of the configuration's `egress_sockets`.
     pub sockets: Vec<UnixListener>,
-    /// The device that the app's pings go to, if the configuration has `ping_from`.
+    /// The TUN device for the app's pings, if `ping_from` is configured.
     pub tun: Option<OwnedFd>,
 }
 
 impl RelayFds {
-    /// Sends all of it and the configuration, then ends.
-    ///
-    /// # Errors
-    /// When the relay ended.
+    /// Sends the descriptors and the configuration, then closes the stream.
     pub fn send(&self, mut stream: UnixStream, config: &[u8]) -> io::Result<()> {
         let sockets = self.sockets.iter().map(AsFd::as_fd);
         let fds: Vec<BorrowedFd<'_>> = sockets.chain(self.tun.as_ref().map(AsFd::as_fd)).collect();
@@ -50,15 +50,15 @@ impl RelayFds {
         stream.write_all(config)
     }
 
-    /// Tells what the descriptors are.
+    /// Assigns received descriptors to their roles.
     ///
     /// # Errors
-    /// When there are more or fewer than the configuration speaks of.
+    /// Fails if their number does not match the configuration.
     pub fn from_fds(config: &RelayConfig, descriptors: Vec<OwnedFd>) -> io::Result<Self> {
         let expected = config.egress_sockets.len() + usize::from(config.ping_from.is_some());
         if descriptors.len() != expected {
             let detail = format!(
-                "the configuration speaks of {expected} sockets and devices, but {} were handed over",
+                "the configuration requires {expected} file descriptors, but {} were received",
                 descriptors.len()
             );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, detail));
@@ -69,10 +69,11 @@ impl RelayFds {
     }
 }
 
-/// Reads to the end of `from`: the configuration's text, and the descriptors that came with it. What is no socket has none.
+/// Reads `fd` to EOF and returns the configuration and any attached descriptors. Falls back to
+/// `read(2)` if it is not a socket.
 ///
 /// # Errors
-/// When it breaks or is too long.
+/// Fails on an I/O error or if the configuration exceeds 1 MiB.
 pub fn receive(fd: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let (mut text, mut descriptors) = (Vec::new(), Vec::new());
     let mut buffer = vec![0; 64 * 1024];
@@ -91,7 +92,7 @@ pub fn receive(fd: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     }
 }
 
-/// Reads once, and keeps the descriptors that came with the bytes.
+/// Performs one `recvmsg(2)`, appending any received descriptors to `descriptors`.
 pub(crate) fn recv_with_fds(
     fd: BorrowedFd<'_>,
     buffer: &mut [u8],
@@ -113,33 +114,33 @@ mod tests {
     use super::*;
 
     fn listener(dir: &tempfile::TempDir, name: &str) -> UnixListener {
-        UnixListener::bind(dir.path().join(name)).expect("bound")
+        UnixListener::bind(dir.path().join(name)).unwrap()
     }
 
     #[test]
     fn receives_descriptors_in_order() {
-        let dir = tempfile::tempdir().expect("dir");
+        let dir = tempfile::tempdir().unwrap();
         let names: Vec<String> = (0..300).map(|number| number.to_string()).collect();
         let sockets = names.iter().map(|name| listener(&dir, name)).collect();
-        let (sender, receiver) = UnixStream::pair().expect("a pair");
+        let (sender, receiver) = UnixStream::pair().unwrap();
         let sent = std::thread::spawn(move || RelayFds { sockets, tun: None }.send(sender, b"{}"));
-        let (text, descriptors) = receive(receiver.as_fd()).expect("received");
-        sent.join().expect("no panic").expect("sent");
+        let (text, descriptors) = receive(receiver.as_fd()).unwrap();
+        sent.join().unwrap().unwrap();
         assert_eq!(text.trim_ascii(), b"{}");
         let received: Vec<String> = descriptors
             .into_iter()
-            .map(|fd| UnixListener::from(fd).local_addr().expect("an address"))
-            .map(|address| address.as_pathname().expect("a path").display().to_string())
+            .map(|fd| UnixListener::from(fd).local_addr().unwrap())
+            .map(|address| address.as_pathname().unwrap().display().to_string())
             .collect();
         assert_eq!(received, names.iter().map(|name| dir.path().join(name).display().to_string()).collect::<Vec<_>>());
     }
 
     #[test]
     fn reads_config_from_pipe() {
-        let (reader, mut writer) = io::pipe().expect("a pipe");
-        writer.write_all(b"{}").expect("written");
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(b"{}").unwrap();
         drop(writer);
-        let (text, descriptors) = receive(reader.as_fd()).expect("received");
+        let (text, descriptors) = receive(reader.as_fd()).unwrap();
         assert!(text == b"{}" && descriptors.is_empty());
     }
 }

@@ -1,5 +1,8 @@
-//! What runs inside a guest beside the app, and nothing else does: `nova-init` prepares the guest and supervises, `nova-relay` carries
-//! bytes between the app's sockets and the one link to the host, and `nova-shim` asks the node about the app's syscalls.
+//! The programs that run inside a guest alongside the app.
+//!
+//! `nova-init` prepares the guest and supervises its processes. `nova-relay` proxies between the
+//! app's sockets and the single link to the host. `nova-shim` forwards the app's syscalls to the
+//! node for a decision.
 //!
 //! ```text
 //!  app --HTTP_PROXY / SOCKS5--> 127.0.0.1:3128  \                      / host port 15001 (slot A)
@@ -9,11 +12,12 @@
 //!  app <------------------------ 127.0.0.1:8080  /                      \ guest port 15080 <-- supervisor
 //! ```
 //!
-//! The relay has no TLS, no policy, no HTTP parser and no secret but the boot token. It trusts neither the app nor what
-//! reaches it over the link: every wait for a peer has a deadline, every number a bound. Who is calling is never decided
-//! here; the host knows that from the link itself.
+//! The relay has no TLS, policy or HTTP parser, and holds no secret except the boot token. It
+//! trusts neither the app nor data from the link: every wait for a peer has a timeout, and every
+//! size and count is bounded. It never establishes identity, which the host derives from the link
+//! itself.
 //!
-//! Read `relay/mod.rs`, `relay/outbound.rs`, `relay/inbound.rs`, `relay/copy.rs`, then `init/mod.rs` and `shim/mod.rs`.
+//! Start reading at [`relay`], then [`init`] and [`shim`].
 
 pub mod config;
 pub mod handover;

@@ -1,12 +1,12 @@
-//! The log for people, of the programs that stay in a guest.
+//! Logging for the long-running guest programs.
 
-/// Writes it to standard error.
+/// Installs a `tracing` subscriber that writes to stderr.
 pub fn to_stderr() {
     tracing_subscriber::fmt()
         .with_max_level(tracing::Level::INFO)
         .with_writer(std::io::stderr)
         .with_ansi(false)
-        // A line that cannot be written is lost, and the program lives on.
+        // Drop a line that cannot be written instead of panicking.
         .log_internal_errors(false)
         .init();
 }

@@ -1,8 +1,6 @@
-//! The home of `unsafe` in this crate, beside `shim/sys`. Each block says which invariant it needs and who keeps it.
-#![allow(
-    unsafe_code,
-    reason = "tun devices, registered descriptors, priorities and a new option of sockets need it; see each block"
-)]
+//! Unsafe wrappers for TUN devices, scheduling, socket options and descriptor registration. The
+//! only other `unsafe` in this crate is in the shim's `sys` module.
+#![allow(unsafe_code, reason = "TUN ioctls, AsyncFd registration, scheduling and SO_PASSRIGHTS have no safe wrapper")]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -13,34 +11,31 @@ use nix::libc::{self, c_char, c_int, c_short, socklen_t};
 const PASS_RIGHTS: c_int = 83;
 
 nix::ioctl_write_ptr_bad!(
-    /// Of `linux/if_tun.h`: makes the descriptor that of a device.
+    /// `TUNSETIFF`: attaches the descriptor to a device.
     tun_set_iff,
     nix::request_code_write!(b'T', 202, size_of::<libc::c_int>()),
     libc::ifreq
 );
 nix::ioctl_write_int_bad!(
-    /// The one user, beside the machine's root, who may attach to the device.
+    /// `TUNSETOWNER`: sets the only user besides root that may attach to the device.
     tun_set_owner,
     nix::request_code_write!(b'T', 204, size_of::<libc::c_int>())
 );
 
-/// Lets this thread run before all ordinary ones, with the lowest real-time priority. It keeps that when it becomes another program;
-/// threads and processes that it starts are ordinary.
+/// Gives this thread the lowest `SCHED_FIFO` priority, ahead of all normal threads. The priority
+/// survives `execve` but is not inherited by new threads or processes.
 ///
-/// # Errors
-/// When it has neither this priority nor CAP_SYS_NICE, or its control group has no real-time budget.
+/// Fails if the thread has neither this priority nor `CAP_SYS_NICE`, or if its cgroup has no
+/// real-time budget.
 pub(crate) fn set_realtime_priority() -> io::Result<()> {
     let (policy, priority): (c_int, c_int) = (libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, 1);
-    // SAFETY: the kernel reads its `sched_param`, which is this one number.
+    // SAFETY: the kernel's `sched_param` is a single `int`, and `priority` outlives the call.
     let ret = unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const priority) };
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Makes the descriptor of `/dev/net/tun` that of a new tun device `name` without packet information. The device goes with
-/// the last descriptor.
-///
-/// # Errors
-/// When the caller may not, the name is too long or taken.
+/// Attaches `file`, an open `/dev/net/tun`, to a new TUN device without packet information. The
+/// device is removed when its last descriptor closes.
 pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::Result<()> {
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_TUN_EXCL;
     let mut request = libc::ifreq {
@@ -55,47 +50,48 @@ pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::
     for (dst, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *dst = c_char::from_ne_bytes([byte]);
     }
-    // SAFETY: the kernel reads and writes one `ifreq`, which is ours and whole; the name ends in zero, checked above.
+    // SAFETY: the pointer refers to a fully initialized `ifreq` that outlives the call. The length
+    // check above keeps the name NUL-terminated.
     unsafe { tun_set_iff(file.as_raw_fd(), &raw const request) }?;
     if let Some(owner) = owner {
-        // SAFETY: takes a number and touches no memory of ours.
+        // SAFETY: the ioctl takes an integer and accesses no user memory.
         unsafe { tun_set_owner(file.as_raw_fd(), owner.cast_signed()) }?;
     }
     Ok(())
 }
 
-/// Lets nobody pass descriptors over a Unix socket, nor over what it accepts from now on. Whoever reads bytes that come with a descriptor
-/// closes it, also if he never asked for it, and the sender can make that take as long as he likes. Kernels before 6.16 cannot refuse them.
+/// Disables `SCM_RIGHTS` on a Unix socket and on the connections it accepts from now on. Has no
+/// effect before Linux 6.16.
+///
+/// Reading bytes that carry a descriptor closes that descriptor even if it was not requested, and
+/// the sender can make the close block indefinitely.
 pub(crate) fn disable_fd_passing(socket: BorrowedFd<'_>) {
     set_pass_rights(socket, 0);
 }
 
-/// Takes that back, for this socket alone.
+/// Re-enables `SCM_RIGHTS` on this socket only.
 pub(crate) fn enable_fd_passing(socket: BorrowedFd<'_>) {
     set_pass_rights(socket, 1);
 }
 
 fn set_pass_rights(socket: BorrowedFd<'_>, value: c_int) {
     let (value, length): (*const c_int, socklen_t) = (&raw const value, 4);
-    // SAFETY: the kernel reads one number of this length, which lives until the call ends.
+    // SAFETY: `value` points to a `c_int` of the given length that outlives the call.
     let _ = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, PASS_RIGHTS, value.cast(), length) };
 }
 
-/// How much of what was written to a TCP connection its other end has not acknowledged yet.
+/// Returns the number of bytes written to a TCP socket that the peer has not yet acknowledged.
 pub(crate) fn unacked_bytes(socket: BorrowedFd<'_>) -> u32 {
     let mut bytes: c_int = 0;
-    // SAFETY: the kernel writes one number into a local that lives until the call returns. A failure leaves it as it is.
+    // SAFETY: `bytes` is valid for writes of one `c_int`. It stays zero on failure.
     let _ = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     bytes.unsigned_abs()
 }
 
-/// Registers a descriptor with the current runtime.
-///
-/// # Errors
-/// Those of epoll.
+/// Makes `fd` non-blocking and registers it with the current Tokio runtime.
 pub(crate) fn register(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
     rustix::io::ioctl_fionbio(fd.as_fd(), true)?;
-    // SAFETY: an `OwnedFd` names one open descriptor for as long as it lives, and the `AsyncFd` owns it for all of its own
-    // life: it cannot be closed or replaced underneath the registration.
+    // SAFETY: the `AsyncFd` owns the `OwnedFd` for its whole lifetime, so the descriptor cannot be
+    // closed or replaced while registered.
     unsafe { tokio::io::unix::AsyncFd::register(fd) }.map_err(io::Error::from)
 }

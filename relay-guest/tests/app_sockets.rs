@@ -1,4 +1,4 @@
-//! Sockets that the app serves on, and what the host hears when it does not.
+//! Tests ingress to the app's Unix sockets and the status that the relay reports to the host.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -18,26 +18,28 @@ fn distinguishes_denied_from_refused() {
     let socket = guest.path("app.sock");
     let dial_status = || HelloStatus::from_byte(guest.dial_target(HelloKind::Socket, "app.sock", TOKEN).0);
     assert_eq!(dial_status(), Some(HelloStatus::Refused), "the app has not started yet");
-    let app = UnixListener::bind(&socket).expect("bind");
+    let app = UnixListener::bind(&socket).unwrap();
     for (mode, expected) in [(0o000, HelloStatus::Denied), (0o660, HelloStatus::Ok)] {
-        fs::set_permissions(&socket, Permissions::from_mode(mode)).expect("chmod");
+        fs::set_permissions(&socket, Permissions::from_mode(mode)).unwrap();
         assert_eq!(dial_status(), Some(expected), "{mode:03o}");
     }
     drop(app);
-    // A program that another test starts just now may have it open for a moment.
-    eventually("the file that an app leaves is no app", || (dial_status() == Some(HelloStatus::Refused)).then_some(()));
-    fs::remove_file(&socket).expect("removed, as an app does it that starts again");
-    let _app = UnixListener::bind(&socket).expect("bind");
+    // A process forked by another test may briefly hold the listener open.
+    eventually("the stale socket to refuse connections", || {
+        (dial_status() == Some(HelloStatus::Refused)).then_some(())
+    });
+    fs::remove_file(&socket).unwrap();
+    let _app = UnixListener::bind(&socket).unwrap();
     assert_eq!(dial_status(), Some(HelloStatus::Ok));
 }
 
 #[test]
 #[ignore = "root: needs root"]
 fn sets_only_socket_supplementary_group() {
-    assert!(geteuid().is_root(), "this test needs root");
+    assert!(geteuid().is_root(), "this test requires root");
     let init = env!("CARGO_BIN_EXE_nova-init");
     let args = ["exec", "--uid=64001", "--group=64002", "--", "grep", "-E", "^(Uid|Gid|Groups):", "/proc/self/status"];
-    let output = Command::new(init).args(args).output().expect("it runs");
+    let output = Command::new(init).args(args).output().unwrap();
     let status = String::from_utf8_lossy(&output.stdout).replace('\t', " ");
     assert_eq!(status.lines().nth(2).map(str::trim), Some("Groups: 64002"), "{output:?}");
     assert!(status.starts_with("Uid: 64001 64001"), "{status}");

@@ -1,4 +1,4 @@
-//! The egress sockets: what a connection to each means to the supervisor.
+//! Tests the Unix sockets that the relay offers to the app for egress.
 
 use std::io::{IoSlice, Read, Write};
 use std::mem::MaybeUninit;
@@ -13,7 +13,7 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 
 use crate::common::{FIN, Guest, TIMEOUT, TOKEN, data_record, read_exact, read_to_end};
 
-/// A relay that was handed the proxy's socket and one of a dependency.
+/// Creates a guest with a proxy socket and a dependency socket.
 fn guest(framed: bool) -> Guest {
     let mut guest = Guest::new(framed, |config| {
         config.egress_sockets = vec![
@@ -21,14 +21,14 @@ fn guest(framed: bool) -> Guest {
             EgressSocket { name: "db.sock".into(), dependency: Some("db.t.nova:5432".into()) },
         ];
     });
-    let bind = |socket: &EgressSocket| UnixListener::bind(guest.path(&socket.name)).expect("bound");
+    let bind = |socket: &EgressSocket| UnixListener::bind(guest.path(&socket.name)).unwrap();
     guest.fds.sockets = guest.config.egress_sockets.iter().map(bind).collect();
     guest
 }
 
 fn dial(guest: &Guest, name: &str) -> UnixStream {
-    let stream = UnixStream::connect(guest.path(name)).expect("connected");
-    stream.set_read_timeout(Some(TIMEOUT)).expect("set");
+    let stream = UnixStream::connect(guest.path(name)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
@@ -43,12 +43,12 @@ fn hello_identifies_egress_socket() {
         let mut app = dial(&guest, name);
         let (hello, mut supervisor) = host.accept();
         assert_eq!((hello.kind, hello.target.as_str()), (kind, target));
-        app.write_all(b"ask").expect("written");
-        app.shutdown(Shutdown::Write).expect("half closed");
-        let expected = [&data_record(b"ask"), FIN].concat();
+        app.write_all(b"request").unwrap();
+        app.shutdown(Shutdown::Write).unwrap();
+        let expected = [&data_record(b"request"), FIN].concat();
         assert_eq!(read_exact(&supervisor, expected.len()), expected);
-        supervisor.write_all(&[&data_record(b"answer"), FIN].concat()).expect("written");
-        assert_eq!(read_to_end(&app), b"answer");
+        supervisor.write_all(&[&data_record(b"response"), FIN].concat()).unwrap();
+        assert_eq!(read_to_end(&app), b"response");
     }
 }
 
@@ -58,14 +58,14 @@ fn sockets_share_connection_limit() {
     guest.config.max_connections = 4;
     let mut host = guest.host(15001);
     guest.start();
-    // One of four is kept for the host.
+    // One of the four slots is reserved for the host.
     let mut open: Vec<_> = (0..3).map(|_| dial(&guest, "egress.sock")).collect();
     let mut relayed: Vec<_> = (0..3).map(|_| host.accept().1).collect();
     let mut queued = dial(&guest, "db.sock");
-    queued.set_read_timeout(Some(std::time::Duration::from_millis(300))).expect("set");
-    assert!(queued.read(&mut [0]).is_err(), "it waits");
+    queued.set_read_timeout(Some(std::time::Duration::from_millis(300))).unwrap();
+    assert!(queued.read(&mut [0]).is_err(), "the connection should be queued");
     drop((open.pop(), relayed.pop()));
-    assert_eq!(host.accept().0.kind, HelloKind::Dependency, "and has its turn");
+    assert_eq!(host.accept().0.kind, HelloKind::Dependency, "the queued connection should proceed");
 }
 
 #[test]
@@ -75,10 +75,10 @@ fn fails_to_start_with_missing_socket() {
     let output = guest.run_to_failure();
     assert!(!output.status.success());
     let message = String::from_utf8_lossy(&output.stderr);
-    assert!(message.contains("speaks of 2") && message.contains("1 were handed over"), "{message}");
+    assert!(message.contains("requires 2 file descriptors") && message.contains("1 were received"), "{message}");
 }
 
-/// Sends a byte that a descriptor comes with.
+/// Sends one byte with a file descriptor attached (`SCM_RIGHTS`).
 fn pass_descriptor(stream: &UnixStream) -> Result<usize, Errno> {
     let input = std::io::stdin();
     let descriptors = [input.as_fd()];
@@ -91,13 +91,14 @@ fn pass_descriptor(stream: &UnixStream) -> Result<usize, Errno> {
 #[test]
 #[ignore = "kernel: needs Linux 6.16"]
 fn rejects_descriptors_from_app() {
+    // The relay would have to close any descriptor that it received, and `close` can block.
     let mut guest = guest(true);
     let _host = guest.host(15001);
-    let app = UnixListener::bind(guest.path("app.sock")).expect("bound");
+    let app = UnixListener::bind(guest.path("app.sock")).unwrap();
     guest.start();
-    assert_eq!(pass_descriptor(&dial(&guest, "egress.sock")), Err(Errno::PERM), "SO_PASSRIGHTS needs Linux 6.16");
+    assert_eq!(pass_descriptor(&dial(&guest, "egress.sock")), Err(Errno::PERM), "SO_PASSRIGHTS requires Linux 6.16");
     let (status, _supervisor) = guest.dial_target(HelloKind::Socket, "app.sock", TOKEN);
     assert_eq!(status, 0);
-    let (accepted, _) = app.accept().expect("accepted");
+    let (accepted, _) = app.accept().unwrap();
     assert_eq!(pass_descriptor(&accepted), Err(Errno::PERM));
 }

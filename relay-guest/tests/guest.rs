@@ -1,4 +1,5 @@
-//! What an app finds in a guest that nova-init made: fixed dependencies, egress sockets, pings. The test is the host.
+//! Tests the network that `nova-init` sets up for an app: dependencies, egress sockets and ping.
+//! The test acts as the host.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -18,10 +19,10 @@ use tempfile::TempDir;
 use crate::common::{Host, TIMEOUT, free_port, read_exact, test_name};
 
 const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
-/// Nobody has it; the test answers for it.
+/// A documentation address (RFC 5737). The test replies to pings on its behalf.
 const REMOTE_IP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 const MAX_PAYLOAD_LEN: usize = 1472;
-/// Set in the copy of a test that runs in its guest.
+/// Environment variable that is set when the test binary is re-executed inside the guest.
 const APP_ENV: &str = "NOVA_TEST_APP";
 
 struct Guest {
@@ -31,7 +32,7 @@ struct Guest {
 
 impl Guest {
     fn new(command: &[&str]) -> Self {
-        let dir = tempfile::tempdir().expect("dir");
+        let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let config = json!({
             "workload": "x", "workload_ip": WORKLOAD, "boot_token": "a5".repeat(16),
@@ -53,32 +54,33 @@ impl Guest {
     }
 
     fn run(&self) -> Output {
-        fs::write(self.path("guest.json"), self.config.to_string()).expect("written");
-        fs::set_permissions(self.path("guest.json"), fs::Permissions::from_mode(0o600)).expect("chmod");
+        fs::write(self.path("guest.json"), self.config.to_string()).unwrap();
+        fs::set_permissions(self.path("guest.json"), fs::Permissions::from_mode(0o600)).unwrap();
         Command::new("unshare")
             .args(["-Urn", env!("CARGO_BIN_EXE_nova-init"), "--config"])
             .arg(self.path("guest.json"))
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .output()
-            .expect("unshare must start")
+            .expect("failed to run unshare")
     }
 }
 
-/// Answers each connection's first line with what its hello said, and tells of the hello and the line.
+/// Responds to the first line of each connection with the hello's target. Returns a channel of the
+/// received hellos and lines.
 fn spawn_line_responder(mut host: Host) -> mpsc::Receiver<(Hello, String)> {
     let (tx, received) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
             let (hello, stream) = host.accept();
             let mut line = String::new();
-            BufReader::new(&stream).read_line(&mut line).expect("a line");
+            BufReader::new(&stream).read_line(&mut line).unwrap();
             let body = format!("you reached {}\n", hello.target);
             let response = match line.starts_with("GET ") {
                 true => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()),
                 false => body,
             };
-            (&stream).write_all(response.as_bytes()).expect("written");
+            (&stream).write_all(response.as_bytes()).unwrap();
             if tx.send((hello, line)).is_err() {
                 return;
             }
@@ -106,7 +108,7 @@ fn routes_dependencies_on_shared_low_ports() {
     let output = guest.run();
     assert!(output.status.success(), "{output:?}");
     for target in ["db.t.nova:443", "other.t.nova:443", "mail.t.nova:25"] {
-        let (hello, line) = received.recv_timeout(TIMEOUT).expect("a connection");
+        let (hello, line) = received.recv_timeout(TIMEOUT).unwrap();
         assert_eq!((hello.kind, hello.target.as_str()), (HelloKind::Dependency, target));
         assert_eq!(line, format!("to {target}\n"));
         assert!(stdout_stderr(&output).0.contains(&format!("you reached {target}\n")), "{output:?}");
@@ -136,7 +138,7 @@ fn exposes_egress_sockets_in_read_only_dir() {
         ("mail.sock", HelloKind::Dependency, "mail.t.nova:25"),
     ] {
         assert!(stdout.contains(&format!("{dir}/{name} 666 socket\n")), "{stdout}");
-        let (hello, line) = received.recv_timeout(TIMEOUT).expect("a connection");
+        let (hello, line) = received.recv_timeout(TIMEOUT).unwrap();
         assert_eq!((hello.kind, hello.target.as_str()), (kind, target));
         assert_eq!(line, format!("GET /{name} HTTP/1.1\r\n"));
     }
@@ -147,7 +149,7 @@ fn exposes_egress_sockets_in_read_only_dir() {
 fn ingress_uses_non_loopback_source() {
     let addresses = [(Ipv4Addr::UNSPECIFIED, 8001), (WORKLOAD, 8002), (Ipv4Addr::LOCALHOST, 8003)];
     if std::env::var_os(APP_ENV).is_none() {
-        let test_binary = std::env::current_exe().expect("the test binary").display().to_string();
+        let test_binary = std::env::current_exe().unwrap().display().to_string();
         let mut guest = Guest::new(&[&test_binary, "--exact", &test_name(), "--include-ignored"]);
         guest.config["env"][APP_ENV] = "1".into();
         guest.config["ingress"] = addresses.iter().map(|(_, port)| json!({"tcp": port})).collect();
@@ -155,19 +157,23 @@ fn ingress_uses_non_loopback_source() {
         return assert!(output.status.success() && stdout_stderr(&output).0.contains("1 passed"), "{output:?}");
     }
     // Inside the guest, this process plays both the app and the host.
-    let link = PathBuf::from(std::env::var_os("DIR").expect("set")).join("guest_15080");
+    let link = PathBuf::from(std::env::var_os("DIR").unwrap()).join("guest_15080");
     for (ip, port) in addresses {
-        let app = TcpListener::bind((ip, port)).expect("bound");
-        let mut host = UnixStream::connect(&link).expect("the relay listens");
+        let app = TcpListener::bind((ip, port)).unwrap();
+        let mut host = UnixStream::connect(&link).unwrap();
         let hello = Hello { kind: HelloKind::Tcp, framed: false, token: [0xa5; 16], target: port.to_string() };
-        host.write_all(&hello.encode().expect("valid")).expect("written");
+        host.write_all(&hello.encode().unwrap()).unwrap();
         assert_eq!(read_exact(&host, 1), [0], "status for an app on {ip}");
-        assert_eq!(app.accept().expect("a caller").1.ip(), Ipv4Addr::new(192, 0, 0, 8));
+        assert_eq!(app.accept().unwrap().1.ip(), Ipv4Addr::new(192, 0, 0, 8));
     }
 }
 
 fn require_tun() {
-    fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun").expect("this test needs access to /dev/net/tun");
+    fs::OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open("/dev/net/tun")
+        .expect("this test requires access to /dev/net/tun");
 }
 
 fn guest_with_icmp(command: &[&str]) -> Guest {
@@ -176,7 +182,8 @@ fn guest_with_icmp(command: &[&str]) -> Guest {
     guest
 }
 
-/// Answers every ping, twice, and tells of each until the guest is gone.
+/// Replies twice to every echo request. Returns a channel of the requests, which closes when the
+/// guest exits.
 fn spawn_ping_responder(mut host: Host) -> mpsc::Receiver<Echo> {
     let (tx, received) = mpsc::channel();
     std::thread::spawn(move || {
@@ -184,9 +191,11 @@ fn spawn_ping_responder(mut host: Host) -> mpsc::Receiver<Echo> {
         assert_eq!((hello.kind, hello.target.as_str()), (HelloKind::Icmp, ""));
         let mut bytes = [0; MESSAGE_LEN];
         while stream.read_exact(&mut bytes).is_ok() {
-            let Ok(Message::Request(echo)) = Message::parse(bytes) else { panic!("no request: {bytes:?}") };
+            let Ok(Message::Request(echo)) = Message::parse(bytes) else {
+                panic!("expected an echo request: {bytes:?}")
+            };
             let reply = Message::Reply(echo).encode();
-            // Also one that nobody waits for.
+            // Also send a reply that matches no request.
             let unsolicited = Message::Reply(Echo { id: !echo.id, ..echo }).encode();
             let _ = stream.write_all(&[unsolicited, reply, reply].concat());
             let _ = tx.send(echo);
@@ -202,45 +211,51 @@ fn unprivileged_app_can_ping() {
         return run_ping_app();
     }
     require_tun();
-    let test_binary = std::env::current_exe().expect("the test binary").display().to_string();
+    let test_binary = std::env::current_exe().unwrap().display().to_string();
     let mut guest = guest_with_icmp(&[&test_binary, "--exact", &test_name(), "--include-ignored", "--nocapture"]);
     guest.config["env"][APP_ENV] = "1".into();
     let received = spawn_ping_responder(Host::bind(&guest.path("host_15001")));
     let output = guest.run();
     let (stdout, stderr) = stdout_stderr(&output);
-    assert!(output.status.success() && stdout.contains("the app saw all of it"), "{stdout}\n{stderr}");
+    assert!(output.status.success() && stdout.contains("app checks passed"), "{stdout}\n{stderr}");
     let echoes: Vec<Echo> = received.iter().collect();
     let sequences: Vec<u16> = echoes.iter().map(|echo| echo.sequence).collect();
     assert_eq!(sequences, [1, 2, 3, 4, 5, 7], "{echoes:?}");
     assert!(echoes.iter().all(|echo| echo.destination == REMOTE_IP), "{echoes:?}");
-    assert!(stderr.contains("fragment="), "what is dropped is counted: {stderr}");
+    assert!(stderr.contains("fragment="), "dropped packets should be counted: {stderr}");
 }
 
-/// The app of the test above: everything that it does goes on in the guest.
+/// Runs inside the guest as the app of `unprivileged_app_can_ping`.
 fn run_ping_app() {
-    let ping = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::ICMPV4)).expect("a ping socket");
-    ping.set_read_timeout(Some(TIMEOUT)).expect("set");
+    let ping = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::ICMPV4)).unwrap();
+    ping.set_read_timeout(Some(TIMEOUT)).unwrap();
     for (sequence, size) in (1..).zip([56, 0, 1, 1400, MAX_PAYLOAD_LEN]) {
         let payload: Vec<u8> = (0..size).map(|index| (index % 251) as u8).collect();
         send_icmp(&ping, REMOTE_IP, 8, sequence, &payload);
         assert_eq!(receive_reply(&ping), (REMOTE_IP, sequence, payload), "{size} bytes");
     }
-    // The kernel makes two packets of it, and the relay takes neither: the next answer is that to the next ping.
+    // The kernel fragments this packet and the relay drops both fragments, so the next reply is for
+    // sequence 7.
     send_icmp(&ping, REMOTE_IP, 8, 6, &[0; MAX_PAYLOAD_LEN + 1]);
     send_icmp(&ping, REMOTE_IP, 8, 7, b"next");
-    assert_eq!(receive_reply(&ping), (REMOTE_IP, 7, b"next".to_vec()), "an answer to fragments, or a second one");
+    assert_eq!(
+        receive_reply(&ping),
+        (REMOTE_IP, 7, b"next".to_vec()),
+        "unexpected reply to a fragment, or duplicate reply"
+    );
     send_icmp(&ping, WORKLOAD, 8, 8, b"myself");
-    assert_eq!(receive_reply(&ping), (WORKLOAD, 8, b"myself".to_vec()), "the guest's own kernel answers");
-    ping.send_to(&[13, 0, 0, 0, 0, 0, 0, 0], &sock_addr(REMOTE_IP, 0)).expect_err("another type than echo");
+    assert_eq!(receive_reply(&ping), (WORKLOAD, 8, b"myself".to_vec()), "the guest kernel should reply locally");
+    ping.send_to(&[13, 0, 0, 0, 0, 0, 0, 0], &sock_addr(REMOTE_IP, 0))
+        .expect_err("ICMP types other than echo should be rejected");
 
-    Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)).expect_err("a raw socket");
-    TcpStream::connect_timeout(&(REMOTE_IP, 80).into(), TIMEOUT).expect_err("TCP has no way out");
-    let udp = UdpSocket::bind("0.0.0.0:0").expect("bound");
-    udp.send_to(b"x", (REMOTE_IP, 53)).expect_err("UDP has no way out");
-    udp.connect((REMOTE_IP, 1025)).expect("ping of iputils looks for its source like this");
-    assert_eq!(udp.local_addr().expect("an address").ip(), WORKLOAD);
-    udp.send(b"x").expect("taken by the relay, which drops it");
-    println!("the app saw all of it");
+    Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)).expect_err("raw sockets should be denied");
+    TcpStream::connect_timeout(&(REMOTE_IP, 80).into(), TIMEOUT).expect_err("direct TCP should fail");
+    let udp = UdpSocket::bind("0.0.0.0:0").unwrap();
+    udp.send_to(b"x", (REMOTE_IP, 53)).expect_err("direct UDP should fail");
+    udp.connect((REMOTE_IP, 1025)).expect("iputils ping connects a UDP socket to find its source address");
+    assert_eq!(udp.local_addr().unwrap().ip(), WORKLOAD);
+    udp.send(b"x").expect("the relay should accept and drop the datagram");
+    println!("app checks passed");
 }
 
 fn sock_addr(address: Ipv4Addr, port: u16) -> SockAddr {
@@ -249,15 +264,15 @@ fn sock_addr(address: Ipv4Addr, port: u16) -> SockAddr {
 
 fn send_icmp(ping: &Socket, address: Ipv4Addr, kind: u8, sequence: u16, payload: &[u8]) {
     let [high, low] = sequence.to_be_bytes();
-    ping.send_to(&[&[kind, 0, 0, 0, 0, 0, high, low], payload].concat(), &sock_addr(address, 0)).expect("sent");
+    ping.send_to(&[&[kind, 0, 0, 0, 0, 0, high, low], payload].concat(), &sock_addr(address, 0)).unwrap();
 }
 
 fn receive_reply(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
-    let peer = ping.peek_sender().expect("an answer").as_socket().expect("an address").ip();
+    let peer = ping.peek_sender().unwrap().as_socket().unwrap().ip();
     let IpAddr::V4(peer) = peer else { panic!("{peer}") };
     let mut message = vec![0; 2048];
-    let length = ping.read(&mut message).expect("an answer");
-    assert_eq!(message[..2], [0, 0], "an echo reply");
+    let length = ping.read(&mut message).unwrap();
+    assert_eq!(message[..2], [0, 0], "expected an echo reply");
     (peer, u16::from_be_bytes([message[6], message[7]]), message[8..length].to_vec())
 }
 
@@ -266,8 +281,9 @@ fn receive_reply(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
 fn system_ping_works_in_guest() {
     Command::new("ping").arg("-V").output().expect("ping is not on PATH: run `cargo xtask test --ci`");
     require_tun();
-    // A copy has no file capabilities, with which no program starts in a guest.
-    // All three at once: after its last ping it waits no longer than its interval once it has had an answer.
+    // Copy the binary to strip its file capabilities, which would make `execve` fail in a guest.
+    // All three requests are sent at once (`-l 3`) with a long interval, because once it has a
+    // reply, ping waits at most one interval after its last request.
     let script = "cp \"$(command -v ping)\" \"$DIR\" && exec \"$DIR/ping\" -c 3 -l 3 -i 20 -W 20 -s 1400 198.51.100.7";
     let guest = guest_with_icmp(&["/bin/sh", "-c", script]);
     let received = spawn_ping_responder(Host::bind(&guest.path("host_15001")));
@@ -281,14 +297,14 @@ fn system_ping_works_in_guest() {
 #[ignore = "root: needs /dev/net/tun"]
 fn reports_missing_tun_device() {
     let guest = guest_with_icmp(&["/bin/true"]);
-    fs::write(guest.path("guest.json"), guest.config.to_string()).expect("written");
-    fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).expect("chmod");
+    fs::write(guest.path("guest.json"), guest.config.to_string()).unwrap();
+    fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).unwrap();
     let hide_tun = "mount -t tmpfs none /dev/net && exec \"$0\" --config \"$1\"";
     let output = Command::new("unshare")
         .args(["-Urnm", "sh", "-c", hide_tun, env!("CARGO_BIN_EXE_nova-init")])
         .arg(guest.path("guest.json"))
         .output()
-        .expect("unshare must start");
+        .expect("failed to run unshare");
     let (_, stderr) = stdout_stderr(&output);
     assert_eq!(output.status.code(), Some(78), "{stderr}");
     assert!(stderr.contains("CONFIG_TUN") && stderr.contains("icmp to false"), "{stderr}");

@@ -1,4 +1,4 @@
-//! nova-init as a process guest, in a user and network namespace of its own.
+//! Tests `nova-init` as a process guest in its own user and network namespaces.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::common::{TIMEOUT, TOKEN, eventually, free_port, test_name};
 
-/// Set in the copy of a test that is the app of its guest.
+/// Environment variable that is set when the test binary is re-executed as the guest's app.
 const APP_ENV: &str = "NOVA_TEST_APP";
 
 struct Guest {
@@ -25,7 +25,7 @@ struct Guest {
 
 impl Guest {
     fn new(script: &str) -> Self {
-        let dir = tempfile::tempdir().expect("dir");
+        let dir = tempfile::tempdir().unwrap();
         let guest = Self { dir };
         let config = serde_json::json!({
             "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
@@ -35,8 +35,8 @@ impl Guest {
             "hosts_file": guest.path("hosts"), "relay": env!("CARGO_BIN_EXE_nova-relay"),
             "command": ["/bin/sh", "-c", script], "env": {"DIR": guest.dir.path()}, "ready_timeout_s": 60,
         });
-        fs::write(guest.path("guest.json"), config.to_string()).expect("write");
-        fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).expect("chmod");
+        fs::write(guest.path("guest.json"), config.to_string()).unwrap();
+        fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).unwrap();
         guest
     }
 
@@ -44,11 +44,11 @@ impl Guest {
         self.dir.path().join(name)
     }
 
-    /// Writes something else into the configuration.
+    /// Replaces `from` with `to` in the configuration file.
     fn edit_config(&self, from: &str, to: &str) {
-        let config = fs::read_to_string(self.path("guest.json")).expect("read");
+        let config = fs::read_to_string(self.path("guest.json")).unwrap();
         assert!(config.contains(from), "{from}");
-        fs::write(self.path("guest.json"), config.replace(from, to)).expect("write");
+        fs::write(self.path("guest.json"), config.replace(from, to)).unwrap();
     }
 
     fn start(&self) -> Child {
@@ -58,11 +58,11 @@ impl Guest {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .expect("unshare must start")
+            .expect("failed to run unshare")
     }
 
     fn run(&self) -> Output {
-        self.start().wait_with_output().expect("output")
+        self.start().wait_with_output().unwrap()
     }
 }
 
@@ -74,7 +74,7 @@ fn read_complete(path: &Path) -> Option<String> {
 #[ignore = "userns: needs user namespaces"]
 fn rejects_world_readable_config() {
     let guest = Guest::new("exit 0");
-    fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o644)).expect("chmod");
+    fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o644)).unwrap();
     let output = guest.run();
     assert_eq!(output.status.code(), Some(78));
     assert!(String::from_utf8_lossy(&output.stderr).contains("chmod 0600"), "{output:?}");
@@ -88,7 +88,7 @@ fn rejects_extra_network_interface() {
         .args(["-Urn", "sh", "-c", "ip link add v0 type veth peer name v1 && exec \"$0\" --config \"$1\""])
         .args([Path::new(env!("CARGO_BIN_EXE_nova-init")), &guest.path("guest.json")])
         .output()
-        .expect("unshare must start");
+        .expect("failed to run unshare");
     assert_eq!(output.status.code(), Some(78), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("network interface v"), "{output:?}");
     assert!(!guest.path("started").exists());
@@ -127,10 +127,10 @@ fn sets_up_unprivileged_app_environment() {
         "127.0.1.1 db.t.nova",
         "\n/dev/null\n",
     ] {
-        assert!(stdout.contains(expected), "{expected} is missing in {stdout}");
+        assert!(stdout.contains(expected), "{expected} is missing from {stdout}");
     }
     assert!(!stdout.contains("a5a5a5"), "the token must not reach the app: {stdout}");
-    let mode = fs::metadata(guest.path("hosts")).expect("hosts").permissions().mode();
+    let mode = fs::metadata(guest.path("hosts")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644);
 }
 
@@ -141,7 +141,7 @@ fn applies_env_only_to_app() {
     guest.edit_config(r#""env":{"#, r#""env":{"LD_PRELOAD":"/no/such/library","#);
     let output = guest.run();
     let loader_errors = String::from_utf8_lossy(&output.stderr).matches("/no/such/library").count();
-    assert_eq!(loader_errors, 1, "each program that would load it says so: {output:?}");
+    assert_eq!(loader_errors, 1, "only the app should try to preload the library: {output:?}");
 }
 
 #[test]
@@ -149,9 +149,10 @@ fn applies_env_only_to_app() {
 fn warns_of_dependency_port_conflict() {
     let guest = Guest::new("exit 0");
     let warns_of_conflict = || {
-        String::from_utf8_lossy(&guest.run().stderr).contains("port 443 is the app's and that of dependency db.t.nova")
+        String::from_utf8_lossy(&guest.run().stderr)
+            .contains("port 443 is used by both the app and dependency db.t.nova")
     };
-    assert!(!warns_of_conflict(), "it has another one");
+    assert!(!warns_of_conflict(), "different ports should not cause a warning");
     guest.edit_config(r#"{"tcp":80}"#, r#"{"tcp":443}"#);
     assert!(warns_of_conflict());
 }
@@ -159,7 +160,7 @@ fn warns_of_dependency_port_conflict() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn app_cannot_inspect_relay() {
-    // The app has the relay's user here, the worst case; in a microVM it has another one.
+    // Worst case: the app runs as the same user as the relay. In a microVM their users differ.
     let guest = Guest::new(
         "for pid in $(cat /proc/$PPID/task/$PPID/children); do
            [ $pid = $$ ] && continue
@@ -169,7 +170,7 @@ fn app_cannot_inspect_relay() {
     );
     let output = guest.run();
     let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(stdout.contains("nova-relay"), "the relay must be there to be looked at: {output:?}");
+    assert!(stdout.contains("nova-relay"), "the app should have found the relay process: {output:?}");
     assert!(!stdout.contains("READ") && !stdout.contains("a5a5a5"), "{output:?}");
 }
 
@@ -197,7 +198,7 @@ fn exits_when_relay_dies() {
     );
     let output = guest.run();
     assert_eq!(output.status.code(), Some(70));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("relay ended with code 137"), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("relay exited with code 137"), "{output:?}");
 }
 
 #[test]
@@ -207,22 +208,24 @@ fn kills_escaped_app_when_relay_dies() {
         leave_group_and_kill_relay();
     }
     let test = test_name();
-    let test_binary = std::env::current_exe().expect("the test binary");
-    let guest =
-        Guest::new(&format!("{APP_ENV}=1 exec '{}' --exact {test} --include-ignored --nocapture", test_binary.display()));
+    let test_binary = std::env::current_exe().unwrap();
+    let guest = Guest::new(&format!(
+        "{APP_ENV}=1 exec '{}' --exact {test} --include-ignored --nocapture",
+        test_binary.display()
+    ));
     let output = guest.run();
     assert_eq!(output.status.code(), Some(70), "{output:?}");
-    assert!(!guest.path("asked").exists(), "it had time to take the relay's place");
-    assert!(!guest.path("late").exists(), "it ended by itself");
+    assert!(!guest.path("asked").exists(), "the app was given time to impersonate the relay");
+    assert!(!guest.path("late").exists(), "the app was not killed");
 }
 
 fn leave_group_and_kill_relay() -> ! {
-    let parent_group = getpgid(Some(Pid::parent())).expect("a group");
-    setpgid(Pid::this(), parent_group).expect("joined");
+    let parent_group = getpgid(Some(Pid::parent())).unwrap();
+    setpgid(Pid::this(), parent_group).unwrap();
     let script = "trap 'echo > $DIR/asked' TERM
         for pid in $(cat /proc/$PPID/task/$PPID/children); do [ $pid = $$ ] || kill -9 $pid; done
         sleep 30 & wait; echo > $DIR/late";
-    unreachable!("no shell: {}", Command::new("/bin/sh").args(["-c", script]).exec())
+    unreachable!("failed to exec /bin/sh: {}", Command::new("/bin/sh").args(["-c", script]).exec())
 }
 
 #[test]
@@ -231,9 +234,9 @@ fn stops_app_before_relay_on_sigterm() {
     let guest =
         Guest::new("trap 'test -S $DIR/guest_15080 && exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
-    eventually("the app runs", || read_complete(&guest.path("pid")));
-    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM).expect("kill");
-    let output = child.wait_with_output().expect("output");
+    eventually("the app to start", || read_complete(&guest.path("pid")));
+    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM).unwrap();
+    let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(7), "{output:?}");
 }
 
@@ -242,23 +245,24 @@ fn stops_app_before_relay_on_sigterm() {
 fn stop_request_requires_boot_token() {
     let guest = Guest::new("trap 'exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
-    eventually("the app runs", || read_complete(&guest.path("pid")));
+    eventually("the app to start", || read_complete(&guest.path("pid")));
     let send_hello = |kind, token| {
-        let hello = Hello { kind, framed: false, token, target: String::new() }.encode().expect("valid");
-        // Whoever says nothing for 2 s is not heard any more, as on a busy machine.
-        eventually("an answer", || {
-            let mut agent = UnixStream::connect(guest.path(&format!("guest_{STOP_PORT}"))).expect("it listens");
-            agent.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+        let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
+        // Retry, because `nova-init` drops a client that stays silent for 2 s, which can happen on
+        // a loaded machine.
+        eventually("a status byte", || {
+            let mut agent = UnixStream::connect(guest.path(&format!("guest_{STOP_PORT}"))).unwrap();
+            agent.set_read_timeout(Some(TIMEOUT)).unwrap();
             let mut status = [0];
             agent.write_all(&hello).and_then(|()| agent.read_exact(&mut status)).ok()?;
             Some(HelloStatus::from_byte(status[0]))
         })
     };
-    // Whoever is refused has ended nothing, or the next one would not be heard.
+    // A denied request must not stop the guest, or the later requests would get no response.
     assert_eq!(send_hello(HelloKind::Stop, [1; 16]), Some(HelloStatus::Denied));
     assert_eq!(send_hello(HelloKind::Presence, TOKEN), Some(HelloStatus::Denied));
     assert_eq!(send_hello(HelloKind::Stop, TOKEN), Some(HelloStatus::Ok));
-    let output = child.wait_with_output().expect("output");
+    let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(7), "{output:?}");
 }
 
@@ -270,6 +274,6 @@ fn kills_orphans_on_exit() {
                             until [ -s $DIR/orphan ]; do sleep 0.02; done; exit 3",
     );
     assert_eq!(guest.run().status.code(), Some(3));
-    let orphan = read_complete(&guest.path("orphan")).expect("pid");
-    eventually("the orphan ends", || (!Path::new(&format!("/proc/{}", orphan.trim())).exists()).then_some(()));
+    let orphan = read_complete(&guest.path("orphan")).unwrap();
+    eventually("the orphan to exit", || (!Path::new(&format!("/proc/{}", orphan.trim())).exists()).then_some(()));
 }

@@ -1,4 +1,4 @@
-//! Integration tests of the guest programs.
+//! Integration tests for `nova-init`, `nova-relay` and `nova-shim`.
 
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 

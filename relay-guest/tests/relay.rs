@@ -1,4 +1,4 @@
-//! The relay as a process, seen from its host and from its app.
+//! Black-box tests of the `nova-relay` process from the host side and the app side.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -9,10 +9,10 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind};
 use nova_relay::config::IngressTarget;
 
-use crate::common::{FIN, Guest, TIMEOUT, RST, TOKEN, data_record, eventually, free_port, read_exact, read_to_end};
+use crate::common::{FIN, Guest, RST, TIMEOUT, TOKEN, data_record, eventually, free_port, read_exact, read_to_end};
 
 fn reset_on_close(stream: &TcpStream) {
-    socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO)).expect("linger");
+    socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO)).unwrap();
 }
 
 #[test]
@@ -23,14 +23,16 @@ fn denies_wrong_token() {
         assert_eq!(status, 3);
         assert_eq!(read_to_end(stream), b"");
     }
-    guest.app.set_nonblocking(true).expect("nonblocking");
-    assert_eq!(guest.app.accept().expect_err("the app saw nothing").kind(), ErrorKind::WouldBlock);
+    guest.app.set_nonblocking(true).unwrap();
+    assert_eq!(guest.app.accept().expect_err("the app should not have been dialed").kind(), ErrorKind::WouldBlock);
 }
 
 #[test]
 fn denies_guest_only_hello_kinds() {
     let (guest, _host) = Guest::started(true);
-    for (kind, target) in [(HelloKind::Proxy, ""), (HelloKind::Dependency, "a:1"), (HelloKind::Presence, ""), (HelloKind::Icmp, "")] {
+    for (kind, target) in
+        [(HelloKind::Proxy, ""), (HelloKind::Dependency, "a:1"), (HelloKind::Presence, ""), (HelloKind::Icmp, "")]
+    {
         assert_eq!(guest.dial_target(kind, target, TOKEN).0, 3, "{kind:?}");
     }
 }
@@ -59,14 +61,14 @@ fn reports_refused_connection() {
 
 #[test]
 fn reports_connect_timeout() {
-    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("socket");
-    socket.bind(&std::net::SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).expect("bind");
-    socket.listen(0).expect("listen");
-    let address = socket.local_addr().expect("address").as_socket().expect("address");
-    // Whoever finds no room in the queue goes on asking, so it stays full.
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    socket.bind(&std::net::SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+    socket.listen(0).unwrap();
+    let address = socket.local_addr().unwrap().as_socket().unwrap();
+    // Connections that overflow the backlog keep retransmitting their SYN, so it stays full.
     let dial = |_| {
-        let client = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("socket");
-        client.set_nonblocking(true).expect("nonblocking");
+        let client = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        client.set_nonblocking(true).unwrap();
         let _ = client.connect(&address.into());
         client
     };
@@ -79,7 +81,7 @@ fn reports_connect_timeout() {
 #[test]
 fn closes_silently_on_malformed_hello() {
     let (guest, _host) = Guest::started(true);
-    let valid = Hello { kind: HelloKind::Tcp, framed: true, token: TOKEN, target: "80".into() }.encode().expect("valid");
+    let valid = Hello { kind: HelloKind::Tcp, framed: true, token: TOKEN, target: "80".into() }.encode().unwrap();
     let corrupt = |index: usize, byte: u8| {
         let mut bytes = valid.clone();
         bytes[index] = byte;
@@ -87,9 +89,10 @@ fn closes_silently_on_malformed_hello() {
     };
     for hello in [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(), corrupt(4, 9), corrupt(6, 0x80), corrupt(24, b'\n')] {
         let mut stream = guest.dial();
-        stream.write_all(&hello).expect("write");
+        stream.write_all(&hello).unwrap();
         let mut response = Vec::new();
-        // A close with unread bytes is a reset on a Unix socket; both are fine, an answer is not.
+        // Closing a Unix socket with unread data causes a reset. EOF and reset are both acceptable;
+        // a response is not.
         let _ = stream.read_to_end(&mut response);
         assert_eq!(response, b"", "{hello:?}");
     }
@@ -101,24 +104,24 @@ fn times_out_incomplete_hello() {
     let start = Instant::now();
     let mut streams: Vec<_> = (0..20).map(|_| guest.dial()).collect();
     for (index, stream) in streams.iter_mut().enumerate() {
-        stream.write_all(&b"NOVR\x01\x10"[..index % 6]).expect("write");
+        stream.write_all(&b"NOVR\x01\x10"[..index % 6]).unwrap();
     }
     for stream in streams {
         assert_eq!(read_to_end(stream), b"");
     }
-    assert!(start.elapsed() < TIMEOUT, "one after the other: {:?}", start.elapsed());
+    assert!(start.elapsed() < TIMEOUT, "hello timeouts should run concurrently: {:?}", start.elapsed());
 }
 
 #[test]
 fn resets_app_without_supervisor() {
     let mut guest = Guest::new(true, |_| ());
     guest.start();
-    // It may come before we have looked at the connection.
+    // The reset may arrive before `connect` returns.
     let read = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port)).and_then(|mut app| {
         app.set_read_timeout(Some(TIMEOUT))?;
         app.read(&mut [0; 1])
     });
-    assert_eq!(read.expect_err("reset").kind(), ErrorKind::ConnectionReset);
+    assert_eq!(read.unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]
@@ -135,7 +138,7 @@ fn sends_exact_hello_bytes() {
         let target = format!("db.t.nova:{port}");
         let _app = guest.dial_app_side(Ipv4Addr::new(127, 0, 1, 1), port);
         let (dependency, _open) = host.accept_bytes(HEADER_LEN + target.len());
-        let len = u8::try_from(target.len()).expect("short");
+        let len = u8::try_from(target.len()).unwrap();
         assert_eq!(dependency, [&b"NOVR\x01\x02"[..], &[flags, len], &TOKEN, target.as_bytes()].concat());
     }
 }
@@ -144,15 +147,15 @@ fn sends_exact_hello_bytes() {
 fn relays_server_first_protocols() {
     let (guest, mut host) = Guest::started(true);
     let (app, mut supervisor) = guest.egress(&mut host);
-    supervisor.write_all(&data_record(b"220 hello\r\n")).expect("write");
+    supervisor.write_all(&data_record(b"220 hello\r\n")).unwrap();
     assert_eq!(read_exact(&app, 11), b"220 hello\r\n");
     let (supervisor, mut app) = guest.ingress();
-    app.write_all(b"220 hello\r\n").expect("write");
+    app.write_all(b"220 hello\r\n").unwrap();
     assert_eq!(read_exact(&supervisor, 14), data_record(b"220 hello\r\n"));
 
     let (guest, mut host) = Guest::started(false);
     let (app, mut supervisor) = guest.egress(&mut host);
-    supervisor.write_all(b"220").expect("write");
+    supervisor.write_all(b"220").unwrap();
     assert_eq!(read_exact(&app, 3), b"220");
 }
 
@@ -160,39 +163,39 @@ fn relays_server_first_protocols() {
 fn propagates_half_close_framed() {
     let (guest, mut host) = Guest::started(true);
     let (mut app, mut supervisor) = guest.egress(&mut host);
-    app.write_all(b"ask").expect("write");
-    app.shutdown(Shutdown::Write).expect("shutdown");
-    assert_eq!(read_exact(&supervisor, 9), [&data_record(b"ask"), FIN].concat());
-    supervisor.write_all(&[&data_record(b"answer"), FIN].concat()).expect("write");
-    assert_eq!(read_to_end(&app), b"answer");
+    app.write_all(b"req").unwrap();
+    app.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(read_exact(&supervisor, 9), [&data_record(b"req"), FIN].concat());
+    supervisor.write_all(&[&data_record(b"resp"), FIN].concat()).unwrap();
+    assert_eq!(read_to_end(&app), b"resp");
     assert_eq!(read_to_end(&supervisor), b"");
 
     let (mut supervisor, mut app) = guest.ingress();
-    supervisor.write_all(&[&data_record(b"ask"), FIN].concat()).expect("write");
-    assert_eq!(read_to_end(&app), b"ask");
-    app.write_all(b"answer").expect("write");
+    supervisor.write_all(&[&data_record(b"req"), FIN].concat()).unwrap();
+    assert_eq!(read_to_end(&app), b"req");
+    app.write_all(b"resp").unwrap();
     drop(app);
-    assert_eq!(read_to_end(&supervisor), [&data_record(b"answer"), FIN].concat());
+    assert_eq!(read_to_end(&supervisor), [&data_record(b"resp"), FIN].concat());
 }
 
 #[test]
 fn propagates_half_close_unframed() {
     let (guest, mut host) = Guest::started(false);
     let (mut app, mut supervisor) = guest.egress(&mut host);
-    app.write_all(b"ask").expect("write");
-    app.shutdown(Shutdown::Write).expect("shutdown");
-    assert_eq!(read_to_end(&supervisor), b"ask");
-    supervisor.write_all(b"answer").expect("write");
+    app.write_all(b"req").unwrap();
+    app.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(read_to_end(&supervisor), b"req");
+    supervisor.write_all(b"resp").unwrap();
     drop(supervisor);
-    assert_eq!(read_to_end(&app), b"answer");
+    assert_eq!(read_to_end(&app), b"resp");
 
     let (mut supervisor, mut app) = guest.ingress();
-    supervisor.write_all(b"ask").expect("write");
-    supervisor.shutdown(Shutdown::Write).expect("shutdown");
-    assert_eq!(read_to_end(&app), b"ask");
-    app.write_all(b"answer").expect("write");
+    supervisor.write_all(b"req").unwrap();
+    supervisor.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(read_to_end(&app), b"req");
+    app.write_all(b"resp").unwrap();
     drop(app);
-    assert_eq!(read_to_end(&supervisor), b"answer");
+    assert_eq!(read_to_end(&supervisor), b"resp");
 }
 
 #[test]
@@ -205,9 +208,9 @@ fn propagates_reset_as_reset() {
 
     for final_bytes in [RST, b"", b"\x07\x00\x00", b"\x00\x00"] {
         let (mut supervisor, app) = guest.ingress();
-        supervisor.write_all(final_bytes).expect("write");
+        supervisor.write_all(final_bytes).unwrap();
         drop(supervisor);
-        let error = (&app).read(&mut [0; 1]).expect_err("the app must not read an end");
+        let error = (&app).read(&mut [0; 1]).expect_err("the app must not see a clean EOF");
         assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{final_bytes:?}");
     }
 }
@@ -224,16 +227,16 @@ fn relays_large_bodies_full_duplex() {
         };
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                (&app).write_all(&body).expect("write");
-                app.shutdown(Shutdown::Write).expect("shutdown");
+                (&app).write_all(&body).unwrap();
+                app.shutdown(Shutdown::Write).unwrap();
             });
             scope.spawn(|| {
-                (&supervisor).write_all(&wire).expect("write");
-                supervisor.shutdown(Shutdown::Write).expect("shutdown");
+                (&supervisor).write_all(&wire).unwrap();
+                supervisor.shutdown(Shutdown::Write).unwrap();
             });
             let received = scope.spawn(|| read_to_end(&supervisor));
             assert!(read_to_end(&app) == body, "host to app, framed {framed}");
-            let received = received.join().expect("thread");
+            let received = received.join().unwrap();
             let received = if framed { decode_records(&received) } else { received };
             assert!(received == body, "app to host, framed {framed}");
         });
@@ -254,38 +257,41 @@ fn decode_records(mut wire: &[u8]) -> Vec<u8> {
 #[test]
 fn dials_ingress_socket_by_name() {
     let (guest, _host) = Guest::started(true);
-    let app = UnixListener::bind(guest.path("app.sock")).expect("bind");
+    let app = UnixListener::bind(guest.path("app.sock")).unwrap();
     let (status, mut supervisor) = guest.dial_target(HelloKind::Socket, "app.sock", TOKEN);
     assert_eq!(status, 0);
-    let (stream, _) = app.accept().expect("accept");
-    supervisor.write_all(&[&data_record(b"hi"), FIN].concat()).expect("write");
+    let (stream, _) = app.accept().unwrap();
+    supervisor.write_all(&[&data_record(b"hi"), FIN].concat()).unwrap();
     assert_eq!(read_to_end(stream), b"hi");
 }
 
 #[test]
 fn queues_egress_without_starving_ingress() {
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("limit");
-    setrlimit(Resource::RLIMIT_NOFILE, hard.min(4096), hard).expect("limit");
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard.min(4096), hard).unwrap();
     let mut guest = Guest::new(true, |config| config.max_connections = 200);
     let mut host = guest.host(15001);
     guest.start();
     let (_presence, _open) = host.accept_bytes(HEADER_LEN);
 
     let mut apps: Vec<TcpStream> = (0..1000).map(|_| guest.dial_proxy()).collect();
-    // 200 less the host's share of a quarter, 50.
+    // A quarter of the 200 slots is reserved for the host.
     let mut relayed: Vec<_> = (0..150).map(|_| host.accept().1).collect();
-    host.listener().set_nonblocking(true).expect("nonblocking");
-    assert_eq!(host.listener().accept().expect_err("no more").kind(), ErrorKind::WouldBlock);
-    host.listener().set_nonblocking(false).expect("blocking");
+    host.listener().set_nonblocking(true).unwrap();
+    assert_eq!(
+        host.listener().accept().expect_err("the connection limit should have been reached").kind(),
+        ErrorKind::WouldBlock
+    );
+    host.listener().set_nonblocking(false).unwrap();
     let _ingress = guest.ingress();
 
-    // Whoever the host lets go makes room for the next one, until all have had their turn.
+    // Each connection that the host closes admits the next queued one.
     for _ in 150..1000 {
         drop(relayed.remove(0));
         relayed.push(host.accept().1);
     }
-    apps.iter().for_each(|stream| stream.set_nonblocking(true).expect("nonblocking"));
-    eventually("the last 150 are still open", || {
+    apps.iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
+    eventually("only the last 150 connections to remain open", || {
         apps.retain(|stream| stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
         (apps.len() == 150).then_some(())
     });
@@ -297,15 +303,15 @@ fn fails_over_between_instances() {
     let mut second = guest.host(15002);
     guest.start();
     let (app, mut supervisor) = guest.egress(&mut second);
-    supervisor.write_all(&data_record(b"B")).expect("write");
+    supervisor.write_all(&data_record(b"B")).unwrap();
     assert_eq!(read_exact(&app, 1), b"B");
 
     let mut first = guest.host(15001);
     let (_presence, _open) = first.accept_bytes(HEADER_LEN);
     drop(second);
-    std::fs::remove_file(guest.path("host_15002")).expect("remove");
+    std::fs::remove_file(guest.path("host_15002")).unwrap();
     let (app, mut supervisor) = guest.egress(&mut first);
-    supervisor.write_all(&data_record(b"A")).expect("write");
+    supervisor.write_all(&data_record(b"A")).unwrap();
     assert_eq!(read_exact(&app, 1), b"A");
 }
 
@@ -313,7 +319,7 @@ fn fails_over_between_instances() {
 fn deprioritizes_dead_instance() {
     let mut guest = Guest::new(true, |config| config.host_ports = vec![15001, 15002]);
     let dead_instance = guest.host(15001);
-    // A muxer with nobody behind it: accepts and closes.
+    // Simulates a vsock muxer with no supervisor behind it, which accepts and closes.
     let _closer = std::thread::spawn(move || {
         while let Ok(stream) = dead_instance.listener().accept() {
             drop(stream)
@@ -322,9 +328,9 @@ fn deprioritizes_dead_instance() {
     let mut second = guest.host(15002);
     guest.start();
     let (_presence, _open) = second.accept_bytes(HEADER_LEN);
-    second.listener().set_nonblocking(true).expect("nonblocking");
-    eventually("a connection reaches the live instance", || {
-        // It may be reset before we have looked at it.
+    second.listener().set_nonblocking(true).unwrap();
+    eventually("a connection to reach the live instance", || {
+        // The reset may arrive before `connect` returns.
         let _app = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port));
         let deadline = Instant::now() + Duration::from_millis(100);
         while Instant::now() < deadline {
@@ -348,20 +354,20 @@ fn reconnects_presence() {
 
 #[test]
 fn reports_all_config_errors() {
-    let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind");
+    let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     drop(port);
     let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_nova-relay"))
         .stdin(std::process::Stdio::piped())
         .stderr(std::process::Stdio::piped())
         .spawn()
-        .expect("start");
+        .unwrap();
     let guest = Guest::new(true, |config| {
         config.host_ports.clear();
         config.guest_port = 1024;
     });
-    let text = serde_json::to_vec(&guest.config).expect("json");
-    child.stdin.take().expect("pipe").write_all(&text).expect("write");
-    let output = child.wait_with_output().expect("output");
+    let text = serde_json::to_vec(&guest.config).unwrap();
+    child.stdin.take().unwrap().write_all(&text).unwrap();
+    let output = child.wait_with_output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
     assert!(message.contains("host_ports is empty") && message.contains("guest_port 1024"), "{message}");

@@ -1,4 +1,5 @@
-//! nova-init as a service of a guest whose programs somebody else starts: no app, and a configuration that is pushed once.
+//! Tests `nova-init` in service mode, where another runtime starts the app and the configuration is
+//! pushed once over a socket.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -8,7 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_proto::push::{RESPONSE_HEADER_LEN, PushResponse, MAX_CONFIG_LEN, encode_header};
+use nova_proto::push::{MAX_CONFIG_LEN, PushResponse, RESPONSE_HEADER_LEN, encode_header};
 use nova_relay::init::config::GuestConfig;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -21,18 +22,18 @@ struct Service {
 }
 
 impl Service {
-    /// Waits for its configuration.
+    /// Starts `nova-init` and waits until it listens for a configuration.
     fn start() -> Self {
-        let dir = tempfile::tempdir().expect("dir");
+        let dir = tempfile::tempdir().unwrap();
         let init = Command::new("unshare")
             .args(["-Urn", env!("CARGO_BIN_EXE_nova-init"), "--config"])
             .arg(format!("unix:{}", dir.path().join("push").display()))
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .expect("unshare must start");
+            .expect("failed to run unshare");
         let service = Self { dir, init: Some(init) };
-        eventually("it waits for its configuration", || UnixStream::connect(service.path("push")).ok());
+        eventually("the push socket to accept connections", || UnixStream::connect(service.path("push")).ok());
         service
     }
 
@@ -41,7 +42,7 @@ impl Service {
     }
 
     fn pid(&self) -> u32 {
-        self.init.as_ref().expect("runs").id()
+        self.init.as_ref().unwrap().id()
     }
 
     fn config(&self) -> Value {
@@ -54,16 +55,16 @@ impl Service {
     }
 
     fn dial(&self) -> UnixStream {
-        let stream = UnixStream::connect(self.path("push")).expect("it listens");
-        // Longer than any answer takes.
-        stream.set_read_timeout(Some(TIMEOUT * 2)).expect("timeout");
+        let stream = UnixStream::connect(self.path("push")).unwrap();
+        // Longer than the configured `ready_timeout_s`.
+        stream.set_read_timeout(Some(TIMEOUT * 2)).unwrap();
         stream
     }
 
     fn push(&self, config: &Value) -> PushResponse {
         let (mut stream, text) = (self.dial(), config.to_string());
-        stream.write_all(&encode_header(text.len()).expect("it fits")).expect("head");
-        stream.write_all(text.as_bytes()).expect("text");
+        stream.write_all(&encode_header(text.len()).unwrap()).unwrap();
+        stream.write_all(text.as_bytes()).unwrap();
         read_response(stream)
     }
 
@@ -74,14 +75,14 @@ impl Service {
     }
 
     fn wait(mut self) -> Output {
-        self.init.take().expect("runs").wait_with_output().expect("output")
+        self.init.take().unwrap().wait_with_output().unwrap()
     }
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
         if let Some(init) = &mut self.init {
-            // On this signal it takes its relay along.
+            // Unlike SIGKILL, SIGTERM also stops the relay.
             let _ = kill(Pid::from_raw(init.id().cast_signed()), Signal::SIGTERM);
             let _ = init.wait();
         }
@@ -90,10 +91,10 @@ impl Drop for Service {
 
 fn read_response(mut stream: UnixStream) -> PushResponse {
     let mut head = [0; RESPONSE_HEADER_LEN];
-    stream.read_exact(&mut head).expect("an answer");
-    let head = PushResponse::parse_header(head).expect("an answer");
+    stream.read_exact(&mut head).unwrap();
+    let head = PushResponse::parse_header(head).unwrap();
     let mut text = vec![0; head.text_len];
-    stream.read_exact(&mut text).expect("its text");
+    stream.read_exact(&mut text).unwrap();
     head.with_text(&text)
 }
 
@@ -109,8 +110,8 @@ fn rejection_message(response: PushResponse) -> String {
 fn accepts_only_first_config() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
-    assert!(service.path("guest_15080").exists(), "the relay listens before anybody hears that it is ready");
-    let other_config = json!({"workload": "somebody-else"});
+    assert!(service.path("guest_15080").exists(), "the relay should listen before readiness is reported");
+    let other_config = json!({"workload": "other"});
     assert_eq!(service.push(&other_config), PushResponse::AlreadyConfigured);
     assert_eq!(service.push(&service.config()), PushResponse::AlreadyConfigured);
 }
@@ -121,8 +122,8 @@ fn ignores_empty_and_truncated_pushes() {
     let service = Service::start();
     drop(service.dial());
     let mut truncated = service.dial();
-    truncated.write_all(&encode_header(1000).expect("it fits")).expect("head");
-    truncated.write_all(b"{\"workload\":").expect("a part");
+    truncated.write_all(&encode_header(1000).unwrap()).unwrap();
+    truncated.write_all(b"{\"workload\":").unwrap();
     drop(truncated);
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
 }
@@ -142,7 +143,7 @@ fn accepts_retry_after_invalid_config() {
     guest_init["command"] = json!(["/bin/true"]);
     guest_init["relay_uid"] = json!(1);
     guest_init["app_uid"] = json!(2);
-    assert!(rejection_message(service.push(&guest_init)).contains("is_guest_init is true"));
+    assert!(rejection_message(service.push(&guest_init)).contains("is_guest_init must be false"));
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
 }
 
@@ -151,8 +152,8 @@ fn accepts_retry_after_invalid_config() {
 fn rejects_oversized_config_by_header() {
     let service = Service::start();
     let mut stream = service.dial();
-    let length = u32::try_from(MAX_CONFIG_LEN + 1).expect("a length");
-    stream.write_all(&length.to_be_bytes()).expect("head");
+    let length = u32::try_from(MAX_CONFIG_LEN + 1).unwrap();
+    stream.write_all(&length.to_be_bytes()).unwrap();
     assert!(rejection_message(read_response(stream)).contains("1 to 1048576 bytes"));
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
 }
@@ -162,11 +163,11 @@ fn rejects_oversized_config_by_header() {
 fn exits_when_relay_dies() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
-    let relay = eventually("the relay runs", || service.relay_pid());
-    kill(Pid::from_raw(relay.cast_signed()), Signal::SIGKILL).expect("kill");
+    let relay = eventually("the relay to start", || service.relay_pid());
+    kill(Pid::from_raw(relay.cast_signed()), Signal::SIGKILL).unwrap();
     let output = service.wait();
     assert_eq!(output.status.code(), Some(70), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("relay ended with code 137"), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("relay exited with code 137"), "{output:?}");
 }
 
 #[test]
@@ -174,11 +175,11 @@ fn exits_when_relay_dies() {
 fn stops_relay_and_exits_on_sigterm() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
-    let relay = eventually("the relay runs", || service.relay_pid());
-    kill(Pid::from_raw(service.pid().cast_signed()), Signal::SIGTERM).expect("kill");
+    let relay = eventually("the relay to start", || service.relay_pid());
+    kill(Pid::from_raw(service.pid().cast_signed()), Signal::SIGTERM).unwrap();
     let output = service.wait();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert!(!PathBuf::from(format!("/proc/{relay}")).exists(), "the relay outlived it");
+    assert!(!PathBuf::from(format!("/proc/{relay}")).exists(), "the relay outlived nova-init");
 }
 
 #[test]
@@ -186,9 +187,10 @@ fn stops_relay_and_exits_on_sigterm() {
 fn exits_on_relay_ready_timeout() {
     let service = Service::start();
     let slow_relay = service.path("slow");
-    // By a program of its own: a file that this process has open for writing could not be started.
+    // Write the script from a child process. A write descriptor in this process could leak into a
+    // concurrent fork and cause `ETXTBSY`.
     let write = "printf '#!/bin/sh\\nexec sleep 1000\\n' > \"$0\" && chmod 755 \"$0\"";
-    assert!(Command::new("sh").args(["-c", write]).arg(&slow_relay).status().expect("sh").success());
+    assert!(Command::new("sh").args(["-c", write]).arg(&slow_relay).status().unwrap().success());
     let mut config = service.config();
     config["relay"] = json!(slow_relay);
     config["ready_timeout_s"] = json!(1);
@@ -200,9 +202,9 @@ fn exits_on_relay_ready_timeout() {
 #[test]
 fn documented_kata_config_is_service() {
     let document = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs").join("kata.md");
-    let text = fs::read_to_string(&document).expect("the document");
-    let example = text.split("```json\n").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
-    let config = GuestConfig::parse(example.as_bytes(), &document).expect("valid");
+    let text = fs::read_to_string(&document).unwrap();
+    let example = text.split("```json\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+    let config = GuestConfig::parse(example.as_bytes(), &document).unwrap();
     assert!(config.is_service() && config.powers_off());
 }
 
@@ -211,15 +213,15 @@ fn documented_kata_config_is_service() {
 fn does_not_leak_boot_token() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
-    let relay = eventually("the relay runs", || service.relay_pid());
+    let relay = eventually("the relay to start", || service.relay_pid());
     for pid in [service.pid(), relay] {
         for file in ["cmdline", "environ"] {
-            // The relay's environment is closed even to us.
+            // The relay's environment may be unreadable even for this process.
             let text = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
             assert!(!String::from_utf8_lossy(&text).contains("a5a5a5"), "{file} of {pid}");
         }
     }
-    let files = fs::read_dir(service.dir.path()).expect("a folder").flatten();
+    let files = fs::read_dir(service.dir.path()).unwrap().flatten();
     let written: Vec<_> = files.filter(|file| file.file_type().is_ok_and(|kind| kind.is_file())).collect();
-    assert!(written.is_empty(), "nothing is written: {written:?}");
+    assert!(written.is_empty(), "no files should be written: {written:?}");
 }

@@ -1,4 +1,4 @@
-//! Streams that other relays cut short, end early or mix up: each case failed in the field somewhere.
+//! Regression tests for truncation, premature close and connection mix-ups known from other relays.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -10,19 +10,20 @@ use nova_proto::hello::HelloKind;
 use crate::common::{FIN, Guest, RST, TOKEN, data_record, read_exact, read_to_end};
 
 const MEBIBYTE: usize = 1 << 20;
-/// More than the host's socket holds, and less than that, the relay and the relay's socket hold together.
+/// Larger than the host's socket buffer, but smaller than that buffer, the relay's buffer and the
+/// relay's socket buffer combined.
 const BUFFERED_LEN: usize = 256 * 1024;
 
 fn pattern(length: usize) -> Vec<u8> {
     (0..length).map(|index| (index % 251) as u8).collect()
 }
 
-/// As records, with the end.
+/// Encodes `body` as data records followed by FIN.
 fn encode_records(body: &[u8]) -> Vec<u8> {
     body.chunks(60_000).flat_map(data_record).chain(FIN.iter().copied()).collect()
 }
 
-/// Everything up to the end, out of its records.
+/// Reads data records up to FIN and returns their payload.
 fn read_records(mut stream: &UnixStream) -> Vec<u8> {
     let mut body = Vec::new();
     loop {
@@ -43,24 +44,24 @@ fn delivers_response_after_half_close() {
     let (guest, mut host) = Guest::started(true);
 
     let (mut app, mut supervisor) = guest.egress(&mut host);
-    app.write_all(b"ten bytes!").expect("written");
-    app.shutdown(Shutdown::Write).expect("half closed");
+    app.write_all(b"ten bytes!").unwrap();
+    app.shutdown(Shutdown::Write).unwrap();
     assert_eq!(read_records(&supervisor), b"ten bytes!");
     let wire = encode_records(&response);
     std::thread::scope(|scope| {
-        scope.spawn(|| supervisor.write_all(&wire).expect("written"));
-        assert!(read_to_end(&app) == response, "out of the guest");
+        scope.spawn(|| supervisor.write_all(&wire).unwrap());
+        assert!(read_to_end(&app) == response, "egress response differs");
     });
 
     let (mut supervisor, mut app) = guest.ingress();
-    supervisor.write_all(&[&data_record(b"ten bytes!"), FIN].concat()).expect("written");
+    supervisor.write_all(&[&data_record(b"ten bytes!"), FIN].concat()).unwrap();
     assert_eq!(read_to_end(&app), b"ten bytes!");
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            app.write_all(&response).expect("written");
-            app.shutdown(Shutdown::Both).expect("closed");
+            app.write_all(&response).unwrap();
+            app.shutdown(Shutdown::Both).unwrap();
         });
-        assert!(read_records(&supervisor) == response, "into the guest");
+        assert!(read_records(&supervisor) == response, "ingress response differs");
     });
 }
 
@@ -69,9 +70,9 @@ fn simultaneous_close_spares_later_streams() {
     let (guest, mut host) = Guest::started(true);
     for index in 0..3000 {
         let (mut app, mut supervisor) = guest.egress(&mut host);
-        app.write_all(b"a").expect("written");
+        app.write_all(b"a").unwrap();
         assert_eq!(read_exact(&supervisor, 4), data_record(b"a"), "connection {index}");
-        supervisor.write_all(&data_record(b"b")).expect("written");
+        supervisor.write_all(&data_record(b"b")).unwrap();
         assert_eq!(read_exact(&app, 1), b"b", "connection {index}");
         drop((app, supervisor));
     }
@@ -81,49 +82,50 @@ fn simultaneous_close_spares_later_streams() {
 fn delivers_response_despite_unread_data() {
     let response = pattern(MEBIBYTE);
     let (guest, mut host) = Guest::started(true);
-    // The host has ended its side in good order and is gone; the app still talks.
+    // Egress: the host sends FIN and closes while the app is still writing.
     let (mut app, supervisor) = guest.egress(&mut host);
-    app.write_all(b"ask").expect("written");
-    assert_eq!(read_exact(&supervisor, 6), data_record(b"ask"));
+    app.write_all(b"req").unwrap();
+    assert_eq!(read_exact(&supervisor, 6), data_record(b"req"));
     let wire = encode_records(&response);
     let sender = std::thread::spawn(move || {
         let mut supervisor = supervisor;
-        supervisor.write_all(&wire).expect("written");
+        supervisor.write_all(&wire).unwrap();
     });
-    assert!(read_slowly_while_writing(&mut app) == response, "out of the guest");
-    sender.join().expect("no panic");
+    assert!(read_slowly_while_writing(&mut app) == response, "egress response differs");
+    sender.join().unwrap();
 
-    // The same the other way round: the app has answered and is gone. What had not left its own kernel by then would be lost, so
-    // the answer is one for which there is room on the way.
+    // Ingress: the app responds and closes. Data still in its send buffer would be lost, so the
+    // response must fit in the buffers along the path.
     let response = pattern(BUFFERED_LEN);
     let (mut supervisor, app) = guest.ingress();
-    supervisor.write_all(&data_record(b"ask")).expect("written");
-    assert_eq!(read_exact(&app, 3), b"ask");
+    supervisor.write_all(&data_record(b"req")).unwrap();
+    assert_eq!(read_exact(&app, 3), b"req");
     let body = response.clone();
     let sender = std::thread::spawn(move || {
         let mut app = app;
-        app.write_all(&body).expect("written");
-        app.shutdown(Shutdown::Write).expect("half closed");
+        app.write_all(&body).unwrap();
+        app.shutdown(Shutdown::Write).unwrap();
         while !has_sent_all(&app) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // Until the other side's words come, which nobody reads.
+        // Wait for more data from the host, then close without reading it.
         let mut byte = [0];
         let _ = app.peek(&mut byte);
     });
     let head = read_exact(&supervisor, 3);
-    supervisor.write_all(&data_record(b"more")).expect("written");
+    supervisor.write_all(&data_record(b"more")).unwrap();
     std::thread::sleep(Duration::from_millis(50));
     let first = read_exact(&supervisor, usize::from(u16::from_be_bytes([head[1], head[2]])));
     let rest = read_records(&supervisor);
-    assert!([first, rest].concat() == response, "into the guest");
-    sender.join().expect("no panic");
+    assert!([first, rest].concat() == response, "ingress response differs");
+    sender.join().unwrap();
 }
 
-/// Whether the other kernel has all of what a stream said, and its end: in the state FIN-WAIT-2.
+/// Returns whether the peer has acknowledged all data and the FIN, that is, whether `stream` is in
+/// FIN-WAIT-2.
 fn has_sent_all(stream: &TcpStream) -> bool {
-    let port = format!(":{:04X}", stream.local_addr().expect("bound").port());
-    let sockets = std::fs::read_to_string("/proc/net/tcp").expect("the kernel's list");
+    let port = format!(":{:04X}", stream.local_addr().unwrap().port());
+    let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
     sockets.lines().any(|line| {
         let mut columns = line.split_whitespace().skip(1);
         columns.next().is_some_and(|local| local.ends_with(&port)) && columns.nth(1) == Some("05")
@@ -133,11 +135,11 @@ fn has_sent_all(stream: &TcpStream) -> bool {
 fn read_slowly_while_writing(app: &mut TcpStream) -> Vec<u8> {
     let (mut body, mut buffer) = (Vec::new(), vec![0; 64 * 1024]);
     loop {
-        match app.read(&mut buffer).expect("no reset") {
+        match app.read(&mut buffer).unwrap() {
             0 => return body,
             read => body.extend_from_slice(&buffer[..read]),
         }
-        // Fails once the relay has let go.
+        // Fails once the relay has closed the connection.
         let _ = app.write(b"x");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -150,7 +152,7 @@ fn flushes_upload_after_sender_closes() {
     let (mut app, supervisor) = guest.egress(&mut host);
     let sent = body.clone();
     let sender = std::thread::spawn(move || {
-        app.write_all(&sent).expect("written");
+        app.write_all(&sent).unwrap();
         drop(app);
     });
     let mut slow = SlowReader(&supervisor);
@@ -164,7 +166,7 @@ fn flushes_upload_after_sender_closes() {
         received.extend(read_exact(&mut slow, usize::from(u16::from_be_bytes([head[1], head[2]]))));
     }
     assert!(received == body, "{} of {} bytes", received.len(), body.len());
-    sender.join().expect("no panic");
+    sender.join().unwrap();
 }
 
 #[test]
@@ -173,7 +175,7 @@ fn flushes_response_before_reset() {
     let (guest, mut host) = Guest::started(true);
     let (mut app, mut supervisor) = guest.egress(&mut host);
     let wire: Vec<u8> = response.chunks(60_000).flat_map(data_record).chain(RST.iter().copied()).collect();
-    let sender = std::thread::spawn(move || supervisor.write_all(&wire).expect("written"));
+    let sender = std::thread::spawn(move || supervisor.write_all(&wire).unwrap());
     let (mut received, mut buffer) = (Vec::new(), vec![0; 16 * 1024]);
     let result = loop {
         std::thread::sleep(Duration::from_millis(5));
@@ -183,11 +185,11 @@ fn flushes_response_before_reset() {
         }
     };
     assert!(received == response, "{} of {} bytes", received.len(), response.len());
-    assert_eq!(result.expect_err("no end in good order").kind(), ErrorKind::ConnectionReset);
-    sender.join().expect("no panic");
+    assert_eq!(result.expect_err("expected a reset instead of a clean EOF").kind(), ErrorKind::ConnectionReset);
+    sender.join().unwrap();
 }
 
-/// Takes little at a time.
+/// A reader that sleeps before each read and returns at most 16 KiB.
 struct SlowReader<'a>(&'a UnixStream);
 
 impl Read for SlowReader<'_> {
@@ -203,8 +205,8 @@ fn sends_app_greeting_after_status() {
     let (guest, _host) = Guest::started(false);
     let server = std::thread::scope(|scope| {
         scope.spawn(|| {
-            let (mut app, _) = guest.app.accept().expect("accepted");
-            app.write_all(b"220 hi\r\n").expect("written");
+            let (mut app, _) = guest.app.accept().unwrap();
+            app.write_all(b"220 hi\r\n").unwrap();
             app
         });
         let (status, supervisor) = guest.dial_target(HelloKind::Tcp, &guest.app_port().to_string(), TOKEN);

@@ -1,4 +1,4 @@
-//! What the app finds when the supervisor says which CA to trust, and when it does not.
+//! Tests installation of the supervisor's TLS interception CA in the guest.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -25,7 +25,7 @@ struct Guest {
 
 impl Guest {
     fn new(script: &str, ports: &[u32]) -> Self {
-        let guest = Self { dir: tempfile::tempdir().expect("dir") };
+        let guest = Self { dir: tempfile::tempdir().unwrap() };
         let config = serde_json::json!({
             "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
             "link": {"unix": {"dir": guest.dir.path()}}, "host_ports": ports, "guest_port": 15080, "framed": true,
@@ -33,8 +33,8 @@ impl Guest {
             "command": ["/bin/sh", "-c", script], "env": {"DIR": guest.dir.path(), "JAVA_TOOL_OPTIONS": "-Xmx1g"},
             "ready_timeout_s": 60,
         });
-        fs::write(guest.path("guest.json"), config.to_string()).expect("write");
-        fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).expect("chmod");
+        fs::write(guest.path("guest.json"), config.to_string()).unwrap();
+        fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).unwrap();
         guest
     }
 
@@ -42,21 +42,27 @@ impl Guest {
         self.dir.path().join(name)
     }
 
-    /// An instance of the supervisor that says `pem` and no more. The first question is closed without an answer: not now.
+    /// Runs a mock supervisor that sends `pem` once. It closes the first request without a response
+    /// to force a retry.
     fn serve_ca(&self, port: u32, pem: &str) {
         let pem = pem.to_owned();
         self.serve_trust(port, move |attempt, connection| {
             if attempt > 1 {
                 connection.send_pem(&pem);
-                assert_eq!(connection.read_ack(), Some(u8::from(!pem.is_empty())), "installed, if there was anything");
+                assert_eq!(
+                    connection.read_ack(),
+                    Some(u8::from(!pem.is_empty())),
+                    "the guest should acknowledge a non-empty bundle as installed"
+                );
                 connection.read_ack();
             }
         });
     }
 
-    /// An instance of the supervisor, as `talk` has it for each question, by its number.
+    /// Runs a mock supervisor that calls `handler` for each trust request with its 1-based attempt
+    /// number.
     fn serve_trust(&self, port: u32, handler: impl Fn(usize, &mut TrustConnection) + Send + Sync + 'static) {
-        let listener = UnixListener::bind(self.path(&format!("host_{port}"))).expect("bound");
+        let listener = UnixListener::bind(self.path(&format!("host_{port}"))).unwrap();
         let handler = Arc::new(handler);
         std::thread::spawn(move || {
             let (mut held, mut attempt) = (Vec::new(), 0);
@@ -65,7 +71,7 @@ impl Guest {
                 if stream.read_exact(&mut head).is_err() {
                     continue;
                 }
-                if parse_header(&head).expect("a hello").kind != HelloKind::Trust {
+                if parse_header(&head).unwrap().kind != HelloKind::Trust {
                     held.push(stream);
                     continue;
                 }
@@ -76,34 +82,36 @@ impl Guest {
         });
     }
 
-    /// With a umask that leaves nothing to other users.
+    /// Runs the guest with umask 077.
     fn run(&self) -> Output {
         Command::new("sh")
             .args(["-c", "umask 077 && exec unshare -Urn \"$@\"", "sh", env!("CARGO_BIN_EXE_nova-init"), "--config"])
             .arg(self.path("guest.json"))
             .output()
-            .expect("unshare must start")
+            .expect("failed to run unshare")
     }
 }
 
-/// One connection of the guest, framed.
+/// The supervisor's end of a framed trust connection.
 struct TrustConnection(UnixStream);
 
 impl TrustConnection {
     fn send_pem(&mut self, pem: &str) {
-        let _ = self.0.write_all(&data_record(&encode(pem).expect("short")));
+        let _ = self.0.write_all(&data_record(&encode(pem).unwrap()));
     }
 
-    /// What became of it; `None` when the guest is gone.
+    /// Reads the guest's acknowledgement (1 if installed), or returns `None` if the guest has
+    /// disconnected.
     fn read_ack(&mut self) -> Option<u8> {
         let mut record = [0; 4];
         self.0.read_exact(&mut record).ok()?;
-        assert_eq!(record[..3], [0, 0, 1], "one byte");
+        assert_eq!(record[..3], [0, 0, 1], "expected a one-byte data record");
         Some(record[3])
     }
 }
 
-/// An app that waits until its bundle holds `OTHER`, looking at each moment that it is whole, and ends with 42.
+/// App script that exits with 42 once its bundle contains `OTHER_CA`. Every poll checks that the
+/// bundle is complete.
 const WAIT_FOR_OTHER_CA: &str = r#"
 echo started > $DIR/started
 for look in $(seq 6000); do
@@ -124,7 +132,7 @@ fn starts_without_ca_on_timeout() {
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(42), "{output:?}");
     assert!(!stdout.contains("SSL_CERT_FILE") && !stdout.contains("NODE_EXTRA_CA_CERTS"), "{stdout}");
-    assert!(stderr.contains("did not say in time which CA to trust"), "{stderr}");
+    assert!(stderr.contains("timed out fetching the interception CA"), "{stderr}");
     assert!(!guest.path("trust").exists());
 }
 
@@ -137,7 +145,7 @@ fn installs_nothing_without_interception() {
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(42), "{output:?}");
     assert!(!stdout.contains("SSL_CERT_FILE") && !stdout.contains("trustStore"), "{stdout}");
-    assert!(!stderr.contains("did not say in time"), "{stderr}");
+    assert!(!stderr.contains("timed out fetching"), "{stderr}");
     assert!(!guest.path("trust").exists());
 }
 
@@ -150,7 +158,11 @@ fn installs_ca_for_common_runtimes() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(42), "{output:?}");
     let dir = guest.path("trust").display().to_string();
-    assert_eq!(fs::metadata(&dir).expect("there").permissions().mode() & 0o777, 0o755, "the app has a user of its own");
+    assert_eq!(
+        fs::metadata(&dir).unwrap().permissions().mode() & 0o777,
+        0o755,
+        "the directory must be readable by the app's user"
+    );
     for variable in [
         "SSL_CERT_FILE",
         "CURL_CA_BUNDLE",
@@ -169,9 +181,9 @@ fn installs_ca_for_common_runtimes() {
     let java = format!("-Djavax.net.ssl.trustStore={dir}/truststore.p12 -Djavax.net.ssl.trustStoreType=PKCS12 -Xmx1g");
     assert!(stdout.contains(&java), "{stdout}");
     assert!(!stdout.contains("SSL_CERT_DIR="), "{stdout}");
-    assert_eq!(stdout.matches(CA).count(), 2, "the CA alone, and in the bundle: {stdout}");
-    let store = fs::read(guest.path("trust/truststore.p12")).expect("there");
-    assert!(store.windows(3).any(|bytes| bytes == [1, 2, 3]), "the certificate is in it");
+    assert_eq!(stdout.matches(CA).count(), 2, "the CA should be in both ca.pem and the bundle: {stdout}");
+    let store = fs::read(guest.path("trust/truststore.p12")).unwrap();
+    assert!(store.windows(3).any(|bytes| bytes == [1, 2, 3]), "the Java truststore should contain the CA");
 }
 
 #[test]
@@ -180,8 +192,9 @@ fn fetches_ca_from_each_instance() {
     let guest = Guest::new(PRINT_TRUST, &[15001, 15002]);
     guest.serve_ca(15001, CA);
     guest.serve_ca(15002, OTHER_CA);
-    // Nobody waits long for the second answer, which a busy machine may hold up.
-    eventually("the app finds both at its start", || {
+    // Retry, because the guest waits only briefly for the second instance, which may be slow on a
+    // loaded machine.
+    eventually("both CAs to be installed at startup", || {
         let output = guest.run();
         assert_eq!(output.status.code(), Some(42), "{output:?}");
         let stdout = String::from_utf8_lossy(&output.stdout);
@@ -207,10 +220,10 @@ fn installs_and_acks_ca_update() {
     let (started, acknowledged) = (guest.path("started"), AtomicBool::new(false));
     guest.serve_trust(15001, move |_, connection| {
         connection.send_pem(CA);
-        // A guest that waited for too long has asked anew.
+        // The guest may have timed out and reconnected.
         let Some(first) = connection.read_ack() else { return };
-        assert!(!acknowledged.swap(true, Ordering::Relaxed), "the connection stays");
-        eventually("the app runs", || started.exists().then_some(()));
+        assert!(!acknowledged.swap(true, Ordering::Relaxed), "the guest should keep its connection");
+        eventually("the app to start", || started.exists().then_some(()));
         connection.send_pem(&format!("{CA}{OTHER_CA}"));
         let _ = tx.send((first, connection.read_ack()));
         // Hold the connection until the guest exits. Otherwise it reconnects and reinstalls only the first CA.
@@ -219,9 +232,9 @@ fn installs_and_acks_ca_update() {
     let output = guest.run();
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert_eq!(stdout, format!("{CA}{OTHER_CA}"), "both are trusted");
-    assert_eq!(rx.recv().expect("the instance has heard"), (1, Some(1)));
-    let store = fs::read(guest.path("trust/truststore.p12")).expect("there");
+    assert_eq!(stdout, format!("{CA}{OTHER_CA}"), "both CAs should be trusted");
+    assert_eq!(rx.recv().unwrap(), (1, Some(1)));
+    let store = fs::read(guest.path("trust/truststore.p12")).unwrap();
     assert!([[1, 2, 3], [4, 5, 6]].iter().all(|bytes| store.windows(3).any(|window| window == bytes)));
 }
 
@@ -234,9 +247,9 @@ fn replaces_ca_after_supervisor_restart() {
         1 => {
             connection.send_pem(CA);
             connection.read_ack();
-            eventually("the app runs", || started.exists().then_some(()));
+            eventually("the app to start", || started.exists().then_some(()));
         }
-        // Not back yet.
+        // The supervisor is still restarting.
         2 | 3 => {}
         _ => {
             connection.send_pem(OTHER_CA);
@@ -246,7 +259,7 @@ fn replaces_ca_after_supervisor_restart() {
     });
     let output = guest.run();
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), OTHER_CA, "nobody has the keys of the old one any more");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), OTHER_CA, "the old CA should have been removed");
 }
 
 #[test]
@@ -256,18 +269,18 @@ fn declines_ca_if_app_started_without_one() {
     let (done, (tx, rx)) = (guest.path("over"), channel());
     guest.serve_trust(15001, move |_, connection| {
         connection.send_pem("");
-        // A guest that waited for too long has asked anew.
+        // The guest may have timed out and reconnected.
         let Some(first) = connection.read_ack() else { return };
         connection.send_pem(CA);
         let _ = tx.send((first, connection.read_ack()));
-        fs::write(&done, "").expect("written");
+        fs::write(&done, "").unwrap();
         connection.read_ack();
     });
     let output = guest.run();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(rx.recv().expect("the instance has heard"), (0, Some(0)));
+    assert_eq!(rx.recv().unwrap(), (0, Some(0)));
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert!(stderr.contains("start this guest anew"), "{stderr}");
+    assert!(stderr.contains("restart the guest"), "{stderr}");
     assert!(!guest.path("trust").exists());
 }
 
@@ -275,7 +288,7 @@ fn declines_ca_if_app_started_without_one() {
 #[ignore = "userns: needs user namespaces and a system CA bundle"]
 fn updates_system_bundle_only_in_guest() {
     const SYSTEM_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
-    let before = fs::read_to_string(SYSTEM_BUNDLE).expect("this test needs a system CA bundle");
+    let before = fs::read_to_string(SYSTEM_BUNDLE).expect("this test requires a system CA bundle");
     let script = format!(
         "grep -qx AQID {SYSTEM_BUNDLE} || exit 1; touch $DIR/started
          for _ in $(seq 6000); do grep -qx BAUG $SSL_CERT_FILE && exec cat {SYSTEM_BUNDLE}; sleep 0.01; done; exit 2"
@@ -285,7 +298,7 @@ fn updates_system_bundle_only_in_guest() {
     guest.serve_trust(15001, move |_, connection| {
         connection.send_pem(CA);
         connection.read_ack();
-        eventually("the app has started", || started.exists().then_some(()));
+        eventually("the app to start", || started.exists().then_some(()));
         connection.send_pem(OTHER_CA);
         while connection.read_ack().is_some() {}
     });
@@ -302,7 +315,7 @@ fn updates_system_bundle_only_in_guest() {
         env!("CARGO_BIN_EXE_nova-init"),
         "--config",
     ]);
-    let output = command.arg(guest.path("guest.json")).output().expect("unshare must start");
+    let output = command.arg(guest.path("guest.json")).output().expect("failed to run unshare");
     assert!(output.status.success(), "{:?}: {}", output.status, String::from_utf8_lossy(&output.stderr));
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(stdout.ends_with(OTHER_CA) && !stdout.contains(CA));

@@ -1,7 +1,8 @@
-//! The trusted supervisor of a node: every byte into or out of a workload passes through it.
+//! The trusted per-node supervisor, through which all workload traffic passes.
 //!
-//! Reading order: [`app`] (what is started), [`proxy::ingress`] and [`proxy::egress`] (what happens to a connection), [`authz`] (the one
-//! decision point), [`dial`] (what a permit opens), [`audit`] (what is recorded).
+//! Suggested reading order: [`app`] (startup), [`ingress`] and [`egress`] (connection handling),
+//! [`decide`] (the single decision point), [`dial`] (upstream connections) and [`audit`] (the audit
+//! log).
 
 pub mod admin;
 pub mod app;
@@ -23,7 +24,7 @@ pub mod proxy;
 pub mod reason;
 pub mod tls;
 
-/// Unit tests use the allocator of the program: it counts what each connection holds, see [`limits::memory`].
+/// Unit tests use the production allocator, which tracks the memory of each connection.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;

@@ -1,4 +1,4 @@
-//! `nova-supervisor`: runs the supervisor, or asks a running one.
+//! The `nova-supervisor` binary: runs the supervisor or queries a running instance.
 
 mod cli;
 
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
 
 fn run(config: &Path) -> anyhow::Result<ExitCode> {
     let config = cli::load(config)?;
-    process::log_to_stderr().map_err(|error| anyhow::anyhow!("logging cannot be set up: {error}"))?;
+    process::log_to_stderr().map_err(|error| anyhow::anyhow!("failed to initialize logging: {error}"))?;
     match nova_supervisor::app::run(config) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(AppError::Diagnostics(diagnostics)) => Err(CliError::BadInput(diagnostics.join("\n")).into()),
@@ -38,7 +38,9 @@ fn run(config: &Path) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// The supervisor starts this program once more as its route helper, which adds routes. It is no command for people.
+/// Runs the route helper if the process was started as one.
+///
+/// The supervisor re-executes itself with this internal subcommand, which is hidden from the CLI.
 fn try_run_route_helper() -> Option<ExitCode> {
     let mut args = std::env::args().skip(1);
     if args.next().as_deref() != Some(HELPER_COMMAND) {

@@ -1,46 +1,47 @@
-//! Why a connection or request ended the way it did: one closed set, which is at once the audit field and the metric label.
+//! The closed set of reasons for the outcome of a connection or request, used as both audit field
+//! and metric label.
 //!
-//! What a caller reads comes from [`Public`], a smaller set: many reasons, one text, so that outsiders learn nothing and
-//! users learn what to do.
+//! Clients see only the coarser [`PublicReason`], which tells users how to fix a problem without
+//! revealing details to outsiders.
 
-/// Every reason there is.
+/// The reason a connection or request was allowed, denied or closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// A rule allows it.
+    /// Allowed by a rule.
     Rule,
-    /// The pair may talk at all; the request or stream is decided next.
+    /// The caller may connect. Each request or stream is authorized separately.
     Connect,
-    /// No rule allows it, but every candidate rule only audits.
+    /// No rule allows the call, but every candidate rule is audit-only.
     WouldDeny,
-    /// No rule names this pair.
+    /// No rule covers this caller and callee.
     NoGrant,
-    /// Rules name the pair, none allows this method and path.
+    /// Rules cover this caller and callee, but none allows the method and path.
     L7Mismatch,
-    /// The path has an escaped slash, and no rule of the pair accepts one.
+    /// The path contains an encoded slash, which no applicable rule accepts.
     EscapedSlash,
-    /// The path has an escape that is escaped itself, and no rule of the pair accepts one.
+    /// The path is double-encoded, which no applicable rule accepts.
     EscapedPercent,
-    /// The path has an empty segment, and no rule of the pair accepts one.
+    /// The path contains an empty segment, which no applicable rule accepts.
     EmptySegment,
-    /// The pair has only rules with an `http` block, and the stream is opaque.
+    /// The stream is opaque, but every applicable rule has an `http` block.
     NeedsOpaqueGrant,
-    /// The app asked in TLS, and the rule would send the request on without.
+    /// The app sent the request over TLS, but the rule would forward it in plaintext.
     TlsDowngrade,
-    /// The rule needs a credential that cannot be had.
+    /// The rule's credential is unavailable.
     CredentialUnavailable,
-    /// The call asks for a credential that no rule grants it, or the pod may not use the one that the rule names.
+    /// No rule grants the requested credential, or the pod may not use the rule's credential.
     CredentialNotGranted,
-    /// The answer repeats the secret that the supervisor put into the request.
+    /// The response contains the secret that was injected into the request.
     CredentialEchoed,
-    /// The policy changed and no longer allows it.
+    /// A policy update revoked the grant.
     PolicyRevoked,
     /// There is no active bundle.
     NoPolicy,
-    /// The engine failed or ran out of its budget.
+    /// The policy engine failed or exceeded its budget.
     EngineError,
     /// The audit log cannot be written.
     AuditUnavailable,
-    /// The bytes are not one unambiguous message; the gate's own reason is in the record's detail.
+    /// The message is malformed or ambiguous. The audit detail has the parser's reason.
     Malformed,
     /// The path is not canonical.
     BadPath,
@@ -48,98 +49,100 @@ pub enum Reason {
     BadDestination,
     /// The guest did not send a valid hello in time.
     BadHello,
-    /// The hello's boot token is not the endpoint's.
+    /// The boot token in the hello does not match the endpoint's.
     WrongToken,
     /// The socket's peer is not the endpoint's VMM.
     WrongPeer,
-    /// The endpoint does not exist, is suspended or is not ready for this.
+    /// The endpoint does not exist, is suspended or is not ready.
     EndpointNotReady,
     /// The endpoint is draining.
     Draining,
-    /// A limit of the endpoint is reached.
+    /// One of the endpoint's connection limits was reached.
     LimitConnections,
-    /// The endpoint's connections come faster than its limit allows.
+    /// The endpoint's connection rate limit was exceeded.
     LimitRate,
-    /// The endpoint's share of the process's connections is used up.
+    /// The endpoint has exhausted its share of the process-wide connection limit.
     LimitProcess,
-    /// The connection holds more memory than is left for it, or its caller's others leave none for it.
+    /// The connection exceeded its memory budget, or the caller's other connections have exhausted
+    /// it.
     LimitMemory,
-    /// The endpoint asks for names faster than its limit allows.
+    /// The endpoint's DNS lookup rate limit was exceeded.
     LimitNames,
-    /// Every port between the workload's address and the destination is in use.
+    /// Ephemeral ports are exhausted between the workload's address and the destination.
     LimitPorts,
     /// TLS: the client sent no certificate.
     NoClientCert,
-    /// TLS: the peer's certificate does not lead to a trusted root, or claims what its CA may not.
+    /// TLS: the peer's certificate does not chain to a trusted root, or claims an identity that its
+    /// CA may not issue.
     PeerUntrusted,
-    /// TLS: the peer's certificate is not valid now.
+    /// TLS: the peer's certificate is expired or not yet valid.
     PeerExpired,
-    /// TLS: a CA took the peer's certificate back.
+    /// TLS: the peer's certificate has been revoked.
     PeerRevoked,
-    /// The request has no token, and only rules for tokens would let it in.
+    /// The request has no bearer token, and only token rules could allow it.
     TokenMissing,
-    /// The request's token is not good; the fault is in the record's detail.
+    /// The bearer token is invalid. The audit detail has the cause.
     TokenInvalid,
-    /// The keys of the token's issuer could not be had.
+    /// The token issuer's keys could not be fetched.
     TokenKeysUnavailable,
-    /// TLS: the handshake failed otherwise.
+    /// TLS: the handshake failed for another reason.
     HandshakeFailed,
-    /// TLS: the handshake did not end in time.
+    /// TLS: the handshake timed out.
     HandshakeTimeout,
-    /// The app speaks TLS to a workload; the supervisor adds TLS itself.
+    /// The app used TLS to call a workload, although the supervisor adds mTLS itself.
     AppTlsToWorkload,
-    /// A TLS name inside a tunnel differs from the tunnel's host.
+    /// The SNI inside a tunnel differs from the tunnel's host.
     SniMismatch,
-    /// The app did not trust the certificate that the supervisor showed in place of the destination's.
+    /// The app rejected the supervisor's interception certificate.
     ClientRejectedCa,
-    /// The guest has no CA of ours that covers the destination's name.
+    /// No interception CA installed in the guest covers the destination's name.
     InterceptNeedsRestart,
-    /// The name does not resolve.
+    /// DNS resolution failed.
     ResolveFailed,
-    /// The name is one that no rule may lead to, or adds too much to a wildcard.
+    /// The name is forbidden for all rules, or exceeds the limits of a wildcard match.
     NameForbidden,
-    /// The address is one that no rule may reach.
+    /// The SSRF guard denied the address.
     AddressForbidden,
-    /// The upstream refused or cannot be reached.
+    /// The upstream refused the connection or is unreachable.
     UpstreamRefused,
-    /// The upstream did not answer in time.
+    /// The upstream timed out.
     UpstreamTimeout,
-    /// The parent proxy opened no tunnel; the record's detail says why.
+    /// The parent proxy did not open a tunnel. The audit detail has the cause.
     UpstreamProxy,
-    /// The upstream's certificate is not the one expected.
+    /// The upstream's certificate does not match the expected identity.
     UpstreamIdentity,
-    /// The upstream's answer is not one unambiguous message.
+    /// The upstream's response is malformed or ambiguous.
     UpstreamMalformed,
-    /// The upstream closed before it answered.
+    /// The upstream closed the connection before responding.
     UpstreamClosed,
-    /// The other side cancelled the request before it answered.
+    /// The upstream cancelled the request before responding.
     UpstreamCancelled,
-    /// The system lets the supervisor send no pings.
+    /// The supervisor is not permitted to open ping sockets.
     PingUnavailable,
     /// The guest's app refused the connection.
     GuestRefused,
     /// The guest cannot be reached.
     GuestUnreachable,
-    /// A protocol or method that is not carried.
+    /// The protocol or method is not supported.
     Unsupported,
-    /// Nothing was sent in time.
+    /// The connection was idle for too long.
     IdleTimeout,
-    /// The body of a request stood still.
+    /// The request body stalled.
     BodyTimeout,
     /// The request body must be buffered for its credential and exceeds the endpoint's limit.
     BodyTooLarge,
-    /// The connection is as old as connections may get.
+    /// The connection reached its maximum lifetime.
     MaxLifetime,
-    /// Both sides finished.
+    /// Both sides closed cleanly.
     Done,
-    /// One side was reset.
+    /// One side reset the connection.
     Reset,
-    /// The task that carried it was stopped before the end.
+    /// The connection's task was cancelled before it finished.
     Aborted,
 }
 
 impl Reason {
-    /// The label in audit lines and metrics.
+    /// Returns the label used in audit records and metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -211,7 +214,7 @@ impl Reason {
         }
     }
 
-    /// What the caller is told.
+    /// Returns the coarser reason that is reported to the client.
     #[must_use]
     pub fn public(self) -> PublicReason {
         match self {
@@ -277,49 +280,49 @@ impl Reason {
     }
 }
 
-/// What a caller is told: status code and one text each.
+/// The reason reported to a client. Each variant has one status code and message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PublicReason {
-    /// Nothing to tell.
+    /// No error.
     Ok,
-    /// 403: policy says no.
+    /// 403: denied by policy.
     Denied,
-    /// 403: the app speaks TLS to a workload.
+    /// 403: the app used TLS to call a workload.
     UseHttp,
-    /// 401: a token is wanted.
+    /// 401: a bearer token is required.
     MissingToken,
-    /// 401: the token is not good.
+    /// 401: the bearer token is invalid.
     InvalidToken,
     /// 400: the message is malformed or ambiguous.
     Malformed,
-    /// 400: the path has an escaped slash.
+    /// 400: the path contains an encoded slash.
     EscapedSlash,
-    /// 400: the path has an escape that is escaped itself.
+    /// 400: the path is double-encoded.
     EscapedPercent,
     /// 400: the path has an empty segment.
     EmptySegment,
-    /// 400: the request names no destination, or another one than the connection leads to.
+    /// 400: the request's authority is missing or does not match the connection's destination.
     NoDestination,
-    /// 400: a form or method that is not carried.
+    /// 400: unsupported request form or method.
     Unsupported,
-    /// 408: the rest of the request did not come.
+    /// 408: the request body timed out.
     RequestTimeout,
     /// 413: the request body is too large to buffer.
     TooLarge,
-    /// 503: cannot decide, cannot record or cannot serve now.
+    /// 503: the request cannot currently be authorized, audited or served.
     Unavailable,
     /// 502: the upstream failed.
     UpstreamFailed,
-    /// 502: the answer is malformed, or more than may pass.
+    /// 502: the response is malformed or exceeds the header limits.
     BadResponse,
-    /// 502: the answer may not be shown to the app.
+    /// 502: the response must not be disclosed to the app.
     Withheld,
-    /// 504: the upstream did not answer in time.
+    /// 504: the upstream timed out.
     UpstreamTimeout,
 }
 
 impl PublicReason {
-    /// HTTP status code.
+    /// Returns the HTTP status code.
     #[must_use]
     pub fn status(self) -> u16 {
         match self {
@@ -340,8 +343,7 @@ impl PublicReason {
         }
     }
 
-    /// Status code of gRPC: permission denied, invalid argument, internal, unavailable, deadline exceeded,
-    /// resource exhausted, unauthenticated.
+    /// Returns the gRPC status code.
     #[must_use]
     pub fn grpc_status(self) -> u16 {
         match self {
@@ -356,7 +358,7 @@ impl PublicReason {
         }
     }
 
-    /// The challenge that goes with a 401 (RFC 6750, section 3).
+    /// Returns the `WWW-Authenticate` challenge for a 401 (RFC 6750, section 3).
     #[must_use]
     pub fn challenge(self) -> Option<&'static str> {
         match self {
@@ -366,61 +368,59 @@ impl PublicReason {
         }
     }
 
-    /// What a guest's app can do about it: [`Public::text`], except where the guest's proxy takes other methods.
+    /// Like [`PublicReason::message`], but for guests, whose forward proxy supports different
+    /// methods.
     #[must_use]
     pub fn guest_message(self) -> &'static str {
         match self {
             Self::Unsupported => {
-                "this form or method is not carried; a proxy takes `GET http://host/path` and `CONNECT host:port`, no TRACE and no UDP"
+                "unsupported request form or method; the proxy accepts `GET http://host/path` and `CONNECT \
+                 host:port`, but not TRACE or UDP"
             }
             other => other.message(),
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns the message for the client, including a remedy where there is one.
     #[must_use]
     pub fn message(self) -> &'static str {
         match self {
             Self::Ok => "",
-            Self::Denied => {
-                "no rule grants this call; ask the owner of the policy for a rule, and give the decision id"
-            }
-            Self::MissingToken => "send a bearer token of an issuer that this service trusts",
+            Self::Denied => "no rule grants this call; ask the policy owner for a rule and include the decision id",
+            Self::MissingToken => "send a bearer token from an issuer that this service trusts",
             Self::InvalidToken => "the bearer token is not valid here; get a fresh one for this audience",
             Self::UseHttp => {
                 "the supervisor adds mutual TLS itself; call this workload with http:// instead of https://"
             }
             Self::Malformed => "the request is malformed or ambiguous and was not forwarded",
             Self::EscapedSlash => {
-                "the path has an escaped slash (%2F), which no rule for this call accepts; write it as it is, or ask the owner of the policy for a rule with encoded_slash"
+                "the path has an escaped slash (%2F), which no rule for this call accepts; send it \
+                 unescaped, or ask the policy owner for a rule with encoded_slash"
             }
             Self::EscapedPercent => {
-                "the path has an escaped percent sign before two hex digits (%25XX), which no rule for this call accepts; escape it once, or ask the owner of the policy for a rule with encoded_percent"
+                "the path has an escaped percent sign before two hex digits (%25XX), which no rule for this \
+                 call accepts; escape it once, or ask the policy owner for a rule with encoded_percent"
             }
             Self::EmptySegment => {
-                "the path has an empty segment (//), which no rule for this call accepts; leave one slash out, or ask the owner of the policy for a rule with empty_segments"
+                "the path has an empty segment (//), which no rule for this call accepts; remove the extra \
+                 slash, or ask the policy owner for a rule with empty_segments"
             }
             Self::NoDestination => {
-                "the request does not name the host that this connection leads to; set its Host, in gRPC its authority, to the host that you call, with the port if it is not the usual one"
+                "the request's host is missing or does not match the connection's destination; set Host (in \
+                 gRPC, the authority) to the destination host, including the port if it is not the default"
             }
-            Self::Unsupported => {
-                "this method is not carried; call the service with another one, and not with CONNECT or TRACE"
-            }
-            Self::RequestTimeout => "the body of the request did not go on; send it faster",
+            Self::Unsupported => "unsupported method; use a method other than CONNECT or TRACE",
+            Self::RequestTimeout => "timed out reading the request body; send it faster",
             Self::TooLarge => {
                 "the request body is too large to buffer; send less, or raise max_buffered_body_bytes in the endpoint's limits"
             }
-            Self::Unavailable => "the call cannot be decided or served at the moment; try again",
+            Self::Unavailable => "the request cannot be authorized or served at the moment; try again",
             Self::UpstreamFailed => {
-                "the destination could not be reached, broke off before it answered, or did not prove its identity"
+                "upstream is unreachable, closed the connection before responding, or failed to authenticate"
             }
-            Self::BadResponse => {
-                "the destination's answer is malformed, or its headers are more or longer than may pass; it was not passed on"
-            }
-            Self::Withheld => {
-                "the destination's answer says what the supervisor sent to it, and may not be shown to an app"
-            }
-            Self::UpstreamTimeout => "the destination did not answer in time",
+            Self::BadResponse => "upstream response is malformed or exceeds the header limits",
+            Self::Withheld => "upstream response was withheld because it echoes data injected by the supervisor",
+            Self::UpstreamTimeout => "timed out waiting for the upstream response",
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Starts everything in the one safe order: privileges go before a thread or a foreign byte comes.
+//! Daemon startup. Privileges are dropped before any thread starts or any untrusted input is read.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use nova_daemon::admin;
 use nova_daemon::admin::AdminSocket;
-use nova_daemon::audit::{self, RecordBuffer, AuditLog, LogDescription};
+use nova_daemon::audit::{self, AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::causes::format_error_chain;
 use nova_daemon::guest::VsockListener;
 use nova_daemon::metrics::MetricsSnapshot;
@@ -24,14 +24,14 @@ use crate::judge::SyscallDecider;
 use crate::profiles::ProfileStore;
 use crate::questions::AdminState;
 
-/// Serves until it is told to stop.
+/// Runs the daemon until it receives a shutdown signal.
 pub(crate) fn run(config: &Config) -> Result<(), String> {
-    privileges::raise_file_limit().map_err(|error| format!("the limit of open files cannot be raised: {error}"))?;
+    privileges::raise_file_limit().map_err(|error| format!("failed to raise the open file limit: {error}"))?;
     privileges::drop(CapabilitySet::empty(), config.run_as).map_err(|error| error.to_string())?;
     process::log_to_stderr().map_err(|error| error.to_string())?;
     let confinement = build_sandbox(config).enter().map_err(|error| format_error_chain(&error))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.map_err(|error| format!("no threads can be started: {error}"))?.block_on(serve(config, confinement))
+    runtime.map_err(|error| format!("failed to start the async runtime: {error}"))?.block_on(serve(config, confinement))
 }
 
 /// Lists everything that this daemon opens after startup.
@@ -50,7 +50,7 @@ fn build_sandbox(config: &Config) -> Sandbox {
     sandbox
 }
 
-/// What is wrong with the files that the configuration names.
+/// Validates the files and directories that the configuration refers to.
 pub(crate) fn check_files(config: &Config) -> Vec<String> {
     let profiles = ProfileStore::new(&config.profiles, &config.node);
     let mut diagnostics = profiles.refresh();
@@ -65,11 +65,16 @@ pub(crate) fn check_files(config: &Config) -> Vec<String> {
         [("[guests] root", config.guests.root.as_path()), ("[audit] file", parent_dir(&config.audit.file))]
     {
         if !path.is_dir() {
-            diagnostics.push(format!("{} is no folder, and {key} needs it; make it", path.display()));
+            diagnostics.push(format!("{} is not a directory, but {key} requires one; create it", path.display()));
         }
     }
-    let file_type_check = std::fs::metadata(&config.audit.file).map_or(Ok(()), |metadata| audit::check_file_type(metadata.file_type()));
-    diagnostics.extend(file_type_check.err().map(|error| format!("{}: {error}; name another file", config.audit.file.display())));
+    let file_type_check =
+        std::fs::metadata(&config.audit.file).map_or(Ok(()), |metadata| audit::check_file_type(metadata.file_type()));
+    diagnostics.extend(
+        file_type_check
+            .err()
+            .map(|error| format!("{}: {error}; configure a different file", config.audit.file.display())),
+    );
     diagnostics
 }
 
@@ -79,12 +84,15 @@ fn parent_dir(file: &Path) -> &Path {
 
 async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> {
     let mut shutdown = ShutdownSignal::install().map_err(|error| error.to_string())?;
-    let impact =
-        if config.audit.required { "every call that asks is refused until it can" } else { "calls go on without it" };
+    let impact = if config.audit.required {
+        "all supervised syscalls are denied until it is writable"
+    } else {
+        "syscalls continue unaudited"
+    };
     let description = LogDescription { name: "the audit log", impact };
     let log = AuditLog::open_chained(&config.audit.file, description)
-        .map_err(|error| format!("{}: {error}; let this daemon's user write it", config.audit.file.display()))?;
-    // Whether it takes lines must be known before the first call.
+        .map_err(|error| format!("{}: {error}; make it writable by the daemon's user", config.audit.file.display()))?;
+    // Write a record now to find out whether the log is writable before the first syscall arrives.
     log.record(&StartedRecord {
         time: humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
         node: &config.node,
@@ -96,7 +104,8 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> 
     let decider = Arc::new(SyscallDecider::new(&profiles, config.record, config.hold, required_log));
     let pressure = AcceptPressure::default();
     let guests = GuestRegistry::new(config, &decider, &log, &pressure);
-    // Profiles first: no guest is told that there is none while they are read.
+    // Load profiles before accepting guests, so that none is rejected for a profile that is still
+    // loading.
     for diagnostic in profiles.refresh_and_persist() {
         tracing::error!("profiles: {diagnostic}");
     }
@@ -112,18 +121,23 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> 
     tokio::spawn(Arc::clone(&registry).watch());
     tokio::spawn(Arc::clone(&guests).flush_journals());
     let socket = AdminSocket::bind(&config.socket).map_err(|error| error.to_string())?;
-    let admin =
-        AdminState { node: config.node.clone(), components: registry, guests: Arc::clone(&guests), decider, log_path: config.audit.file.clone() };
+    let admin = AdminState {
+        node: config.node.clone(),
+        components: registry,
+        guests: Arc::clone(&guests),
+        decider,
+        log_path: config.audit.file.clone(),
+    };
     let handler = move |request| admin.handle(request);
     admin::serve(&socket, handler, shutdown.wait()).await.map_err(|error| error.to_string())?;
     guests.close();
     match log.flush(&mut RecordBuffer::default()) {
         Some(0) => Ok(()),
-        _ => Err("the last lines of the audit log may be missing".to_owned()),
+        _ => Err("the last audit records may be missing".to_owned()),
     }
 }
 
-/// The first line of this process.
+/// The first audit record written by this process.
 #[derive(Serialize)]
 struct StartedRecord<'a> {
     time: String,
@@ -131,7 +145,7 @@ struct StartedRecord<'a> {
     kind: &'a str,
 }
 
-/// The audit log, as a part.
+/// Reports the audit log's health and metrics.
 struct AuditComponent {
     log: AuditLog,
     required: bool,
@@ -147,19 +161,19 @@ impl Component for AuditComponent {
     }
 
     fn problem(&self) -> Option<String> {
-        let remedy = "free space on its disk, or let this daemon's user write it";
+        let remedy = "free up disk space, or make it writable by the daemon's user";
         self.log.problem().map(|problem| format!("{problem}; {remedy}"))
     }
 
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        // Where the log is needed, its problem is told as that.
+        // If the log is required, this is already reported as the component's problem.
         let problem = self.problem().filter(|_| !self.required);
         let warning = problem.map(|problem| format!("the audit log cannot be written: {problem}"));
         warning.into_iter().chain(self.log.warning()).collect()
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
-        let help = "Lines of the audit log that could not be written.";
+        let help = "Audit records that could not be written.";
         metrics.counter("nova_syscall_audit_lost_total", help, &[], self.log.lost());
     }
 }

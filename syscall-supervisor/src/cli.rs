@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line interface.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,10 +11,10 @@ use crate::config::Config;
 use crate::questions::AdminRequest;
 use crate::{app, tables};
 
-/// Where the operator's socket is when nobody says it: beside that of the network's supervisor.
+/// Default admin socket path, next to that of the network supervisor.
 const DEFAULT_ADMIN_SOCKET: &str = "/run/nova/**/syscalls.sock";
 
-/// The syscall supervisor of a node, and its operator's commands.
+/// Run or query a node's syscall supervisor
 #[derive(Parser)]
 #[command(name = "nova-syscall-supervisor", version, after_help = EXIT_CODES)]
 struct Cli {
@@ -26,50 +26,50 @@ struct Cli {
 enum Command {
     /// Run in the foreground
     Run {
-        /// syscalls.toml
+        /// Path to syscalls.toml
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Check the configuration and the files that it names, and print every mistake; changes nothing
+    /// Validate the configuration and the files it refers to
     Check {
-        /// syscalls.toml
+        /// Path to syscalls.toml
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Say whether the node can decide; exit code 1 when it cannot
+    /// Check whether the node can decide syscalls (exit code 1 if not)
     Ready(AdminClient),
-    /// Show which endpoint runs under which profile
+    /// List endpoints and their profiles
     Profiles(AdminClient),
-    /// Show what was refused, and the command that makes a proposal of it
+    /// List denied syscalls and the command to propose a profile change
     Denials(AdminClient),
-    /// Show the calls that wait for an answer, on a dev node with `hold`
+    /// List syscalls awaiting approval (dev nodes with `hold`)
     Waiting(AdminClient),
-    /// Let a call that waits go on, this once
+    /// Allow a held syscall once
     Allow {
         #[command(flatten)]
         client: AdminClient,
-        /// From `waiting`
+        /// Syscall ID, as shown by `waiting`
         id: u64,
     },
-    /// Let a call that waits fail now
+    /// Deny a held syscall
     Deny {
         #[command(flatten)]
         client: AdminClient,
-        /// From `waiting`
+        /// Syscall ID, as shown by `waiting`
         id: u64,
     },
-    /// Decide a recorded call again, by the profile of today
+    /// Re-evaluate a recorded syscall against the current profile
     Replay {
         #[command(flatten)]
         client: AdminClient,
-        /// From an audit line or `denials`
+        /// ID from an audit record or from `denials`
         id: String,
     },
-    /// Print what is counted and measured, in the text format of Prometheus
+    /// Print metrics in the Prometheus text format
     Metrics(AdminClient),
 }
 
-/// The whole program.
+/// Runs the program and returns its exit code.
 pub fn run() -> ExitCode {
     let success = |()| ExitCode::SUCCESS;
     let outcome = match parse_command() {
@@ -77,7 +77,9 @@ pub fn run() -> ExitCode {
             load(&config).and_then(|config| app::run(&config).map_err(CliError::Failure)).map(success)
         }
         Command::Check { config } => check(&config).map(success),
-        Command::Ready(client) => client.check(&AdminRequest::Ready, tables::ready, |response| response["ready"] == true),
+        Command::Ready(client) => {
+            client.check(&AdminRequest::Ready, tables::ready, |response| response["ready"] == true)
+        }
         Command::Profiles(client) => client.show(&AdminRequest::Profiles, tables::profiles),
         Command::Denials(client) => client.show(&AdminRequest::Denials, tables::denials),
         Command::Waiting(client) => client.show(&AdminRequest::Waiting, tables::waiting),
@@ -92,9 +94,10 @@ pub fn run() -> ExitCode {
     })
 }
 
-/// What the command line says. Questions go to this daemon's socket by default.
+/// Parses the command line, with `--socket` defaulting to this daemon's admin socket.
 fn parse_command() -> Command {
-    let with_default_socket = |arg: clap::Arg| if arg.get_id() == "socket" { arg.default_value(DEFAULT_ADMIN_SOCKET) } else { arg };
+    let with_default_socket =
+        |arg: clap::Arg| if arg.get_id() == "socket" { arg.default_value(DEFAULT_ADMIN_SOCKET) } else { arg };
     let matches = Cli::command().mut_subcommands(|command| command.mut_args(with_default_socket)).get_matches();
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command
 }
@@ -105,5 +108,9 @@ fn load(path: &Path) -> Result<Config, CliError> {
 
 fn check(path: &Path) -> Result<(), CliError> {
     let diagnostics = app::check_files(&load(path)?);
-    if diagnostics.is_empty() { terminal::print("no mistakes\n") } else { Err(CliError::BadInput(diagnostics.join("\n"))) }
+    if diagnostics.is_empty() {
+        terminal::print("configuration is valid\n")
+    } else {
+        Err(CliError::BadInput(diagnostics.join("\n")))
+    }
 }

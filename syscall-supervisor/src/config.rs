@@ -1,4 +1,4 @@
-//! The configuration file as validated values.
+//! Parsing and validation of `syscalls.toml`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,80 +7,77 @@ use nova_daemon::config::{self, Document, SandboxConfig, value};
 use nova_daemon::report::Report;
 use nova_proto::link::{MIN_GUEST_PORT, SYSCALL_PORT};
 
-/// Bytes of audit lines that one guest may cause in an hour, when nobody says it.
+/// Default audit log quota per guest, in bytes per hour.
 const DEFAULT_BYTES_PER_HOUR: u64 = 16 * 1024 * 1024;
 
-/// The whole file.
+/// The validated configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Name of the node in the audit log; rows of other nodes are not ours.
+    /// The node's name, used in audit records and to select this node's endpoints.
     pub node: String,
-    /// Whether calls are recorded instead of refused.
+    /// Whether syscalls outside the profile are recorded and allowed instead of denied.
     pub record: bool,
-    /// How long a call that the profile does not allow waits for somebody's word; none: it fails at once.
+    /// How long a syscall outside the profile waits for operator approval. `None` denies it
+    /// immediately.
     pub(crate) hold: Option<Duration>,
-    /// User and group to run as after start; needs root at start.
+    /// The UID and GID to switch to after startup. Requires starting as root.
     pub run_as: Option<(u32, u32)>,
-    /// `endpoints.yaml`
+    /// Path of the endpoints file.
     pub endpoints: PathBuf,
-    /// What apps run under.
+    /// The location of profiles and their verification keys.
     pub profiles: ProfileConfig,
-    /// Where guests are.
     pub(crate) guests: GuestConfig,
-    /// What is on record.
     pub(crate) audit: AuditConfig,
-    /// The operator's socket.
+    /// Path of the admin socket.
     pub socket: PathBuf,
     /// Exceptions to the sandbox.
     pub(crate) sandbox: SandboxConfig,
 }
 
-/// `[profiles]`
+/// The `[profiles]` section.
 #[derive(Debug, Clone)]
 pub struct ProfileConfig {
-    /// Folder of signed profiles.
+    /// Directory of signed profiles.
     pub dir: PathBuf,
-    /// The keys that sign profiles and bundles.
+    /// Public keys that verify profiles and bundles.
     pub(crate) keys: PathBuf,
-    /// The node's policy bundle, or a folder of such ones; the newest says what is revoked.
+    /// The node's policy bundle, or a directory of bundles. The newest supplies the revocation
+    /// list.
     pub(crate) bundle: Option<PathBuf>,
-    /// Where the highest serials are kept over a restart; none: nowhere.
+    /// File that persists the highest serials across restarts. `None` disables persistence.
     pub serials: Option<PathBuf>,
 }
 
-/// `[guests]`
+/// The `[guests]` section.
 #[derive(Debug, Clone)]
 pub(crate) struct GuestConfig {
-    /// Folder of the per-pod folders with hybrid sockets.
+    /// Parent of the per-pod directories that hold hybrid vsock sockets.
     pub(crate) root: PathBuf,
-    /// Whether to listen on AF_VSOCK.
+    /// Whether to listen on `AF_VSOCK`.
     pub(crate) vsock: bool,
-    /// Port that guests dial.
+    /// The vsock port that guests connect to.
     pub(crate) port: u32,
 }
 
-/// `[audit]`
+/// The `[audit]` section.
 #[derive(Debug, Clone)]
 pub(crate) struct AuditConfig {
-    /// The log, one JSON object a line.
+    /// Path of the audit log, in JSON Lines format.
     pub(crate) file: PathBuf,
-    /// What happens when it cannot be written: refuse (default) or go on.
+    /// Whether syscalls are denied while the log is unwritable. Defaults to `true`.
     pub(crate) required: bool,
-    /// What the lines of one guest may take.
+    /// Audit log quota per guest.
     pub(crate) bytes_per_hour: u64,
 }
 
 impl Config {
-    /// The port that guests dial.
+    /// Returns the vsock port that guests connect to.
     #[must_use]
     pub fn port(&self) -> u32 {
         self.guests.port
     }
 
-    /// Reads and validates a file.
-    ///
-    /// # Errors
-    /// All its mistakes at once.
+    /// Reads and validates a configuration file, reporting all errors at once.
     pub fn load(path: &Path) -> Result<Self, Report> {
         Self::parse(&config::read(path)?, path)
     }
@@ -90,7 +87,7 @@ impl Config {
         document.deny_unknown_sections(&["node", "endpoints", "profiles", "guests", "audit", "admin", "sandbox"]);
         let (node, sandbox) = parse_node(&document);
         let mut section = document.section("endpoints");
-        let endpoints = section.file("file", "write the path of the endpoints file, such as \"endpoints.yaml\"");
+        let endpoints = section.file("file", "set it to the path of the endpoints file, such as \"endpoints.yaml\"");
         section.finish();
         let profiles = parse_profiles(&document);
         let guests = parse_guests(&document);
@@ -117,23 +114,27 @@ impl Config {
     }
 }
 
-/// Name, whether it records, how long calls wait for people, and whom the process becomes.
+/// The `[node]` section's `id`, `record`, `hold` and `run_as`.
 type NodeSection = (String, bool, Option<Duration>, Option<(u32, u32)>);
 
 fn parse_node(document: &Document<'_>) -> (Option<NodeSection>, SandboxConfig) {
     let mut section = document.section("node");
-    let id = section.required("id", value::dns_name, "write the node's name, such as \"node-1\"");
+    let id = section.required("id", value::dns_name, "set it to the node's name, such as \"node-1\"");
     let mode = section.optional("mode", value::one_of(&["production", "dev"]));
     let record = section.optional("record", value::flag).unwrap_or(false);
-    // An unreadable mode is one mistake, not two.
+    // An invalid mode has already been reported, so avoid follow-up errors.
     let is_production = mode.map_or(!section.has("mode"), |mode| mode == "production");
     if record && is_production {
-        let remedy = "record on a dev node, or remove record";
-        section.reject("record", "lets apps call what nobody has approved, which production does not", remedy);
+        let remedy = "use a dev node, or remove record";
+        section.reject("record", "allows unapproved syscalls, which is not permitted in production", remedy);
     }
     let hold = section.optional("hold", value::duration);
     if hold.is_some() && is_production {
-        section.reject("hold", "lets calls wait for people, which production does not", "remove hold");
+        section.reject(
+            "hold",
+            "holds syscalls for manual approval, which is not permitted in production",
+            "remove hold",
+        );
     }
     let run_as = config::run_as(&mut section);
     section.finish();
@@ -142,12 +143,16 @@ fn parse_node(document: &Document<'_>) -> (Option<NodeSection>, SandboxConfig) {
 
 fn parse_profiles(document: &Document<'_>) -> Option<ProfileConfig> {
     let mut section = document.section("profiles");
-    let dir = section.file("dir", "write the path of the folder with signed profiles");
-    let keys = section.file("keys", "write the path of the keys that sign profiles, such as \"keys.json\"");
+    let dir = section.file("dir", "set it to the directory of signed profiles");
+    let keys = section.file("keys", "set it to the path of the profile verification keys, such as \"keys.json\"");
     let bundle = section.optional_file("bundle");
     let serials = section.optional_file("serials");
     if dir.is_some() && serials.as_deref().and_then(Path::parent) == dir.as_deref() {
-        section.reject("serials", "is in the folder of profiles, as if it were one", "write it somewhere else");
+        section.reject(
+            "serials",
+            "is inside the profile directory and would be read as a profile",
+            "move it outside that directory",
+        );
     }
     section.finish();
     Some(ProfileConfig { dir: dir?, keys: keys?, bundle, serials })
@@ -155,7 +160,7 @@ fn parse_profiles(document: &Document<'_>) -> Option<ProfileConfig> {
 
 fn parse_guests(document: &Document<'_>) -> Option<GuestConfig> {
     let mut section = document.section("guests");
-    let root = section.file("root", "write the folder that holds a folder for each pod");
+    let root = section.file("root", "set it to the parent of the per-pod directories");
     let vsock = section.optional("vsock", value::flag).unwrap_or(false);
     let port = section.optional("port", value::id(MIN_GUEST_PORT..=u32::MAX - 1)).unwrap_or(SYSCALL_PORT);
     section.finish();
@@ -199,7 +204,7 @@ socket = \"syscalls.sock\"
 
     #[test]
     fn applies_safe_defaults() {
-        let config = parse(VALID).expect("valid");
+        let config = parse(VALID).unwrap();
         assert_eq!((config.guests.port, config.guests.vsock, config.audit.required), (SYSCALL_PORT, false, true));
         assert_eq!(config.profiles.dir, Path::new("/etc/nova/profiles"));
     }
@@ -208,10 +213,10 @@ socket = \"syscalls.sock\"
     fn reports_all_errors_at_once() {
         let text = VALID
             .replace("\"dev\"", "\"production\"\nhold = \"30s\"")
-            .replace("dir =", "folder =")
+            .replace("dir =", "path =")
             .replace("root = \"guests\"", "port = 1024");
-        let report = parse(&text).expect_err("mistakes");
-        for key in ["node.record", "node.hold", "profiles.dir", "profiles.folder", "guests.root", "guests.port"] {
+        let report = parse(&text).expect_err("config should be invalid");
+        for key in ["node.record", "node.hold", "profiles.dir", "profiles.path", "guests.root", "guests.port"] {
             assert!(report.contains(key), "{key}: {report}");
         }
     }

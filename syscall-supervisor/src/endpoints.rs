@@ -1,4 +1,4 @@
-//! The endpoints of this node, from the file that the node agent writes.
+//! Reads this node's endpoints from the file written by the node agent.
 
 use std::path::Path;
 
@@ -7,47 +7,47 @@ use nova_model::{Backend, Guest, Placement};
 use nova_proto::ids::{ImageDigest, PodUid, TenantId, WorkloadId};
 use serde::{Deserialize, Serialize};
 
-/// Most bytes of the file; 20,000 endpoints have less.
+/// Maximum file size, enough for more than 20,000 endpoints.
 const MAX_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// What a profile is for, as audit lines say it.
+/// The app that a profile applies to, as identified in audit records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppIdentity {
-    /// Whose it is.
+    /// The tenant that owns the workload.
     pub tenant: TenantId,
-    /// Its workload.
+    /// The workload's ID.
     pub workload: WorkloadId,
-    /// What it runs; none: the file does not say it, so no profile fits.
+    /// The image digest. If the endpoints file omits it, no profile matches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageDigest>,
 }
 
-/// What is known here of one pod.
+/// The parts of an endpoint that this daemon needs.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Endpoint {
-    /// What runs in it.
     pub(crate) app: AppIdentity,
-    /// Key of the endpoint.
     pub(crate) pod_uid: PodUid,
-    /// Grows with every restart of the pod.
+    /// Incremented on every restart of the pod.
     pub(crate) generation: u64,
-    /// How its guest is reached and recognised.
+    /// The guest's transport and boot token.
     pub(crate) guest: Guest,
 }
 
-/// The endpoints of `node`, and what is wrong with rows that cannot be served.
+/// Returns the endpoints of `node`, along with a diagnostic for each entry that cannot be served.
 ///
 /// # Errors
-/// When the file cannot be used at all.
+/// Fails if the file as a whole cannot be read or parsed.
 pub(crate) fn read(path: &Path, node: &str) -> Result<(Vec<Endpoint>, Vec<String>), String> {
     let bytes = file_watch::read(path, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
     let name = path.display().to_string();
     let table = report::decode_utf8(&name, &bytes).and_then(|text| nova_model::parse(&name, text));
     let placements = table.map_err(|report| report.to_string())?.endpoints.into_iter();
     let (mut endpoints, mut diagnostics) = (Vec::new(), Vec::new());
-    // An app without a guest has nobody who would ask about its system calls.
+    // An app without a guest has no shim to forward its syscalls.
     let has_guest = |placement: &Placement| !matches!(placement.backend, Some(Backend::Uds { .. }));
-    for placement in placements.filter(|placement| placement.node.as_deref().is_none_or(|other| other == node) && has_guest(placement)) {
+    for placement in placements
+        .filter(|placement| placement.node.as_deref().is_none_or(|other| other == node) && has_guest(placement))
+    {
         match to_endpoint(placement) {
             Ok(endpoint) => endpoints.push(endpoint),
             Err(diagnostic) => diagnostics.push(format!("{name}: {diagnostic}")),
@@ -60,7 +60,8 @@ fn to_endpoint(placement: Placement) -> Result<Endpoint, String> {
     let Placement { endpoint, backend, boot_token, .. } = placement;
     let (workload, pod_uid) = (endpoint.workload, endpoint.pod_uid);
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
-    let guest = guest.ok_or_else(|| format!("endpoint {}: write backend and boot_token of its guest", workload.id))?;
+    let guest = guest
+        .ok_or_else(|| format!("endpoint {}: missing the guest's backend or boot_token; set both", workload.id))?;
     let app = AppIdentity { tenant: workload.tenant, workload: workload.id, image: endpoint.image };
     Ok(Endpoint { app, pod_uid, generation: endpoint.generation, guest })
 }

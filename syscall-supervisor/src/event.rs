@@ -1,27 +1,26 @@
-//! A call in the audit log: what was asked and what became of it. [`Event::call`] makes the call again from its line.
+//! The audit representation of a syscall and its outcome. [`AuditEvent::to_call`] reconstructs the
+//! syscall for replay.
 
 use std::sync::Arc;
 
 use nova_profile::{Arch, Program};
-use nova_proto::syscalls::{PendingCall, ExecFile, ExecTarget, truncate_arguments};
+use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall, truncate_arguments};
 use serde::{Deserialize, Serialize};
 
-/// Bytes of a program's arguments that are kept, of all together.
+/// Maximum total bytes of `execve` arguments kept in a record.
 const MAX_ARGUMENT_BYTES: usize = 2048;
 
-/// What became of a call.
+/// The outcome of a syscall.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Verdict {
-    /// It went on.
     Allow,
-    /// It failed.
     Deny,
-    /// It went on because the node records.
+    /// Allowed only because the node is in record mode.
     Recorded,
 }
 
 impl Verdict {
-    /// The audit field and the metric label.
+    /// Returns the label used in audit records and metrics.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Allow => "allow",
@@ -31,62 +30,59 @@ impl Verdict {
     }
 }
 
-/// What is decided, and why.
+/// A verdict together with its reason and the profile that produced it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SyscallOutcome {
-    /// What the call fails with; 0: it goes on.
+    /// The errno to return, or 0 to let the syscall continue.
     pub(crate) errno: u16,
-    /// The same, for the log.
     pub(crate) verdict: Verdict,
-    /// Why.
     pub(crate) reason: &'static str,
-    /// Hash of the profile that decided; empty: none did.
+    /// Hash of the deciding profile, or empty if there was none.
     pub(crate) profile: Arc<str>,
 }
 
-/// The part of an audit line that is about the call.
+/// The syscall-specific fields of an audit record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct AuditEvent {
     /// `syscall`, `start`, `connection` or `left_out`.
     pub(crate) kind: String,
-    /// Hash of the profile that decided.
+    /// Hash of the deciding profile.
     pub(crate) profile: String,
-    /// Name of the call.
+    /// The syscall name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) call: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     number: Option<u32>,
     #[serde(skip_serializing_if = "String::is_empty")]
     arch: String,
-    /// Of calls that start no program: there they are addresses.
+    /// The argument registers. Omitted for exec calls, where they are only pointers.
     #[serde(skip_serializing_if = "Option::is_none")]
     registers: Option<[u64; 6]>,
-    /// What the call would start.
+    /// Path of the program to be executed.
     #[serde(skip_serializing_if = "Option::is_none")]
     program: Option<String>,
-    /// What is in it; empty: it cannot be read.
+    /// SHA-256 of the program, or empty if it could not be read.
     #[serde(skip_serializing_if = "String::is_empty")]
     sha256: String,
-    /// What the `#!` lines of the program name.
+    /// The interpreters named by the program's chain of `#!` lines.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     interpreters: Vec<Program>,
-    /// What the kernel executes to load the last of them.
+    /// The ELF loader that the kernel runs for the last executable in the chain.
     #[serde(skip_serializing_if = "String::is_empty")]
     loader: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     arguments: Vec<String>,
-    /// What became of it.
     pub(crate) verdict: String,
-    /// Why.
     pub(crate) reason: String,
-    /// Memory of the app decided, which another thread may have changed since.
+    /// Whether the decision relied on the app's memory, which another thread may have changed
+    /// since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     advisory: bool,
 }
 
 impl AuditEvent {
-    /// Something of this kind, with what became of it.
+    /// Creates an event of the given kind from an outcome.
     pub(crate) fn new(kind: &str, outcome: &SyscallOutcome) -> Self {
         Self {
             kind: kind.to_owned(),
@@ -97,12 +93,12 @@ impl AuditEvent {
         }
     }
 
-    /// The same about a call of this number.
+    /// Adds the syscall's name, number and architecture.
     pub(crate) fn with_syscall(self, arch: u32, number: u32) -> Self {
         Self { call: syscall_name(arch, number), number: Some(number), arch: arch_name(arch), ..self }
     }
 
-    /// The same about this whole call.
+    /// Adds all details of `call`.
     pub(crate) fn with_call(self, call: &PendingCall) -> Self {
         let event = self.with_syscall(call.arch, call.number);
         let Some(ExecTarget { files, arguments, loader }) = &call.exec else {
@@ -115,12 +111,12 @@ impl AuditEvent {
         Self { program, sha256, interpreters, loader, arguments, advisory: true, ..event }
     }
 
-    /// What it would start; empty: nothing.
+    /// Returns the path of the program to be executed, or an empty string.
     pub(crate) fn program(&self) -> &str {
         self.program.as_deref().unwrap_or_default()
     }
 
-    /// The call again; `None`: the line is about something else.
+    /// Reconstructs the syscall, or returns `None` if the event does not describe one.
     pub(crate) fn to_call(&self) -> Option<PendingCall> {
         let arch = arch_number(&self.arch)?;
         let first = self.program.iter().map(|program| to_exec_file(program, &self.sha256));
@@ -150,12 +146,12 @@ fn to_exec_file(path: &str, sha256: &str) -> ExecFile {
     ExecFile { path: unescape(path), sha256 }
 }
 
-/// The name of a call, or its number if it has none here.
+/// Returns the syscall's name, or its number if it is unknown.
 pub(crate) fn syscall_name(arch: u32, number: u32) -> String {
     Arch::from_audit(arch).map_or_else(|| number.to_string(), |arch| arch.syscall_name(number))
 }
 
-/// The registers that tell one call of a name from another, as far as they do.
+/// Returns the masked argument values that distinguish variants of the same syscall.
 pub(crate) fn significant_args(call: &PendingCall) -> Vec<u64> {
     let masks = nova_profile::significant_args(&syscall_name(call.arch, call.number)).iter();
     masks.map(|(index, mask)| call.registers.get(usize::from(*index)).map_or(0, |register| register & mask)).collect()
@@ -176,14 +172,15 @@ fn format_arguments(arguments: &[Vec<u8>]) -> Vec<String> {
     arguments.iter().map(|argument| escape(argument)).collect()
 }
 
-/// Bytes of a guest as text. What is no plain text is escaped, so that no two of them look the same.
+/// Converts guest-supplied bytes to a string, escaping anything but plain text so that distinct
+/// inputs never look alike.
 fn escape(bytes: &[u8]) -> String {
     let is_plain = |text: &&str| text.chars().all(|ch| nova_profile::is_printable_char(ch) && ch != '\\');
     let plain = std::str::from_utf8(bytes).ok().filter(is_plain);
     plain.map_or_else(|| bytes.escape_ascii().to_string(), str::to_owned)
 }
 
-/// The bytes that [`text`] made a text of.
+/// Reverses [`escape`].
 fn unescape(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut input = text.bytes();
@@ -217,9 +214,9 @@ mod tests {
     }
 
     fn round_trip(call: &PendingCall) -> Option<PendingCall> {
-        let line = serde_json::to_string(&AuditEvent::new("syscall", &outcome()).with_call(call)).expect("JSON");
+        let line = serde_json::to_string(&AuditEvent::new("syscall", &outcome()).with_call(call)).unwrap();
         assert!(line.chars().all(nova_profile::is_printable_char), "{line:?}");
-        serde_json::from_str::<AuditEvent>(&line).expect("the same").to_call()
+        serde_json::from_str::<AuditEvent>(&line).unwrap().to_call()
     }
 
     #[test]

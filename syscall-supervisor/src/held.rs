@@ -1,4 +1,5 @@
-//! Calls that wait for somebody's word, on a dev node with `[node] hold`. In production no call waits for people.
+//! Syscalls held for operator approval on a dev node with `[node] hold`. Production nodes never
+//! hold syscalls.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,23 +11,23 @@ use tokio::time::timeout;
 
 use crate::event::AuditEvent;
 
-/// The calls that wait now.
+/// The syscalls currently awaiting approval.
 pub(crate) struct ApprovalQueue {
-    /// How long each does; none: no call waits.
+    /// How long a syscall is held. `None` disables holding.
     hold_timeout: Option<Duration>,
     state: Mutex<State>,
 }
 
 struct State {
-    /// The id that was given last.
+    /// The most recently assigned ID.
     last_id: u64,
     calls: BTreeMap<u64, (HeldCall, oneshot::Sender<bool>)>,
 }
 
-/// A call that waits, for people.
+/// A held syscall, as shown on the admin socket.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct HeldCall {
-    /// For `allow` and `deny`.
+    /// The ID to pass to `allow` or `deny`.
     pub(crate) id: u64,
     pub(crate) since: String,
     pub(crate) workload: String,
@@ -34,7 +35,7 @@ pub(crate) struct HeldCall {
     pub(crate) event: AuditEvent,
 }
 
-/// Takes a call off the list, however its waiting ends.
+/// A guard that removes a syscall from the queue on drop.
 struct QueueGuard<'a> {
     queue: &'a ApprovalQueue,
     id: u64,
@@ -47,20 +48,20 @@ impl Drop for QueueGuard<'_> {
 }
 
 impl ApprovalQueue {
-    /// None yet.
     pub(crate) fn new(hold_timeout: Option<Duration>) -> Self {
-        // Ids begin with the time, so that a word on a call from before a restart lets no other call go on.
+        // Seed IDs from the clock, so that an approval for an ID from before a restart cannot match
+        // a different syscall.
         let now_millis = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
         let last_id = u64::try_from(now_millis).unwrap_or_default();
         Self { hold_timeout, state: Mutex::new(State { last_id, calls: BTreeMap::new() }) }
     }
 
-    /// How long a call waits; none: no call does.
+    /// Returns how long a syscall is held, or `None` if holding is disabled.
     pub(crate) fn hold_timeout(&self) -> Option<Duration> {
         self.hold_timeout
     }
 
-    /// Waits for somebody's word. Silence is a no.
+    /// Waits for an operator's verdict. A timeout counts as a denial.
     pub(crate) async fn wait_for_approval(&self, workload: &str, event: AuditEvent) -> bool {
         let (tx, rx) = oneshot::channel();
         let guard = QueueGuard { queue: self, id: self.enqueue(workload, event, tx) };
@@ -69,12 +70,12 @@ impl ApprovalQueue {
         matches!(verdict, Ok(Ok(true)))
     }
 
-    /// All of them, the first one first.
+    /// Returns the held syscalls, oldest first.
     pub(crate) fn calls(&self) -> Vec<HeldCall> {
         self.state().calls.values().map(|(call, _)| call.clone()).collect()
     }
 
-    /// Gives somebody's word. Whether the call was still waiting for it.
+    /// Delivers an operator's verdict, returning whether the syscall was still waiting.
     pub(crate) fn resolve(&self, id: u64, allow: bool) -> bool {
         let entry = self.state().calls.remove(&id);
         entry.is_some_and(|(_, tx)| tx.send(allow).is_ok())
@@ -90,7 +91,7 @@ impl ApprovalQueue {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Each change is one call on the map: a panic elsewhere leaves it whole.
+        // Each update is a single map operation, so poisoning is harmless.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

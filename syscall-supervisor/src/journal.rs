@@ -1,6 +1,8 @@
-//! What is written of one guest. The same thing again within a minute is counted instead, and the lines of an hour have a budget: a guest
-//! that calls a million times a second fills no disk, and the sums stay right. Denials have a budget of their own, so that allowed calls
-//! cannot crowd them out.
+//! Per-guest audit logging with deduplication and an hourly quota.
+//!
+//! Repeats of an event within a minute are counted rather than written, so a guest that makes a
+//! million syscalls a second cannot fill the disk and the totals stay accurate. Denials have a
+//! separate quota so that allowed syscalls cannot crowd them out.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -8,55 +10,54 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use nova_daemon::audit::{RecordBuffer, AuditLog};
+use nova_daemon::audit::{AuditLog, RecordBuffer};
 use nova_daemon::bucket::TokenBucket;
 use nova_proto::syscalls::PendingCall;
 use serde::Serialize;
 
 use crate::endpoints::{AppIdentity, Endpoint};
 use crate::event::{self, AuditEvent, SyscallOutcome, Verdict};
-use crate::judge::{reason, denial};
+use crate::judge::{denial, reason};
 
-/// The same thing is written once in this time, with how often it happened.
+/// Each distinct event is written at most once per interval, with a repeat count.
 const DEDUP_INTERVAL: Duration = Duration::from_secs(60);
-/// Different things of one guest that are remembered. One more drives out the one that was seen last longest ago.
+/// Maximum distinct events tracked per guest. When full, the least recently seen is evicted.
 const MAX_TRACKED_EVENTS: usize = 128;
-/// Minimum time between two summaries of events beyond a budget. This bounds their size, so they are not charged to the budget.
+/// Minimum time between summaries of over-quota events. This bounds their volume, so they are not
+/// charged to the quota.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
-/// What a budget is for; all of it can be used at once.
+/// The quota window. The whole quota may be used in one burst.
 const QUOTA_WINDOW: Duration = Duration::from_hours(1);
 
-/// Ids of lines begin with the moment at which the process started, so that none comes twice.
+/// Record IDs are prefixed with the process start time, which keeps them unique across restarts.
 static ID_PREFIX: LazyLock<u128> =
     LazyLock::new(|| SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis());
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-/// Starts are told apart by a hash. No guest knows its keys, so none can hide one start behind another.
+/// Randomly keyed, so that a guest cannot hide one exec behind another with a hash collision.
 static EXEC_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// What makes two events the same.
+/// The deduplication key of an event.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct EventKey {
-    /// Kind of the event.
     pub(crate) kind: &'static str,
-    /// Architecture and number of the call.
+    /// The syscall's architecture and number.
     pub(crate) call: (u32, u32),
-    /// Registers that say what it is about.
+    /// The significant argument values.
     pub(crate) registers: Vec<u64>,
-    /// Path and hash of the program that it would start.
+    /// Path and hash of the program to be executed.
     pub(crate) program: Option<(Vec<u8>, Option<[u8; 32]>)>,
-    /// Hash of all that is told of that start, with its arguments.
+    /// Hash of the whole exec target, including its arguments.
     pub(crate) exec_hash: Option<u64>,
-    /// What became of it.
     pub(crate) outcome: SyscallOutcome,
 }
 
 impl EventKey {
-    /// Something that is about no call.
+    /// Creates a key for an event that is not tied to a syscall.
     pub(crate) fn new(kind: &'static str, outcome: SyscallOutcome) -> Self {
         Self { kind, call: (0, 0), registers: Vec::new(), program: None, exec_hash: None, outcome }
     }
 
-    /// A call that was decided.
+    /// Creates a key for a decided syscall.
     pub(crate) fn for_call(call: &PendingCall, outcome: SyscallOutcome) -> Self {
         let program = call.exec.as_ref().and_then(|exec| exec.files.first());
         Self {
@@ -70,22 +71,19 @@ impl EventKey {
     }
 }
 
-/// Something that happened, once or more often.
+/// An event and its occurrence count.
 pub(crate) struct EventStats {
-    /// What the log says of it.
     pub(crate) event: AuditEvent,
-    /// Its last line; empty: none was written.
+    /// ID of the latest audit record, or empty if none has been written.
     pub(crate) id: String,
-    /// How often.
     pub(crate) count: u64,
-    /// When it happened last.
     pub(crate) last_seen: SystemTime,
-    /// How often since its last line.
+    /// Occurrences since the latest audit record.
     unwritten: u64,
     written_at: Option<Instant>,
 }
 
-/// The log, as one guest fills it.
+/// One guest's view of the audit log.
 pub(crate) struct Journal {
     node: String,
     endpoint: Endpoint,
@@ -98,7 +96,7 @@ pub(crate) struct Journal {
 struct State {
     buffer: RecordBuffer,
     recent: HashMap<EventKey, EventStats>,
-    /// Refusals that were driven out of `seen`, summed up whatever their arguments were.
+    /// Denials evicted from `recent`, aggregated regardless of exec arguments.
     evicted_denials: HashMap<EventKey, EventStats>,
     quotas: LogQuotas,
 }
@@ -109,10 +107,10 @@ struct LogQuotas {
     denied: LogQuota,
 }
 
-/// The log space of one class of events.
+/// The log quota for one class of events.
 struct LogQuota {
     bytes: TokenBucket,
-    /// Events without a line since the last summary.
+    /// Events dropped since the last summary.
     dropped: u64,
     summarized_at: Option<Instant>,
 }
@@ -132,7 +130,8 @@ struct AuditRecord<'a> {
 }
 
 impl Journal {
-    /// For the lines of this endpoint, whose allowed and denied calls may each take so many bytes an hour.
+    /// Creates a journal in which allowed and denied syscalls each have a quota of
+    /// `bytes_per_hour`.
     pub(crate) fn new(log: &AuditLog, node: &str, endpoint: &Endpoint, bytes_per_hour: u64) -> Self {
         Self {
             node: node.to_owned(),
@@ -143,7 +142,8 @@ impl Journal {
         }
     }
 
-    /// Notes that something happened `count` times. It is on its way into the file when this returns, or counted.
+    /// Records `count` occurrences of an event. On return they are either queued for writing or
+    /// counted.
     pub(crate) fn record(&self, key: EventKey, count: u64, build_event: impl FnOnce(AuditEvent) -> AuditEvent) {
         let mut state = self.lock();
         if !state.recent.contains_key(&key) && state.recent.len() >= MAX_TRACKED_EVENTS {
@@ -160,17 +160,17 @@ impl Journal {
         }
     }
 
-    /// Writes what was only counted for long enough. Called every second.
+    /// Writes the repeat counts that are due. Called every second.
     pub(crate) fn tick(&self) {
         self.flush_counts(EventStats::is_due, false);
     }
 
-    /// Writes all that was only counted, and in any case how much had no room.
+    /// Writes all outstanding repeat counts and over-quota summaries.
     pub(crate) fn finish(&self) {
         self.flush_counts(|_| true, true);
     }
 
-    /// What `what` makes of all that is remembered.
+    /// Applies `f` to every tracked event and collects the results.
     pub(crate) fn filter_map_events<T>(&self, f: impl Fn(&EventStats) -> Option<T>) -> Vec<T> {
         let state = self.lock();
         state.recent.values().chain(state.evicted_denials.values()).filter_map(f).collect()
@@ -183,8 +183,12 @@ impl Journal {
             self.write(buffer, entry, quotas);
         }
         for (verdict, quota) in [(Verdict::Allow, &mut quotas.allowed), (Verdict::Deny, &mut quotas.denied)] {
-            if quota.dropped > 0 && (is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL)) {
-                let mut summary = EventStats::new(AuditEvent::new("left_out", &SyscallOutcome { verdict, ..denial(reason::LOG_BUDGET) }));
+            if quota.dropped > 0 && (is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL))
+            {
+                let mut summary = EventStats::new(AuditEvent::new(
+                    "left_out",
+                    &SyscallOutcome { verdict, ..denial(reason::LOG_BUDGET) },
+                ));
                 summary.unwritten = std::mem::take(&mut quota.dropped);
                 quota.summarized_at = Some(Instant::now());
                 self.append(buffer, &mut summary);
@@ -203,13 +207,14 @@ impl Journal {
         }
     }
 
-    /// Writes a line with how often it happened, or counts that as left out.
+    /// Writes a record with the outstanding count, or counts it as dropped if the quota is
+    /// exhausted.
     fn write(&self, buffer: &mut RecordBuffer, stats: &mut EventStats, quotas: &mut LogQuotas) {
         let is_denial = stats.event.verdict == Verdict::Deny.as_str();
         let quota = if is_denial { &mut quotas.denied } else { &mut quotas.allowed };
         if quota.bytes.time_to_refill() < QUOTA_WINDOW {
             let len = self.append(buffer, stats);
-            // Only counted: nobody waits for it.
+            // Only the charge matters, so the returned delay is ignored.
             let _ = quota.bytes.acquire(len as u64, self.bytes_per_second);
         } else {
             stats.written_at = Some(Instant::now());
@@ -217,7 +222,7 @@ impl Journal {
         }
     }
 
-    /// Returns the length of the line in bytes.
+    /// Appends a record and returns its length in bytes.
     fn append(&self, buffer: &mut RecordBuffer, stats: &mut EventStats) -> usize {
         let count = std::mem::take(&mut stats.unwritten);
         stats.written_at = Some(Instant::now());
@@ -240,13 +245,13 @@ impl Journal {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic leaves at most a count that is not written yet.
+        // A panic leaves at most an unwritten count, so poisoning is harmless.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl State {
-    /// Keeps how often something was refused whose lines are forgotten.
+    /// Retains the count of an evicted denial.
     fn add_evicted_denial(&mut self, key: EventKey, stats: EventStats) {
         let previous = self.evicted_denials.remove(&key).map_or(0, |sum| sum.count);
         if self.evicted_denials.len() >= MAX_TRACKED_EVENTS {
@@ -268,7 +273,8 @@ impl Default for LogQuota {
 }
 
 impl Drop for Journal {
-    /// A connection that was ended from outside may have noted something at last.
+    /// Flushes again, since an aborted connection may have recorded events after the explicit
+    /// flush.
     fn drop(&mut self) {
         self.finish();
         self.log.finish(std::mem::take(&mut self.lock().buffer));
@@ -294,28 +300,25 @@ mod tests {
     use super::*;
 
     fn endpoint() -> Endpoint {
-        let app = AppIdentity {
-            tenant: TenantId::new("t").expect("a name"),
-            workload: WorkloadId::new("app").expect("a name"),
-            image: None,
-        };
+        let app =
+            AppIdentity { tenant: TenantId::new("t").unwrap(), workload: WorkloadId::new("app").unwrap(), image: None };
         let guest = Guest { backend: Backend::Vsock { cid: 3 }, boot_token: BootToken([1; 16]) };
-        Endpoint { app, pod_uid: PodUid::new("pod").expect("a name"), generation: 1, guest }
+        Endpoint { app, pod_uid: PodUid::new("pod").unwrap(), generation: 1, guest }
     }
 
-    /// What is in the log after `fill`, as (kind, count).
+    /// Runs `fill` and returns the log's size and its records as `(kind, count)`.
     fn run_journal(bytes_per_hour: u64, fill: impl FnOnce(&Journal)) -> (usize, Vec<(String, u64)>) {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let description = nova_daemon::audit::LogDescription { name: "a log", impact: "nothing happens" };
-        let log = AuditLog::open(&dir.path().join("log"), description).expect("opened");
+        let log = AuditLog::open(&dir.path().join("log"), description).unwrap();
         let journal = Journal::new(&log, "node-1", &endpoint(), bytes_per_hour);
         fill(&journal);
         drop(journal);
         assert_eq!(log.flush(&mut RecordBuffer::default()), Some(0));
-        let text = std::fs::read_to_string(dir.path().join("log")).expect("a log");
+        let text = std::fs::read_to_string(dir.path().join("log")).unwrap();
         let line = |line| {
-            let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
-            (line["kind"].as_str().expect("a kind").to_owned(), line["count"].as_u64().expect("a count"))
+            let line: serde_json::Value = serde_json::from_str(line).unwrap();
+            (line["kind"].as_str().unwrap().to_owned(), line["count"].as_u64().unwrap())
         };
         (text.len(), text.lines().map(line).collect())
     }
@@ -326,7 +329,8 @@ mod tests {
 
     #[test]
     fn aggregates_repeated_events() {
-        let (_, records) = run_journal(1 << 20, |journal| (0..1000).for_each(|_| journal.record(syscall_key(7), 1, |event| event)));
+        let (_, records) =
+            run_journal(1 << 20, |journal| (0..1000).for_each(|_| journal.record(syscall_key(7), 1, |event| event)));
         assert_eq!(records, [("syscall".to_owned(), 1), ("syscall".to_owned(), 999)]);
     }
 
@@ -341,7 +345,8 @@ mod tests {
             let call = exec_call(argument);
             journal.record(EventKey::for_call(&call, denial(reason::NO_PROFILE)), 1, |event| event.with_call(&call));
         };
-        let (_, records) = run_journal(1 << 20, |journal| ["a", "b", "a"].into_iter().for_each(|argument| record(journal, argument)));
+        let (_, records) =
+            run_journal(1 << 20, |journal| ["a", "b", "a"].into_iter().for_each(|argument| record(journal, argument)));
         assert_eq!(records, vec![("syscall".to_owned(), 1); 3], "a, b, and a once more");
         run_journal(1 << 20, |journal| {
             (0..1000).for_each(|number| record(journal, &number.to_string()));
@@ -361,7 +366,11 @@ mod tests {
         });
         let sum: u64 = records.iter().map(|(_, count)| count).sum();
         assert_eq!(sum, 20_000);
-        assert_eq!(records.last().map(|(kind, _)| kind.as_str()), Some("left_out"), "told although there is no room");
+        assert_eq!(
+            records.last().map(|(kind, _)| kind.as_str()),
+            Some("left_out"),
+            "the final summary should be written despite the quota"
+        );
         assert!((bytes as u64) < 3 * quota, "{bytes}");
     }
 }

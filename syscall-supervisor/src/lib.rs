@@ -1,12 +1,14 @@
-//! `nova-syscall-supervisor`: decides on the node which syscalls of an app go on that its filter in the guest does not allow by itself.
+//! `nova-syscall-supervisor`: the node daemon that decides syscalls which an app's seccomp filter
+//! does not allow outright.
 //!
 //! ```text
-//! guest --hello, questions--> guests --> judge --> profiles (signed files)
-//!       <------ answers ------   |
-//!                                '--> journal --> audit log
+//! guest --hello, requests--> guests --> decider --> profiles (signed files)
+//!       <---- verdicts -----   |
+//!                              '--> journal --> audit log
 //! ```
 //!
-//! Node agents use [`Config`] and [`Profiles`]: they start no app that this daemon would refuse.
+//! Node agents use [`Config`] and [`Profiles`] to avoid starting an app that this daemon would
+//! reject.
 
 mod app;
 mod cli;

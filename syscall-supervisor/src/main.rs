@@ -1,4 +1,4 @@
-//! `nova-syscall-supervisor`: see the library.
+//! Entry point of `nova-syscall-supervisor`.
 
 use std::process::ExitCode;
 

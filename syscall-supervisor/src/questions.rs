@@ -1,11 +1,11 @@
-//! What an operator can ask, and the answers.
+//! Admin socket requests and responses.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_daemon::admin::{ErrorCode, AdminError};
+use nova_daemon::admin::{AdminError, ErrorCode};
 use nova_daemon::audit;
 use nova_daemon::part::ComponentRegistry;
 use nova_profile::OUTAGE_REASONS;
@@ -18,73 +18,67 @@ use crate::guests::{GuestHandler, GuestRegistry};
 use crate::judge::SyscallDecider;
 use crate::refusals::DenialTotal;
 
-/// Most denials that are shown: the last ones.
+/// Maximum denials in a response. The most recent are kept.
 const MAX_DENIALS: usize = 200;
 
-/// A question.
+/// A request on the admin socket.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum AdminRequest {
-    /// Whether the node can decide.
+    /// Reports whether the node can decide syscalls.
     Ready,
-    /// Counters and gauges.
+    /// Returns counters and gauges.
     Metrics,
-    /// Which endpoint runs under which profile.
+    /// Lists endpoints and their profiles.
     Profiles,
-    /// What was refused.
+    /// Lists denied syscalls.
     Denials,
-    /// Which calls wait for somebody's word.
+    /// Lists syscalls held for approval.
     Waiting,
-    /// Somebody's word on a call that waits.
+    /// Allows or denies a held syscall.
     Word {
-        /// That of `waiting`.
+        /// The ID reported by `Waiting`.
         id: u64,
-        /// Whether it goes on.
         allow: bool,
     },
-    /// Decides a recorded call again.
+    /// Re-evaluates a recorded syscall.
     Replay {
-        /// That of its audit line.
+        /// The ID of its audit record.
         id: String,
     },
 }
 
-/// What answers are made from.
+/// The state needed to handle admin requests.
 pub(crate) struct AdminState {
-    /// The node's name.
     pub(crate) node: String,
-    /// All parts of the daemon.
     pub(crate) components: Arc<ComponentRegistry>,
-    /// Whom it decides for.
     pub(crate) guests: Arc<GuestRegistry>,
-    /// What it decides by.
     pub(crate) decider: Arc<SyscallDecider>,
-    /// The audit log.
+    /// Path of the audit log.
     pub(crate) log_path: PathBuf,
 }
 
-/// Whether the node can decide.
+/// The response to `Ready`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Readiness {
     pub(crate) node: String,
     pub(crate) ready: bool,
-    /// Each part that is needed, and what keeps it from working.
+    /// Each required component and its problem, if any.
     pub(crate) checks: Vec<(String, Option<String>)>,
     pub(crate) warnings: Vec<String>,
 }
 
-/// An endpoint and its profile.
+/// An endpoint and its active profile.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct EndpointProfile {
     #[serde(flatten)]
     pub(crate) app: AppIdentity,
     pub(crate) pod_uid: String,
     pub(crate) connected: bool,
-    /// None: it may call nothing that its filter does not allow.
+    /// Without a profile, only syscalls that the seccomp filter allows outright succeed.
     pub(crate) profile: Option<ActiveProfile>,
 }
 
-/// A profile that is in force.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ActiveProfile {
     pub(crate) sha256: String,
@@ -93,16 +87,16 @@ pub(crate) struct ActiveProfile {
     pub(crate) since: String,
 }
 
-/// What was refused, and how to allow it.
+/// The response to `Denials`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Denials {
-    /// The last one first.
+    /// Most recent first.
     pub(crate) denials: Vec<Denial>,
-    /// For each workload, the command that makes a proposal of them.
+    /// For each workload, the command that proposes a profile allowing its denied syscalls.
     pub(crate) propose: Vec<String>,
 }
 
-/// Refusals of one workload that are the same.
+/// A group of identical denials for one workload.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Denial {
     pub(crate) last: String,
@@ -111,11 +105,11 @@ pub(crate) struct Denial {
     pub(crate) program: String,
     pub(crate) reason: String,
     pub(crate) count: u64,
-    /// Of the last audit line, for `replay`.
+    /// ID of the latest audit record, for `replay`.
     pub(crate) id: String,
 }
 
-/// A recorded call, then and now.
+/// A recorded syscall with its original and current outcome.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Replay {
     pub(crate) workload: String,
@@ -125,7 +119,6 @@ pub(crate) struct Replay {
     pub(crate) now: ReplayOutcome,
 }
 
-/// What became of a call, or would.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ReplayOutcome {
     pub(crate) verdict: String,
@@ -134,12 +127,14 @@ pub(crate) struct ReplayOutcome {
 }
 
 impl AdminState {
-    /// Answers. May block: it may search the log.
+    /// Handles a request. May block while searching the audit log.
     pub(crate) fn handle(&self, request: AdminRequest) -> Result<Value, AdminError> {
         match request {
             AdminRequest::Ready => to_json(&self.ready()),
             AdminRequest::Metrics => to_json(&self.components.collect_metrics()),
-            AdminRequest::Profiles => to_json(&self.guests.list().iter().map(|guest| self.endpoint_profile(guest)).collect::<Vec<_>>()),
+            AdminRequest::Profiles => {
+                to_json(&self.guests.list().iter().map(|guest| self.endpoint_profile(guest)).collect::<Vec<_>>())
+            }
             AdminRequest::Denials => to_json(&self.denials()),
             AdminRequest::Waiting => to_json(&self.decider.approvals.calls()),
             AdminRequest::Word { id, allow } => self.resolve_held(id, allow),
@@ -169,7 +164,7 @@ impl AdminState {
         totals.truncate(MAX_DENIALS);
         let mut newest: BTreeMap<String, &AppIdentity> = BTreeMap::new();
         for ((workload, .., reason), total) in &totals {
-            // An outage of this program is nothing to allow.
+            // Denials caused by an outage of this daemon do not belong in a profile.
             if OUTAGE_REASONS.contains(&reason.as_str()) {
                 continue;
             }
@@ -183,13 +178,16 @@ impl AdminState {
         Denials { propose, denials: totals.into_iter().map(denial).collect() }
     }
 
-    /// The command that allows what this app was refused. None for an image that was never recorded: the log has too little of it.
+    /// Returns the command that proposes a profile covering the app's denials.
+    ///
+    /// Returns `None` for an image that was never recorded, since the log has too few of its
+    /// syscalls.
     fn propose_command(&self, app: &AppIdentity) -> Option<String> {
         let (from, serial) = self.decider.newest_profile(app);
         if from.is_none() && !self.decider.is_recording() {
             return None;
         }
-        // After an update the log has calls of the image before, too.
+        // After an image update, the log also contains the previous image's syscalls.
         let image = app.image.as_ref().map(|image| format!(" --image {image}")).unwrap_or_default();
         let from = from.map(|path| format!(" --from {}", path.display())).unwrap_or_default();
         let (log, AppIdentity { tenant, workload, .. }) = (self.log_path.display(), app);
@@ -202,17 +200,18 @@ impl AdminState {
         if self.decider.approvals.resolve(id, allow) {
             return Ok(Value::Bool(allow));
         }
-        let remedy = "look at waiting; what nobody answers fails after [node] hold";
-        Err(AdminError::new(ErrorCode::NotFound, format!("no call with the id {id} waits"), remedy))
+        let remedy = "run `waiting` to list held syscalls; they are denied once [node] hold expires";
+        Err(AdminError::new(ErrorCode::NotFound, format!("no held syscall with id {id}"), remedy))
     }
 
     fn replay(&self, id: &str) -> Result<Replay, AdminError> {
         let record = audit::find(&self.log_path, "id", id)?;
-        let parsed = AppIdentity::deserialize(&record).and_then(|app| Ok((app, AuditEvent::deserialize(&record)?))).ok();
+        let parsed =
+            AppIdentity::deserialize(&record).and_then(|app| Ok((app, AuditEvent::deserialize(&record)?))).ok();
         let call = parsed.and_then(|(app, event)| event.to_call().map(|call| (app, event, call)));
         let (app, event, call) = call.ok_or_else(|| {
-            let remedy = "take the id of a line of kind syscall";
-            AdminError::new(ErrorCode::NoDecision, "the line is about no call", remedy)
+            let remedy = "use the id of an audit record of kind syscall";
+            AdminError::new(ErrorCode::NoDecision, "audit record does not describe a syscall", remedy)
         })?;
         let now = self.decider.evaluate(&app, &call);
         Ok(Replay {
@@ -236,7 +235,8 @@ impl From<SyscallOutcome> for ReplayOutcome {
 }
 
 fn to_json(response: &impl Serialize) -> Result<Value, AdminError> {
-    let failed = |error| AdminError::new(ErrorCode::Failed, format!("the answer cannot be written: {error}"), "report this");
+    let failed =
+        |error| AdminError::new(ErrorCode::Failed, format!("failed to serialize response: {error}"), "report this");
     serde_json::to_value(response).map_err(failed)
 }
 

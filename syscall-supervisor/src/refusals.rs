@@ -1,4 +1,5 @@
-//! What was refused since this process started, also of guests that have ended: summed up by workload, call, program and reason.
+//! Denial totals since startup, including removed guests, grouped by workload, syscall, program and
+//! reason.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
@@ -7,28 +8,27 @@ use crate::endpoints::AppIdentity;
 use crate::event::{AuditEvent, Verdict};
 use crate::journal::Journal;
 
-/// Sums of one workload that are kept. One more drives out the one that grew last longest ago.
+/// Maximum groups per workload. When full, the least recently updated is evicted.
 const MAX_GROUPS_PER_WORKLOAD: usize = 256;
-/// Workloads without a guest that are remembered. One more drives out the one that ended first.
+/// Maximum workloads tracked after their guest was removed. When full, the earliest removed is
+/// evicted.
 const MAX_REMOVED_WORKLOADS: usize = 1000;
 
-/// Workload, call, program and reason.
+/// The grouping key: workload, syscall, program and reason.
 pub(crate) type DenialKey = (String, String, String, String);
 
-/// Refusals that are the same.
+/// The total for one group of denials.
 #[derive(Clone)]
 pub(crate) struct DenialTotal {
-    /// Whose the last one was.
+    /// The app of the latest denial.
     pub(crate) app: AppIdentity,
-    /// When that was.
+    /// The time of the latest denial.
     pub(crate) last_seen: SystemTime,
-    /// Its audit line.
+    /// ID of the latest audit record.
     pub(crate) id: String,
-    /// How many there were.
     pub(crate) count: u64,
 }
 
-/// All sums.
 #[derive(Clone, Default)]
 pub(crate) struct DenialTotals {
     totals: BTreeMap<DenialKey, DenialTotal>,
@@ -36,14 +36,19 @@ pub(crate) struct DenialTotals {
 }
 
 impl DenialTotals {
-    /// Adds what a guest was refused so far.
+    /// Adds the denials in a guest's journal.
     pub(crate) fn add(&mut self, app: &AppIdentity, journal: &Journal) {
         let workload = app.workload.as_str();
         let denied = journal.filter_map_events(|stats| {
             let AuditEvent { kind, call, verdict, reason, .. } = &stats.event;
             let call = if call.is_empty() { kind } else { call };
             let key = || (workload.to_owned(), call.clone(), stats.event.program().to_owned(), reason.clone());
-            let total = || DenialTotal { app: app.clone(), last_seen: stats.last_seen, id: stats.id.clone(), count: stats.count };
+            let total = || DenialTotal {
+                app: app.clone(),
+                last_seen: stats.last_seen,
+                id: stats.id.clone(),
+                count: stats.count,
+            };
             (verdict == Verdict::Deny.as_str()).then(|| (key(), total()))
         });
         for (key, added) in denied {
@@ -54,7 +59,7 @@ impl DenialTotals {
         self.evict_oldest(workload);
     }
 
-    /// The same for a guest that has ended.
+    /// Like [`DenialTotals::add`], for a guest that has been removed.
     pub(crate) fn add_removed(&mut self, app: &AppIdentity, journal: &Journal) {
         self.add(app, journal);
         self.removed_workloads.retain(|workload| workload != app.workload.as_str());
@@ -65,12 +70,12 @@ impl DenialTotals {
         }
     }
 
-    /// Workloads that have had a guest.
+    /// Returns the workloads that have had a guest removed.
     pub(crate) fn removed_workloads(&self) -> impl Iterator<Item = &String> {
         self.removed_workloads.iter()
     }
 
-    /// All sums, the one that grew last first.
+    /// Returns all groups, most recently updated first.
     pub(crate) fn newest_first(self) -> Vec<(DenialKey, DenialTotal)> {
         let mut totals: Vec<_> = self.totals.into_iter().collect();
         totals.sort_by_key(|(_, total)| std::cmp::Reverse(total.last_seen));
@@ -79,7 +84,8 @@ impl DenialTotals {
 
     fn evict_oldest(&mut self, workload: &str) {
         let groups = self.totals.iter().filter(|((owner, ..), _)| owner == workload);
-        let mut groups: Vec<(SystemTime, DenialKey)> = groups.map(|(key, total)| (total.last_seen, key.clone())).collect();
+        let mut groups: Vec<(SystemTime, DenialKey)> =
+            groups.map(|(key, total)| (total.last_seen, key.clone())).collect();
         groups.sort();
         let excess = groups.len().saturating_sub(MAX_GROUPS_PER_WORKLOAD);
         for (_, key) in groups.into_iter().take(excess) {

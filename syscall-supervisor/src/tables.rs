@@ -1,19 +1,20 @@
-//! Answers for people.
+//! Formats admin responses as human-readable tables.
 
 use nova_daemon::terminal::{cell, table};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::held::HeldCall;
-use crate::questions::{Denial, Denials, ReplayOutcome, Readiness, Replay, EndpointProfile};
+use crate::questions::{Denial, Denials, EndpointProfile, Readiness, Replay, ReplayOutcome};
 
 type FormatResult = Result<String, serde_json::Error>;
 
 pub(crate) fn ready(response: &Value) -> FormatResult {
     let Readiness { node, ready, checks, warnings } = Readiness::deserialize(response)?;
     let mut text = format!("{}: {}\n", if ready { "ready" } else { "not ready" }, cell(node));
-    let row = |(name, problem): (String, Option<String>)| [name, yes_no(problem.is_none()), problem.unwrap_or_default()];
-    text += &table(["check", "ok", "what to do"], checks.into_iter().map(row).collect(), "");
+    let row =
+        |(name, problem): (String, Option<String>)| [name, yes_no(problem.is_none()), problem.unwrap_or_default()];
+    text += &table(["check", "ok", "problem"], checks.into_iter().map(row).collect(), "");
     for warning in warnings {
         text += &format!("warning: {}\n", cell(warning));
     }
@@ -27,11 +28,20 @@ pub(crate) fn profiles(response: &Value) -> FormatResult {
             Some(active) => [active.serial.to_string(), active.since, active.approvals.join(", "), active.sha256],
             None => ["none".to_owned(), String::new(), String::new(), String::new()],
         };
-        [app.workload.to_string(), pod_uid, yes_no(connected), serial, since, approvals, short_hash(&image), short_hash(&sha256)]
+        [
+            app.workload.to_string(),
+            pod_uid,
+            yes_no(connected),
+            serial,
+            since,
+            approvals,
+            short_hash(&image),
+            short_hash(&sha256),
+        ]
     };
     let header = ["workload", "pod", "connected", "serial", "since", "approved by", "image", "profile"];
     let rows = Vec::<EndpointProfile>::deserialize(response)?.into_iter().map(row).collect();
-    Ok(table(header, rows, "the endpoints file names no endpoint of this node"))
+    Ok(table(header, rows, "the endpoints file has no endpoints for this node"))
 }
 
 pub(crate) fn denials(response: &Value) -> FormatResult {
@@ -40,10 +50,10 @@ pub(crate) fn denials(response: &Value) -> FormatResult {
         [last, workload, call, program, reason, count.to_string(), id]
     };
     let header = ["last", "workload", "call", "program", "reason", "count", "id"];
-    let mut text = table(header, denials.into_iter().map(row).collect(), "nothing was refused");
-    text += "\nThese are all since this supervisor started; older ones are in its log.\n";
+    let mut text = table(header, denials.into_iter().map(row).collect(), "no denials");
+    text += "\nShowing denials since this supervisor started; see the audit log for older ones.\n";
     if !propose.is_empty() {
-        text += "\nto make a proposal of them:\n";
+        text += "\nto propose a profile that allows them:\n";
     }
     for command in propose {
         text += &format!("  {}\n", cell(command));
@@ -57,17 +67,18 @@ pub(crate) fn waiting(response: &Value) -> FormatResult {
     };
     let header = ["id", "since", "workload", "call", "program", "reason"];
     let rows = Vec::<HeldCall>::deserialize(response)?.into_iter().map(row).collect();
-    Ok(table(header, rows, "no call waits for an answer"))
+    Ok(table(header, rows, "no syscalls are awaiting approval"))
 }
 
 pub(crate) fn verdict(response: &Value) -> FormatResult {
-    Ok(if *response == Value::Bool(true) { "it goes on\n" } else { "it fails\n" }.to_owned())
+    Ok(if *response == Value::Bool(true) { "allowed\n" } else { "denied\n" }.to_owned())
 }
 
 pub(crate) fn replay(response: &Value) -> FormatResult {
     let Replay { workload, call, program, then, now } = Replay::deserialize(response)?;
-    let row =
-        |when: &str, outcome: ReplayOutcome| [when.to_owned(), outcome.verdict, outcome.reason, short_hash(&outcome.profile)];
+    let row = |when: &str, outcome: ReplayOutcome| {
+        [when.to_owned(), outcome.verdict, outcome.reason, short_hash(&outcome.profile)]
+    };
     let heading = format!("{}: {} {}\n", cell(workload), cell(call), cell(program));
     Ok(heading + &table(["when", "verdict", "reason", "profile"], vec![row("then", then), row("now", now)], ""))
 }
@@ -76,7 +87,7 @@ fn yes_no(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
 }
 
-/// Enough of a hash to tell it from others; `--json` has all of it.
+/// Abbreviates a hash. `--json` prints it in full.
 fn short_hash(hash: &str) -> String {
     hash.trim_start_matches("sha256:").chars().take(12).collect()
 }

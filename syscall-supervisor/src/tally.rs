@@ -1,34 +1,35 @@
-//! What is counted of all guests.
+//! Syscall counters for all guests.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 
-use nova_daemon::metrics::{WorkloadCounters, MetricsSnapshot};
+use nova_daemon::metrics::{MetricsSnapshot, WorkloadCounters};
 
 use crate::event::{self, SyscallOutcome, Verdict};
 
-/// Calls by workload, call, verdict and reason.
+/// Syscall counts by workload, syscall, verdict and reason.
 #[derive(Default)]
 pub(crate) struct SyscallCounters(WorkloadCounters<CounterKey, u64>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct CounterKey {
     arch: u32,
-    /// `None`: no call that is known here. A guest may make up four billion of them.
+    /// `None` for unknown syscalls. This bounds label cardinality, since a guest can send any
+    /// 32-bit number.
     number: Option<u32>,
     verdict: Verdict,
     reason: &'static str,
 }
 
 impl SyscallCounters {
-    /// Counts calls that were decided.
+    /// Counts `count` syscalls with the given outcome.
     pub(crate) fn add(&self, workload: &str, (arch, number): (u32, u32), outcome: &SyscallOutcome, count: u64) {
         let is_known = !event::syscall_name(arch, number).starts_with(|first: char| first.is_ascii_digit());
         let (arch, number) = if is_known { (arch, Some(number)) } else { (0, None) };
         self.0.add(workload, CounterKey { arch, number, verdict: outcome.verdict, reason: outcome.reason }, count);
     }
 
-    /// Writes the numbers of these workloads.
+    /// Adds the counters of `workloads` to the metrics snapshot.
     pub(crate) fn collect_metrics(&self, metrics: &mut MetricsSnapshot, workloads: &HashSet<String>) {
         for (workload, counts) in self.0.sum(|workload| workloads.contains(workload)) {
             let mut by_name: HashMap<(String, &str, &str), u64> = HashMap::new();
@@ -39,7 +40,12 @@ impl SyscallCounters {
             for ((call, verdict, reason), count) in by_name {
                 let labels: [(&str, &dyn Display); 4] =
                     [("workload", &workload), ("call", &call), ("verdict", &verdict), ("reason", &reason)];
-                metrics.counter("nova_syscalls_total", "Calls that guests asked about, or refused.", &labels, count);
+                metrics.counter(
+                    "nova_syscalls_total",
+                    "Syscalls that guests forwarded for a decision or denied themselves.",
+                    &labels,
+                    count,
+                );
             }
         }
     }

@@ -1,39 +1,39 @@
-//! What clients ask an HTTP server for.
+//! The HTTP requests that clients send.
 
 use std::fs;
 use std::path::Path;
 
 use serde::Serialize;
 
-/// A request, and how many of it at once.
+/// A request, and the number of concurrent copies to send.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct RequestSpec {
     pub(crate) name: String,
     pub(crate) method: &'static str,
     pub(crate) target: String,
     pub(crate) fields: Vec<(&'static str, &'static str)>,
-    /// File of the body.
+    /// Path of the file that holds the body, or empty.
     pub(crate) body: String,
-    /// Whether its length is announced.
+    /// Whether to send `Content-Length`.
     pub(crate) sized: bool,
     pub(crate) times: usize,
 }
 
-/// Around the sizes at which servers and we cut bodies into pieces.
+/// Body sizes around the buffer boundaries of the servers and the supervisor.
 pub(crate) const SIZES: [usize; 8] = [0, 1, 4095, 4096, 4097, 65_535, 1 << 20, 10_000_000];
 const QUICK_SIZES: [usize; 4] = [0, 1, 4097, 65_535];
-/// How the servers end a body.
+/// Response framing variants that the origin servers support.
 const FRAMINGS: [&str; 6] = ["plain", "length", "pieces", "trailers", "late-trailers", "close"];
 const TE_TRAILERS: (&str, &str) = ("TE", "trailers");
 
-/// The calls of a row. Bodies are put into `folder`.
+/// Returns the requests for origin servers, and writes their bodies to `dir`.
 pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
     let sizes: &[usize] = if quick { &QUICK_SIZES } else { &SIZES };
     let mut requests = Vec::new();
     for size in sizes {
         requests.extend(FRAMINGS.map(|framing| get(&format!("/bytes/{size}/{framing}")).with_header(TE_TRAILERS)));
         let file = dir.join(format!("body-{size}"));
-        fs::write(&file, content(*size)).expect("written");
+        fs::write(&file, content(*size)).unwrap();
         for sized in [true, false] {
             let name = format!("upload {size}{}", if sized { "" } else { " without a length" });
             let body = file.display().to_string();
@@ -45,10 +45,11 @@ pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
     }
     requests.extend(["/fields", "/moved", "/gzip", "/file"].map(get));
     if !quick {
-        // Of servers that are spoken to in HTTP/2 it does not arrive yet.
+        // Early hints from HTTP/2 upstreams are not forwarded yet.
         requests.push(get("/early"));
     }
-    requests.extend(["/bytes/5000/length", "/fields", "/file", "/status/304"].map(|path| get(path).with_method("HEAD")));
+    requests
+        .extend(["/bytes/5000/length", "/fields", "/file", "/status/304"].map(|path| get(path).with_method("HEAD")));
     requests.push(get("/file").with_header(("Range", "bytes=10-99")));
     requests.push(get("/file").with_header(("Range", "bytes=-7")));
     requests.push(get("/file").with_header(("Range", "bytes=99999-")));
@@ -69,7 +70,7 @@ pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
     requests
 }
 
-/// What servers of files are asked for.
+/// Returns the requests for static file servers.
 pub(crate) fn for_file_server(quick: bool) -> Vec<RequestSpec> {
     let sizes: &[usize] = if quick { &QUICK_SIZES } else { &SIZES };
     let mut requests: Vec<RequestSpec> = sizes.iter().map(|size| get(&format!("/{size}.bin"))).collect();
@@ -101,10 +102,14 @@ pub(crate) fn for_file_server(quick: bool) -> Vec<RequestSpec> {
 
 fn bursts(target: &'static str, quick: bool) -> impl Iterator<Item = RequestSpec> {
     let counts: &[usize] = if quick { &[32] } else { &[32, 200] };
-    counts.iter().map(move |count| RequestSpec { times: *count, name: format!("{count} at once, {target}"), ..get(target) })
+    counts.iter().map(move |count| RequestSpec {
+        times: *count,
+        name: format!("{count} concurrent, {target}"),
+        ..get(target)
+    })
 }
 
-/// The bytes of every body.
+/// Returns the deterministic content of a body of `size` bytes.
 pub(crate) fn content(size: usize) -> Vec<u8> {
     (0..251).cycle().take(size).collect()
 }

@@ -1,11 +1,12 @@
-//! The clients. Most are a small program that reads its calls from a file and prints what it got, a line of JSON each.
+//! The clients under test. Most are small programs that read requests from a file and print one
+//! JSON line per response.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_testkit::programs::{ProcessOutput, PYTHON, go_clients, java_program, run, run_with_env, script};
+use nova_testkit::programs::{PYTHON, ProcessOutput, go_clients, java_program, run, run_with_env, script};
 use serde_json::{Value, json};
 
 use crate::calls::RequestSpec;
@@ -13,7 +14,7 @@ use crate::task::{Target, Task};
 use crate::tools::find;
 use crate::{curl, databases, git};
 
-/// A client, as the table names it.
+/// A client, identified by its name in the table.
 pub(crate) struct Client {
     pub(crate) name: &'static str,
     pub(crate) http2: bool,
@@ -51,10 +52,10 @@ pub(crate) const CLIENTS: &[Client] = &[
 
 impl Client {
     pub(crate) fn by_name(name: &str) -> &'static Self {
-        CLIENTS.iter().find(|client| client.name == name).unwrap_or_else(|| panic!("no client is called {name}"))
+        CLIENTS.iter().find(|client| client.name == name).unwrap_or_else(|| panic!("unknown client {name}"))
     }
 
-    /// What it says it got: a line for each time that a call was made.
+    /// Runs the client and returns one JSON result per request sent.
     pub(crate) fn run(&self, target: &Target, http2: bool, calls: &[RequestSpec], dir: &Path) -> Vec<Value> {
         let task = Task { target, http2, calls };
         let program = match self.run {
@@ -62,9 +63,9 @@ impl Client {
             Runner::Program(program) => program,
         };
         let file = dir.join("task.json");
-        fs::write(&file, json!(task).to_string()).expect("written");
+        fs::write(&file, json!(task).to_string()).unwrap();
         let mut command = program();
-        // Node's fetch, and gRPC behind a proxy, take no other way to be told.
+        // Node's fetch and proxied gRPC can only be configured through the environment.
         command.env("NODE_EXTRA_CA_CERTS", &target.ca);
         let output = if target.proxy.is_empty() {
             run(dir, command.arg("--task").arg(file))
@@ -76,17 +77,18 @@ impl Client {
     }
 }
 
-/// What a program printed, and how it ended if that was not well.
+/// Parses a program's JSON lines, and appends an error result if the program failed.
 fn parse_results(output: &ProcessOutput) -> Vec<Value> {
     let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}"));
     let mut results: Vec<Value> = output.stdout.lines().map(parse).collect();
     if !output.success {
-        results.push(json!({"call": "the whole program", "error": output.stderr}));
+        results.push(json!({"call": "process exit", "error": output.stderr}));
     }
     results
 }
 
-/// Java reads no JSON, and knows names from a file only.
+/// Runs the Java client. The JDK has no JSON parser, so the task is tab-separated, and name
+/// overrides need a hosts file.
 fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let Target { base, connect, proxy, ca, cert, key, .. } = task.target;
     let mut text = String::new();
@@ -94,7 +96,7 @@ fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         let _ = writeln!(text, "{name}\t{value}");
     }
     let _ = writeln!(text, "http2\t{}", task.http2);
-    // java.net.URI refuses what browsers send.
+    // `java.net.URI` rejects `|`, although browsers send it.
     for RequestSpec { name, method, target, fields, body, sized, times } in
         task.calls.iter().filter(|request| !request.target.contains('|'))
     {
@@ -102,8 +104,8 @@ fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         let _ = writeln!(text, "call\t{name}\t{method}\t{target}\t{body}\t{sized}\t{times}{fields}");
     }
     let (file, hosts) = (dir.join("task.lines"), dir.join("hosts"));
-    fs::write(&file, text).expect("written");
-    fs::write(&hosts, format!("{connect} {}\n", task.target.host_and_port().0)).expect("written");
+    fs::write(&file, text).unwrap();
+    fs::write(&hosts, format!("{connect} {}\n", task.target.host_and_port().0)).unwrap();
     let mut options = vec![];
     if !connect.is_empty() {
         options.push(format!("-Djdk.net.hosts.file={}", hosts.display()));

@@ -1,10 +1,10 @@
-//! Whether a client saw the same, and what is the first thing that it did not.
+//! Compares direct and proxied results, and describes the first difference for each request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-/// Fields of one connection, which end at each hop, and what differs from one answer to the next.
+/// Hop-by-hop headers, and headers that vary between responses.
 const IGNORED_HEADERS: [&str; 10] = [
     "connection",
     "keep-alive",
@@ -17,11 +17,12 @@ const IGNORED_HEADERS: [&str; 10] = [
     "alt-svc",
     "date",
 ];
-/// What we tell an app of its caller, and the name that it was called by.
+/// Request headers that the supervisor sets or consumes, including the client's identity and the
+/// host.
 const PROXY_MANAGED_HEADERS: [&str; 6] =
     ["host", "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-client-cert", "expect"];
 
-/// The first difference of each call that has one, in words.
+/// Returns a description of the first difference for each request that has one.
 pub(crate) fn differences(direct: &[Value], proxied: &[Value]) -> Vec<String> {
     let mut names: Vec<&Value> = Vec::new();
     for result in direct.iter().chain(proxied) {
@@ -30,27 +31,29 @@ pub(crate) fn differences(direct: &[Value], proxied: &[Value]) -> Vec<String> {
         }
     }
     let compare_request = |name: &Value| {
-        let views_for =
-            |results: &[Value]| -> Vec<ResponseView> { results.iter().filter(|result| result["call"] == *name).map(to_view).collect() };
+        let views_for = |results: &[Value]| -> Vec<ResponseView> {
+            results.iter().filter(|result| result["call"] == *name).map(to_view).collect()
+        };
         let (direct, proxied) = (views_for(direct), views_for(proxied));
-        compare_views(&direct, &proxied).map(|difference| format!("{}: {difference}", name.as_str().unwrap_or_default()))
+        compare_views(&direct, &proxied)
+            .map(|difference| format!("{}: {difference}", name.as_str().unwrap_or_default()))
     };
     names.into_iter().filter_map(compare_request).collect()
 }
 
-/// What counts of an answer, by name.
+/// The comparable attributes of a response, by name.
 type ResponseView = BTreeMap<String, String>;
 
 fn compare_views(direct: &[ResponseView], proxied: &[ResponseView]) -> Option<String> {
     if direct.len() != proxied.len() {
-        return Some(format!("{} answers directly, {} through", direct.len(), proxied.len()));
+        return Some(format!("{} direct responses, {} proxied", direct.len(), proxied.len()));
     }
     let expected = direct.first()?;
     if let Some(error) = expected.get("error") {
-        return Some(format!("not even answered directly: {error}"));
+        return Some(format!("direct request failed: {error}"));
     }
     if let Some(mismatch) = direct.iter().find_map(|other| first_difference(expected, other)) {
-        return Some(format!("not even equal directly: {mismatch}"));
+        return Some(format!("direct responses are inconsistent: {mismatch}"));
     }
     let mismatches: Vec<String> = proxied.iter().filter_map(|actual| first_difference(expected, actual)).collect();
     let first = mismatches.first()?;
@@ -58,31 +61,33 @@ fn compare_views(direct: &[ResponseView], proxied: &[ResponseView]) -> Option<St
 }
 
 fn first_difference(direct: &ResponseView, proxied: &ResponseView) -> Option<String> {
-    // Whoever got an error got nothing else that is worth a word.
+    // Compare `error` and `status` first, since they explain any other difference.
     let mut names: Vec<&String> = direct.keys().chain(proxied.keys()).collect::<BTreeSet<_>>().into_iter().collect();
     names.sort_by_key(|name| (*name != "error", *name != "status"));
-    let missing = "nothing".to_owned();
+    let missing = "(absent)".to_owned();
     names.into_iter().find_map(|name| {
-        let (direct_value, proxied_value) = (direct.get(name).unwrap_or(&missing), proxied.get(name).unwrap_or(&missing));
-        // HTTP/2 has no reason phrases, and what has no announced length may get one.
+        let (direct_value, proxied_value) =
+            (direct.get(name).unwrap_or(&missing), proxied.get(name).unwrap_or(&missing));
+        // HTTP/2 has no reason phrases, and a message without `Content-Length` may gain one.
         let is_equivalent = direct_value == proxied_value
             || (name == "reason" && (is_http2(direct) || is_http2(proxied)))
             || name == "version"
             || (name == "field content-length" && *direct_value == missing)
-            || (name == "arrived field content-length" && (*direct_value == missing || is_bodyless_request(direct)))
+            || (name == "received field content-length" && (*direct_value == missing || is_bodyless_request(direct)))
             || (["error", "failed"].contains(&name.as_str()) && *direct_value != missing && *proxied_value != missing);
-        (!is_equivalent).then(|| format!("{name} is {} directly, {} through", truncate(direct_value), truncate(proxied_value)))
+        (!is_equivalent)
+            .then(|| format!("{name}: {} direct, {} proxied", truncate(direct_value), truncate(proxied_value)))
     })
 }
 
-/// Whether nobody expects a body of the request: that it has none says nothing.
+/// Returns whether the request had an empty body and a method that expects none, in which case
+/// `Content-Length` is irrelevant.
 fn is_bodyless_request(view: &ResponseView) -> bool {
-    let method = view.get("method that arrived").map_or("", |method| method.trim_matches('"'));
+    let method = view.get("received method").map_or("", |method| method.trim_matches('"'));
     ["GET", "HEAD", "DELETE", "OPTIONS"].contains(&method)
-        && view.get("length that arrived").is_some_and(|length| length == "0")
+        && view.get("received length").is_some_and(|length| length == "0")
 }
 
-/// Which has no reason phrases.
 fn is_http2(view: &ResponseView) -> bool {
     view.get("version").is_some_and(|version| version == "2")
 }
@@ -90,9 +95,11 @@ fn is_http2(view: &ResponseView) -> bool {
 fn to_view(result: &Value) -> ResponseView {
     let mut view = ResponseView::new();
     for (name, value) in result.as_object().into_iter().flatten() {
-        // A client that speaks HTTP/1.1 asks for a 100, one of HTTP/2 sends its body without it.
-        let is_only_continue = name == "early" && value.as_array().is_some_and(|codes| codes.iter().all(|code| *code == 100));
-        let is_empty = is_only_continue || value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty);
+        // HTTP/1.1 clients wait for 100 Continue, while HTTP/2 clients send the body without it.
+        let is_only_continue =
+            name == "early" && value.as_array().is_some_and(|codes| codes.iter().all(|code| *code == 100));
+        let is_empty =
+            is_only_continue || value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty);
         if !is_empty && !["call", "fields", "trailers", "text"].contains(&name.as_str()) {
             view.insert(name.clone(), value.to_string());
         }
@@ -100,13 +107,13 @@ fn to_view(result: &Value) -> ResponseView {
     add_headers(&mut view, "field", &result["fields"], &[]);
     add_headers(&mut view, "trailer", &result["trailers"], &[]);
     if let Some(received) = result["text"].as_str().and_then(|text| serde_json::from_str::<Value>(text).ok()) {
-        // What arrived names its caller, so its bytes differ.
+        // The echoed request includes the client's identity, so the response body differs.
         view.retain(|name, _| !["sum", "length", "field content-length"].contains(&name.as_str()));
         for name in ["method", "path", "query", "length", "sum"] {
-            view.insert(format!("{name} that arrived"), received[name].to_string());
+            view.insert(format!("received {name}"), received[name].to_string());
         }
-        add_headers(&mut view, "arrived field", &received["fields"], &PROXY_MANAGED_HEADERS);
-        add_headers(&mut view, "arrived trailer", &received["trailers"], &[]);
+        add_headers(&mut view, "received field", &received["fields"], &PROXY_MANAGED_HEADERS);
+        add_headers(&mut view, "received trailer", &received["trailers"], &[]);
     }
     view
 }

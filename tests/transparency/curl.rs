@@ -1,4 +1,4 @@
-//! curl, and what it tells in the form of the other clients.
+//! Runs curl and converts its output to the result format of the other clients.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use crate::calls::RequestSpec;
 use crate::task::Task;
 
-/// One process for all that comes one after the other, and one for each burst.
+/// Runs one curl process for each run of sequential requests, and one for each burst.
 pub(crate) fn run_requests(task: &Task<'_>, dir: &Path) -> Vec<Value> {
-    let dir = tempfile::tempdir_in(dir).expect("a folder");
-    // curl 7.88 cannot use a connection again on which it began with HTTP/2.
+    let dir = tempfile::tempdir_in(dir).unwrap();
+    // curl 7.88 cannot reuse a prior-knowledge HTTP/2 connection.
     let prior_knowledge = task.http2 && task.target.base.starts_with("http:");
     task.calls
         .chunk_by(|a, b| a.times == 1 && b.times == 1 && !prior_knowledge)
@@ -24,7 +24,8 @@ pub(crate) fn run_requests(task: &Task<'_>, dir: &Path) -> Vec<Value> {
 }
 
 fn run_batch(task: &Task<'_>, dir: &Path, batch: &[RequestSpec]) -> Vec<Value> {
-    let requests: Vec<&RequestSpec> = batch.iter().flat_map(|request| std::iter::repeat_n(request, request.times)).collect();
+    let requests: Vec<&RequestSpec> =
+        batch.iter().flat_map(|request| std::iter::repeat_n(request, request.times)).collect();
     let parallel = batch[0].times > 1;
     let mut config = String::new();
     for (index, request) in requests.iter().enumerate() {
@@ -32,14 +33,14 @@ fn run_batch(task: &Task<'_>, dir: &Path, batch: &[RequestSpec]) -> Vec<Value> {
             config.push_str("next\n");
         }
         for (name, value) in curl_options(task, request, dir, index) {
-            // In quotes `\` stands for itself only if doubled.
+            // Backslashes must be escaped inside quotes.
             let value = value.replace('\\', "\\\\").replace('"', "\\\"");
             let _ =
                 if value.is_empty() { writeln!(config, "{name}") } else { writeln!(config, "{name} = \"{value}\"") };
         }
     }
     let file = dir.join("config");
-    fs::write(&file, config).expect("written");
+    fs::write(&file, config).unwrap();
     let mut command = Command::new("curl");
     command.arg("-q");
     if parallel {
@@ -48,9 +49,15 @@ fn run_batch(task: &Task<'_>, dir: &Path, batch: &[RequestSpec]) -> Vec<Value> {
     let output = run(dir, command.arg("--config").arg(file));
     let reports: Vec<Value> = output.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     let find = |index: usize| {
-        reports.iter().find(|report| report["filename_effective"] == *output_path(dir, "body", index).display().to_string())
+        reports
+            .iter()
+            .find(|report| report["filename_effective"] == *output_path(dir, "body", index).display().to_string())
     };
-    requests.iter().enumerate().map(|(index, request)| to_result(request, find(index), dir, index, &output.stderr)).collect()
+    requests
+        .iter()
+        .enumerate()
+        .map(|(index, request)| to_result(request, find(index), dir, index, &output.stderr))
+        .collect()
 }
 
 fn output_path(dir: &Path, kind: &str, index: usize) -> PathBuf {
@@ -77,7 +84,7 @@ fn curl_options(task: &Task<'_>, request: &RequestSpec, dir: &Path, index: usize
     options.push(("write-out", "%{json}\\n".to_owned()));
     let files = [("output", "body"), ("dump-header", "head")].map(|(name, kind)| (name, output_path(dir, kind, index)));
     for (name, file) in files {
-        // Of the last round.
+        // Remove output from the previous run.
         let _ = fs::remove_file(&file);
         options.push((name, file.display().to_string()));
     }
@@ -85,7 +92,8 @@ fn curl_options(task: &Task<'_>, request: &RequestSpec, dir: &Path, index: usize
         options.push(("connect-to", format!("::{}:", target.connect)));
     }
     let optional = [("proxy", &target.proxy), ("cacert", &target.ca), ("cert", &target.cert), ("key", &target.key)];
-    options.extend(optional.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));
+    options
+        .extend(optional.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));
     if target.tunnel {
         options.push(flag("proxytunnel"));
     }
@@ -106,10 +114,10 @@ fn curl_options(task: &Task<'_>, request: &RequestSpec, dir: &Path, index: usize
 
 fn to_result(request: &RequestSpec, report: Option<&Value>, dir: &Path, index: usize, stderr: &str) -> Value {
     let Some(report) = report else {
-        return json!({"call": request.name, "error": format!("curl said nothing of it: {stderr}")});
+        return json!({"call": request.name, "error": format!("curl reported no result: {stderr}")});
     };
     let read = |kind: &str| fs::read(output_path(dir, kind, index)).unwrap_or_default();
-    // Of HEAD curl writes the head where a body would go.
+    // For HEAD, curl writes the response head to the body file.
     let body = if request.method == "HEAD" { Vec::new() } else { read("body") };
     let heads: String = read("head").iter().map(|byte| char::from(*byte)).collect();
     let mut blocks: Vec<&str> = heads.split("\r\n\r\n").filter(|block| !block.trim().is_empty()).collect();

@@ -1,4 +1,4 @@
-//! PostgreSQL and Redis: servers, and their own clients.
+//! PostgreSQL and Redis servers, and their command-line clients.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -13,10 +13,11 @@ use crate::site::ServerEnv;
 use crate::task::Task;
 use crate::tools::find;
 
-/// The program of this name is in the package of the client; it is the server when it is called so.
+/// Returns the Redis server command. `redis-check-rdb` ships in the client package and acts as the
+/// server when invoked as `redis-server`.
 pub(crate) fn redis(env: &ServerEnv) -> Command {
     let program = env.path().join("redis-server");
-    symlink(find("redis-check-rdb"), &program).expect("linked");
+    symlink(find("redis-check-rdb"), &program).unwrap();
     let port = env.port.to_string();
     let mut command = Command::new(program);
     command.args(["--bind", "127.0.0.1", "--protected-mode", "no", "--save", "", "--dir"]).arg(env.path());
@@ -30,7 +31,8 @@ pub(crate) fn redis(env: &ServerEnv) -> Command {
     command
 }
 
-/// A fresh cluster. PostgreSQL refuses to be root.
+/// Initializes a cluster and returns the server command. PostgreSQL will not run as root, so root
+/// drops to UID 65534.
 pub(crate) fn postgres(env: &ServerEnv) -> Command {
     let (data, user) = (env.path().join("data"), nix::unistd::Uid::from_raw(65_534));
     let is_root = nix::unistd::geteuid().is_root();
@@ -48,18 +50,18 @@ pub(crate) fn postgres(env: &ServerEnv) -> Command {
     };
     let mut initdb = as_user(&find("initdb"));
     initdb.args(["--no-sync", "--auth=trust", "--username=test", "--pgdata"]).arg(&data);
-    let output = initdb.output().expect("initdb starts");
+    let output = initdb.output().expect("failed to run initdb");
     assert!(output.status.success(), "initdb: {}", String::from_utf8_lossy(&output.stderr));
-    // Callers of the supervisor come from the addresses of their workloads.
+    // Proxied connections come from their workloads' addresses.
     let rules = "host all all 127.0.0.0/8 trust\n";
-    fs::write(data.join("pg_hba.conf"), rules).expect("written");
+    fs::write(data.join("pg_hba.conf"), rules).unwrap();
     let mut command = as_user(&program);
     command.arg("-D").arg(&data).args(["-p", &env.port.to_string(), "-h", "127.0.0.1", "-k", ""]);
     command.args(["-c", "fsync=off", "-c", "max_connections=250"]);
     command
 }
 
-/// redis-cli, also with a value of a megabyte and many commands in one stream.
+/// Runs redis-cli with simple commands, large values and a long pipeline.
 pub(crate) fn redis_cli(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let cli = |args: &[&str]| {
         let (target, (name, port)) = (task.target, task.target.host_and_port());
@@ -87,13 +89,13 @@ pub(crate) fn redis_cli(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         results.push(to_result(args[0], &run(dir, &mut cli(args))));
     }
     let pipeline = dir.join("many");
-    fs::write(&pipeline, "SET a b\r\n".repeat(20_000)).expect("written");
-    let input = fs::File::open(pipeline).expect("written");
+    fs::write(&pipeline, "SET a b\r\n".repeat(20_000)).unwrap();
+    let input = fs::File::open(pipeline).unwrap();
     results.push(to_result("pipe", &run_with_input(input.into(), dir, &mut cli(&["--pipe"]))));
     results
 }
 
-/// psql: long rows, copies both ways, an error, and many at once.
+/// Runs psql with a large row, `COPY` in both directions, an error, and concurrent sessions.
 pub(crate) fn psql(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let (name, port) = task.target.host_and_port();
     let psql = |args: &[&str]| {
@@ -107,7 +109,7 @@ pub(crate) fn psql(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         command
     };
     let rows = dir.join("rows");
-    fs::write(&rows, "some text\t7\n".repeat(200_000)).expect("written");
+    fs::write(&rows, "some text\t7\n".repeat(200_000)).unwrap();
     let load = format!("\\copy t from '{}'", rows.display());
     let script = [
         "-c",
@@ -127,12 +129,12 @@ pub(crate) fn psql(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let children: Vec<Child> = (0..32)
         .map(|_| {
             let mut session = psql(&["-c", "select pg_sleep(0.2), 1"]);
-            session.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it starts")
+            session.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap()
         })
         .collect();
     results.extend(children.into_iter().map(|child| {
-        let output = child.wait_with_output().expect("it ends");
-        json!({"call": "32 at once", "exit": output.status.code(), "length": output.stdout.len()})
+        let output = child.wait_with_output().unwrap();
+        json!({"call": "32 concurrent", "exit": output.status.code(), "length": output.stdout.len()})
     }));
     results
 }

@@ -1,4 +1,4 @@
-//! git over HTTP: a repository that Apache serves with git's own program, and clone, fetch and push.
+//! git over HTTP: clone, fetch and push against Apache with `git-http-backend`.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::site::ServerEnv;
 use crate::task::Task;
 use crate::web::apache_with;
 
-/// What makes the same commit of the same files.
+/// Environment that makes commits reproducible.
 const GIT_ENV: [(&str, &str); 8] = [
     ("GIT_AUTHOR_NAME", "test"),
     ("GIT_AUTHOR_EMAIL", "test@a.test"),
@@ -27,10 +27,10 @@ const GIT_ENV: [(&str, &str); 8] = [
 pub(crate) fn server(env: &ServerEnv) -> Command {
     let repositories = env.path().join("repositories");
     let (work, bare) = (env.path().join("work"), repositories.join("a.git"));
-    fs::create_dir_all(work.join("many")).expect("a folder");
-    fs::write(work.join("large"), pseudo_random_bytes(3_000_000)).expect("written");
+    fs::create_dir_all(work.join("many")).unwrap();
+    fs::write(work.join("large"), pseudo_random_bytes(3_000_000)).unwrap();
     for number in 0..300 {
-        fs::write(work.join(format!("many/{number}")), format!("file {number}\n")).expect("written");
+        fs::write(work.join(format!("many/{number}")), format!("file {number}\n")).unwrap();
     }
     let text = |path: &Path| path.display().to_string();
     for args in [
@@ -40,10 +40,10 @@ pub(crate) fn server(env: &ServerEnv) -> Command {
         &["clone", "--quiet", "--bare", &text(&work), &text(&bare)],
         &["-C", &text(&bare), "config", "http.receivepack", "true"],
     ] {
-        let output = Command::new("git").args(args).envs(GIT_ENV).output().expect("git starts");
+        let output = Command::new("git").args(args).envs(GIT_ENV).output().expect("failed to run git");
         assert!(output.status.success(), "git {args:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
-    fs::create_dir(env.path().join("root")).expect("a folder");
+    fs::create_dir(env.path().join("root")).unwrap();
     let directives = "ScriptAlias /git/ /usr/lib/git-core/git-http-backend/
 SetEnv GIT_PROJECT_ROOT @DIR/repositories
 SetEnv GIT_HTTP_EXPORT_ALL 1";
@@ -51,10 +51,10 @@ SetEnv GIT_HTTP_EXPORT_ALL 1";
 }
 
 pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
-    let dir = tempfile::tempdir_in(dir).expect("a folder");
+    let dir = tempfile::tempdir_in(dir).unwrap();
     let clone = dir.path().join("clone").display().to_string();
     let url = format!("{}/git/a.git", task.target.base);
-    // One for each client, so that nobody pushes where somebody has been.
+    // Use a unique branch for each run, so that pushes never conflict.
     let branch =
         format!("HEAD:refs/heads/{}", dir.path().file_name().unwrap_or_default().to_string_lossy().replace('.', ""));
     let git = |args: &[&str]| {
@@ -74,14 +74,15 @@ pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     ] {
         results.push(to_result(name, &run(dir.path(), &mut git(args))));
     }
-    // More than git announces a length for. Without a clone the following fail by themselves.
+    // Larger than `http.postBuffer`, so the push is chunked. If the clone failed, the following
+    // commands report it.
     let _ = fs::write(dir.path().join("clone/more"), pseudo_random_bytes(2_500_000));
     for (name, args) in [
         ("add", &["-C", &clone, "add", "."][..]),
         ("commit", &["-C", &clone, "commit", "--quiet", "-m", "more"]),
         ("push", &["-C", &clone, "push", "--quiet", "origin", &branch]),
         ("fetch", &["-C", &clone, "fetch", "--quiet", "--depth=1", "origin", "main"]),
-        ("nothing there", &["ls-remote", &format!("{url}x")]),
+        ("missing repository", &["ls-remote", &format!("{url}x")]),
     ] {
         results.push(to_result(name, &run(dir.path(), &mut git(args))));
     }
@@ -96,7 +97,8 @@ fn git_config(task: &Task<'_>) -> Vec<(&'static str, String)> {
         entries.push(("http.curloptResolve", format!("{name}:{port}:{}", target.connect)));
     }
     let optional = [("http.proxy", &target.proxy), ("http.sslCert", &target.cert), ("http.sslKey", &target.key)];
-    entries.extend(optional.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));
+    entries
+        .extend(optional.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));
     entries
 }
 
@@ -105,7 +107,7 @@ fn to_result(name: &str, output: &ProcessOutput) -> Value {
     json!({"call": name, "exit": i32::from(!output.success), "sum": sum, "failed": if output.success { "" } else { &output.stderr }})
 }
 
-/// Bytes that no compression makes shorter, the same each time.
+/// Returns deterministic, incompressible bytes.
 fn pseudo_random_bytes(size: usize) -> Vec<u8> {
     let next = |state: &u32| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
     std::iter::successors(Some(1_u32), next).map(|state| state.to_be_bytes()[0]).take(size).collect()

@@ -1,9 +1,10 @@
-//! Real clients call real servers, directly and through the supervisor: they must not see a difference.
+//! Transparency tests: real clients call real servers both directly and through the supervisor, and
+//! must see no difference.
 //!
 //! `table` lists the pairs. CI runs a sample, one test per row; `--all` runs the full table, one test per server.
 //! `cargo xtask transparency` prints the full table.
 
-#![allow(clippy::panic, reason = "a test that cannot go on fails")]
+#![allow(clippy::panic, reason = "tests fail by panicking")]
 
 mod calls;
 mod clients;
@@ -29,7 +30,7 @@ use libtest_mimic::{Arguments, Trial};
 use self::rows::{Row, Scope};
 
 fn main() -> ExitCode {
-    // Hundreds of calls at once, and both ends of the relays, are in this process.
+    // This process holds hundreds of concurrent connections, including both ends of the relays.
     nova_testkit::raise_fd_limit();
     if std::env::args().nth(1).is_some_and(|arg| arg == "--table") {
         return report::run(std::env::args().skip(2).collect());

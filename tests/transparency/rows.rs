@@ -1,4 +1,4 @@
-//! Running rows: a stage for each server, and on it one client after the other.
+//! Runs table rows. Each server is started once, and its clients run in sequence.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -8,12 +8,12 @@ use serde_json::Value;
 use crate::calls::{self, RequestSpec};
 use crate::clients::Client;
 use crate::compare::differences;
-use crate::servers::{ServerKind, Server};
+use crate::servers::{Server, ServerKind};
 use crate::stage::Fixture;
 use crate::table::PAIRS;
 use crate::ways::Route;
 
-/// A pair and one way between them.
+/// A client, a server and the route between them.
 #[derive(Clone, Copy)]
 pub(crate) struct Row {
     pub(crate) client: &'static Client,
@@ -27,7 +27,7 @@ impl Row {
     }
 }
 
-/// Which rows and requests run.
+/// Selects the rows and requests to run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     Sample,
@@ -67,15 +67,16 @@ pub(crate) fn run(rows: &[Row], scope: Scope) -> impl Iterator<Item = (String, V
     let mut baselines = HashMap::new();
     rows.iter().map(move |row| {
         let started = started.as_ref().map_err(String::clone);
-        let compared = started.and_then(|(fixture, requests)| catch_panic(|| compare(fixture, row, requests, &mut baselines)));
+        let compared =
+            started.and_then(|(fixture, requests)| catch_panic(|| compare(fixture, row, requests, &mut baselines)));
         (row.name(), compared.unwrap_or_else(|error| vec![error]))
     })
 }
 
-/// What each client got directly, by its name, and whether it was over TLS and in HTTP/2.
+/// Cached direct results, keyed by client name, TLS and HTTP/2.
 type BaselineCache = HashMap<(&'static str, bool, bool), Vec<Value>>;
 
-/// What ends with its connection ends so in HTTP/1 only.
+/// Returns the requests that apply to `client`. Close-delimited bodies exist only in HTTP/1.
 fn applicable_requests(client: &Client, requests: &[RequestSpec]) -> Vec<RequestSpec> {
     requests.iter().filter(|request| !(client.http2 && request.target.ends_with("/close"))).cloned().collect()
 }
@@ -84,14 +85,15 @@ fn compare(fixture: &Fixture, row: &Row, requests: &[RequestSpec], baselines: &m
     let client = row.client;
     let requests = &applicable_requests(client, requests);
     let uses_tls = row.route.server_uses_tls();
-    // Servers answer differently in each version: directly they are spoken to as they are through the supervisor.
+    // Responses depend on the HTTP version, so the direct run uses the version that the server sees
+    // when proxied.
     let has_http2 = if uses_tls { row.server.http2.1 } else { row.server.http2.0 };
     let http2 = client.http2 && has_http2 && row.route.preserves_http2();
     let run_direct = || client.run(&fixture.direct(uses_tls), http2, requests, fixture.dir());
     let direct = baselines.entry((client.name, uses_tls, http2)).or_insert_with(run_direct);
     let mut proxied = client.run(&fixture.proxied(row.route), client.http2, requests, fixture.dir());
     if has_http2 && row.route.upgrades_to_http2() {
-        // The server was spoken to in HTTP/2, which has no reason phrases to hand on.
+        // The upstream connection used HTTP/2, so there was no reason phrase to forward.
         proxied.iter_mut().for_each(|result| result["version"] = 2.into());
     }
     differences(direct, &proxied)

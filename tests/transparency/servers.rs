@@ -1,4 +1,4 @@
-//! The servers. Each listens on a port of 127.0.0.1, with TLS if it is given a certificate.
+//! The servers under test. Each listens on 127.0.0.1, with TLS if it has a certificate.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -6,37 +6,37 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use nova_testkit::programs::{PYTHON, KillOnDrop, go_clients, java_program, script};
+use nova_testkit::programs::{KillOnDrop, PYTHON, go_clients, java_program, script};
 use nova_testkit::wait_until_within;
 
 use crate::site::ServerEnv;
 use crate::tools::find;
 use crate::{databases, git, web};
 
-/// Some are compiled first, on a busy machine.
+/// Allows for servers that must be compiled first, on a loaded machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A server, as the table names it.
+/// A server, identified by its name in the table.
 pub(crate) struct Server {
     pub(crate) name: &'static str,
     pub(crate) kind: ServerKind,
-    /// Whether it speaks HTTP/2 without TLS and with it.
+    /// HTTP/2 support in cleartext and over TLS.
     pub(crate) http2: (bool, bool),
     pub(crate) command: fn(&ServerEnv) -> Command,
 }
 
-/// What a server has for its clients.
+/// The kind of content that a server provides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServerKind {
-    /// The paths of `tests/clients/go/origin.go`.
+    /// The test endpoints of the Go origin server.
     Origin,
-    /// Files of some sizes and kinds.
+    /// Static files of various sizes and types.
     Files,
-    /// Something that its clients know.
+    /// Content specific to the server's own clients.
     Other,
 }
 
-/// A server that runs as long as this value lives.
+/// A running server, stopped on drop.
 pub(crate) struct RunningServer {
     _process: KillOnDrop,
     _env: ServerEnv,
@@ -52,7 +52,7 @@ pub(crate) const SERVERS: &[Server] = &[
     Server { name: "nginx", kind: ServerKind::Files, http2: (false, true), command: web::nginx },
     Server { name: "apache", kind: ServerKind::Files, http2: (true, true), command: web::apache },
     Server { name: "http.server", kind: ServerKind::Files, http2: (false, false), command: web::http_server },
-    // It speaks HTTP/2 without TLS too, but git does not.
+    // Apache also supports cleartext HTTP/2, but git does not.
     Server { name: "git", kind: ServerKind::Other, http2: (false, true), command: git::server },
     Server { name: "grpc-go", kind: ServerKind::Other, http2: (true, true), command: grpc_go },
     Server { name: "grpc-python", kind: ServerKind::Other, http2: (true, true), command: grpc_python },
@@ -62,22 +62,22 @@ pub(crate) const SERVERS: &[Server] = &[
 
 impl Server {
     pub(crate) fn by_name(name: &str) -> &'static Self {
-        SERVERS.iter().find(|server| server.name == name).unwrap_or_else(|| panic!("no server is called {name}"))
+        SERVERS.iter().find(|server| server.name == name).unwrap_or_else(|| panic!("unknown server {name}"))
     }
 
-    /// Returns when it accepts connections.
+    /// Starts the server and waits until it accepts connections.
     pub(crate) fn start(&self, env: ServerEnv) -> RunningServer {
         let log = env.path().join("log");
-        let file = File::create(&log).expect("a file");
+        let file = File::create(&log).unwrap();
         let mut command = (self.command)(&env);
-        command.stdin(Stdio::null()).stdout(file.try_clone().expect("a descriptor")).stderr(file);
+        command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
         let mut process = KillOnDrop(command.spawn().unwrap_or_else(|error| panic!("{}: {error}", self.name)));
         let read_log = || fs::read_to_string(&log).unwrap_or_default();
         wait_until_within(STARTUP_TIMEOUT, &format!("{} listens", self.name), || {
             if let Ok(Some(status)) = process.0.try_wait() {
-                panic!("{} ended with {status}: {}", self.name, read_log());
+                panic!("{} exited with {status}: {}", self.name, read_log());
             }
-            // PostgreSQL listens before it takes anybody.
+            // PostgreSQL listens before it is ready to accept sessions.
             TcpStream::connect(("127.0.0.1", env.port)).is_ok()
                 && (self.name != "postgres" || read_log().contains("ready to accept connections"))
         });

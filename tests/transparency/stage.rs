@@ -1,4 +1,5 @@
-//! A server twice, once without TLS and once with it, and a node between it and its clients: real supervisor, real relays.
+//! Runs a cleartext and a TLS instance of a server, and a node with a real supervisor and relays
+//! between them and the clients.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -8,13 +9,13 @@ use nova_testkit::relay::TestRelay;
 use nova_testkit::{Node, NodeOptions, POD_X, free_port, issue_cert};
 use serde_json::{Value, json};
 
-use crate::servers::{Server, RunningServer};
+use crate::servers::{RunningServer, Server};
 use crate::site::ServerEnv;
 use crate::task::Target;
-use crate::ways::{EgressMethod, MODES, Mode, PROTOCOLS, Protocol, TLS_MODES, TlsMode, Route};
+use crate::ways::{EgressMethod, MODES, Mode, PROTOCOLS, Protocol, Route, TLS_MODES, TlsMode};
 
 const SERVICE: &str = "service-a.t.nova";
-/// Whatever real programs ask for.
+/// A rule that allows every request that the clients send.
 const ALLOW_ALL_HTTP: &str =
     "http: {methods: [GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS], paths: ['/**'], encoded_slash: true}";
 
@@ -29,7 +30,7 @@ pub(crate) struct Fixture {
 impl Fixture {
     pub(crate) fn start(server: &Server) -> Self {
         let (plain, secure) = (free_port(), free_port());
-        // The node waits until its apps answer.
+        // Start this server first, because the node waits for its apps to be healthy.
         let plain_server = server.start(ServerEnv::new(plain));
         let dependencies: Vec<Value> = TLS_MODES.iter().map(|tls| dependency(*tls, plain, secure)).collect();
         let node = Node::start_with(NodeOptions {
@@ -44,7 +45,8 @@ impl Fixture {
         let web_cert = issue_cert(&node.web_ca, "spiffe://web/host", "*.web.test");
         let tls_server = server.start(ServerEnv::new(secure).with_tls(&web_cert.chain_pem(), &web_cert.key_pem()));
         let trust = node.dir.path().join("trust");
-        let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"trust_dir": trust, "dependencies": dependencies}));
+        let relay =
+            TestRelay::start(node.dir.path(), POD_X, &json!({"trust_dir": trust, "dependencies": dependencies}));
         let x = node.svid("x");
         let files = [
             ("ca.pem", node.ca.certificate_pem()),
@@ -53,7 +55,7 @@ impl Fixture {
             ("x.key", x.key_pem().to_string()),
         ];
         for (name, text) in files {
-            fs::write(node.dir.path().join(name), text).expect("written");
+            fs::write(node.dir.path().join(name), text).unwrap();
         }
         Self { node, plain, secure, proxy: relay.proxy_addr(), _servers: [plain_server, tls_server] }
     }
@@ -62,7 +64,7 @@ impl Fixture {
         self.node.dir.path()
     }
 
-    /// No supervisor between them.
+    /// Returns a target that bypasses the supervisor.
     pub(crate) fn direct(&self, uses_tls: bool) -> Target {
         let (scheme, port) = if uses_tls { ("https", self.secure) } else { ("http", self.plain) };
         let connect = "127.0.0.1".to_owned();
@@ -108,7 +110,7 @@ fn port(mode: Mode, protocol: Protocol) -> u16 {
     8000 + 10 * mode as u16 + protocol as u16
 }
 
-/// One name for each thing that a rule can say of TLS.
+/// Returns a distinct host name for each TLS mode of an egress rule.
 fn host(tls: TlsMode) -> String {
     format!("{tls:?}.web.test").to_lowercase()
 }

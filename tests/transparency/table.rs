@@ -1,18 +1,18 @@
-//! Which client calls which server, and by which ways. One more pair is one more row.
+//! The table of client and server pairs, and the routes to test for each.
 
 use crate::ways::EgressMethod::{Absolute, Connect, Dependency, Socks};
 use crate::ways::Mode::{Mtls, Tcp, Tls as TlsPort};
 use crate::ways::Protocol::{Grpc, Http, Tcp as Raw};
-use crate::ways::TlsMode::{Bytes, Intercept, None, Originate, Passthrough};
 use crate::ways::Route::{self, In, Out};
+use crate::ways::TlsMode::{Bytes, Intercept, None, Originate, Passthrough};
 
-/// Client, server, the ways of `cargo xtask test --ci`, and those that `cargo xtask transparency` adds.
+/// Client, server, the routes that CI samples, and the additional routes of the full table.
 pub(crate) type Pair = (&'static str, &'static str, &'static [Route], &'static [&'static [Route]]);
 
 const HTTP_PORTS: &[Route] = &[In(Mtls, Http), In(TlsPort, Http), In(Tcp, Http)];
 const GRPC_PORTS: &[Route] = &[In(Mtls, Grpc), In(TlsPort, Grpc), In(Tcp, Grpc)];
 const RAW_PORTS: &[Route] = &[In(Mtls, Raw), In(TlsPort, Raw), In(Tcp, Raw)];
-/// For those that show no certificate of their own.
+/// For clients that cannot present a certificate.
 const OPEN_PORTS: &[Route] = &[In(TlsPort, Http), In(Tcp, Http), In(TlsPort, Raw), In(Tcp, Raw)];
 const PROXY: &[Route] = &[Out(Absolute, None), Out(Absolute, Originate)];
 const TUNNELS: &[Route] = &[Out(Connect, Passthrough), Out(Connect, Intercept)];
@@ -22,7 +22,7 @@ const DEPENDENCIES: &[Route] =
 const BYTES: &[Route] = &[Out(Dependency, Bytes)];
 const SECURE_BYTES: &[Route] = &[Out(Dependency, Bytes), Out(Dependency, Passthrough)];
 
-/// Pairs of one server stand together: it is started once for all of them.
+/// Rows for one server must be adjacent, so that it is started only once.
 #[rustfmt::skip]
 pub(crate) const PAIRS: &[Pair] = &[
     ("curl", "go", &[In(TlsPort, Http), Out(Absolute, Originate)], &[HTTP_PORTS, RAW_PORTS, PROXY, TUNNELS, SOCKS, DEPENDENCIES]),

@@ -1,10 +1,10 @@
-//! What a client is told.
+//! The input of a client run.
 
 use serde::Serialize;
 
 use crate::calls::RequestSpec;
 
-/// All of it; our own programs read it as JSON.
+/// A target and its requests. Our own client programs read this as JSON.
 #[derive(Serialize)]
 pub(crate) struct Task<'a> {
     #[serde(flatten)]
@@ -13,15 +13,15 @@ pub(crate) struct Task<'a> {
     pub(crate) calls: &'a [RequestSpec],
 }
 
-/// Where a client goes, and as whom.
+/// The address, proxy and TLS identity for a client to use.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Target {
-    /// Scheme, name and port.
+    /// Base URL: scheme, host and port.
     pub(crate) base: String,
-    /// Address of the name; none: the proxy knows it.
+    /// IP address to connect to, or empty if the proxy resolves the host.
     pub(crate) connect: String,
     pub(crate) proxy: String,
-    /// Whether `http://` goes through a tunnel, too.
+    /// Whether `http://` URLs also use a CONNECT tunnel.
     pub(crate) tunnel: bool,
     pub(crate) ca: String,
     pub(crate) cert: String,
@@ -29,8 +29,8 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Of the server.
+    /// Returns the host and port of the base URL.
     pub(crate) fn host_and_port(&self) -> (&str, &str) {
-        self.base.rsplit('/').next().and_then(|authority| authority.split_once(':')).expect("a port")
+        self.base.rsplit('/').next().and_then(|authority| authority.split_once(':')).unwrap()
     }
 }

@@ -1,17 +1,17 @@
-//! The ways between a client and a server: each kind of port, and each way out of a guest.
+//! Routes through the supervisor: every kind of ingress port and every egress method.
 
 use std::fmt;
 
-/// One way.
+/// A route from a client to a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// The server is the app of a workload, and the client calls a port of it.
+    /// Ingress: the server is a workload's app, and the client connects to one of its ports.
     In(Mode, Protocol),
-    /// The client is the app of a workload, and the server a host outside.
+    /// Egress: the client is a workload's app, and the server is an external host.
     Out(EgressMethod, TlsMode),
 }
 
-/// Mode of a port.
+/// Security mode of an ingress port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Mtls,
@@ -19,7 +19,7 @@ pub(crate) enum Mode {
     Tcp,
 }
 
-/// Protocol of a port.
+/// Application protocol of an ingress port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Http,
@@ -27,33 +27,34 @@ pub(crate) enum Protocol {
     Tcp,
 }
 
-/// How an app gets to the supervisor.
+/// The mechanism by which an app reaches the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EgressMethod {
-    /// `GET http://host/` to the proxy.
+    /// An absolute-form request to the proxy (`GET http://host/`).
     Absolute,
     Connect,
     Socks,
     Dependency,
 }
 
-/// What the rule to the host says of TLS.
+/// TLS mode of the egress rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TlsMode {
     None,
     Originate,
     Passthrough,
     Intercept,
-    /// None either, and no look at what passes.
+    /// Opaque TCP, without TLS or inspection.
     Bytes,
 }
 
 pub(crate) const MODES: [Mode; 3] = [Mode::Mtls, Mode::Tls, Mode::Tcp];
 pub(crate) const PROTOCOLS: [Protocol; 3] = [Protocol::Http, Protocol::Grpc, Protocol::Tcp];
-pub(crate) const TLS_MODES: [TlsMode; 5] = [TlsMode::None, TlsMode::Originate, TlsMode::Passthrough, TlsMode::Intercept, TlsMode::Bytes];
+pub(crate) const TLS_MODES: [TlsMode; 5] =
+    [TlsMode::None, TlsMode::Originate, TlsMode::Passthrough, TlsMode::Intercept, TlsMode::Bytes];
 
 impl Route {
-    /// Whether the client speaks TLS.
+    /// Returns whether the client uses TLS.
     pub(crate) fn client_uses_tls(self) -> bool {
         match self {
             Self::In(mode, _) => mode != Mode::Tcp,
@@ -61,25 +62,26 @@ impl Route {
         }
     }
 
-    /// Whether the HTTP/2 of a client that speaks both versions is HTTP/2 at the server as well. Apps behind `http` ports see
-    /// HTTP/1.1, and where nobody knows what an app speaks the client is asked for HTTP/1.1.
+    /// Returns whether an HTTP/2-capable client reaches the server over HTTP/2. Apps behind `http`
+    /// ports receive HTTP/1.1, and TLS ports with an opaque protocol negotiate HTTP/1.1.
     pub(crate) fn preserves_http2(self) -> bool {
         !matches!(self, Self::In(_, Protocol::Http) | Self::In(Mode::Mtls | Mode::Tls, Protocol::Tcp))
     }
 
-    /// Whether the supervisor speaks HTTP/2 to a server that does, whatever its client speaks.
+    /// Returns whether the supervisor uses HTTP/2 with a server that supports it, regardless of the
+    /// client's version.
     pub(crate) fn upgrades_to_http2(self) -> bool {
         matches!(self, Self::In(_, Protocol::Grpc) | Self::Out(_, TlsMode::Originate | TlsMode::Intercept))
     }
 
-    /// Whether the server speaks TLS. That of a guest does not.
+    /// Returns whether the server uses TLS. A server in a guest never does.
     pub(crate) fn server_uses_tls(self) -> bool {
         matches!(self, Self::Out(_, tls) if tls.server_uses_tls())
     }
 }
 
 impl TlsMode {
-    /// Whether the server speaks TLS.
+    /// Returns whether the server uses TLS.
     pub(crate) fn server_uses_tls(self) -> bool {
         !matches!(self, Self::None | Self::Bytes)
     }

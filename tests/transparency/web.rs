@@ -1,4 +1,4 @@
-//! Servers of files.
+//! Static file servers.
 
 use std::path::Path;
 use std::process::Command;
@@ -53,7 +53,7 @@ pub(crate) fn apache(env: &ServerEnv) -> Command {
     apache_with(env, &[], "Redirect 301 /moved /folder/?x=1")
 }
 
-/// With more modules and more lines of its configuration.
+/// Returns an Apache command with additional modules and config directives.
 pub(crate) fn apache_with(env: &ServerEnv, modules: &[&str], directives: &str) -> Command {
     let modules =
         [&["mpm_event", "authz_core", "dir", "mime", "filter", "deflate", "alias", "ssl", "http2"][..], modules]
@@ -82,7 +82,7 @@ DocumentRoot @DIR/root
 ";
     let secure = "SSLEngine on\nSSLCertificateFile @CERT\nSSLCertificateKeyFile @KEY";
     let config = env.write_config(&format!("{load}{text}{directives}\n"), "", secure);
-    // One process, so that nothing is left when it is killed.
+    // Run a single process, so that killing it leaves no children.
     let mut command = Command::new(find("apache2"));
     command.arg("-X").arg("-f").arg(config);
     command

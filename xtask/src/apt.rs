@@ -1,4 +1,4 @@
-//! What Debian and Ubuntu have: packages, a kernel for guests, and what a Kubernetes node runs.
+//! Debian and Ubuntu packages: tools, a guest kernel and Kubernetes node components.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,10 +17,12 @@ const DEFAULT_KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
 const MIN_KERNEL: (u32, u32) = (6, 12);
 const KERNEL_CACHE: &str = "kernel-6.12";
 
-/// What a Kubernetes node runs besides Kubernetes. The last one is all that its containers have.
+/// Node components other than Kubernetes itself. `busybox-static` is the only content of the test
+/// containers.
 const NODE_PACKAGES: [&str; 5] = ["etcd-server", "containerd", "runc", "containernetworking-plugins", "busybox-static"];
 
-/// Installs packages. `policy-rc.d` is how Debian is told not to start the servers among them; one that is there stays.
+/// Install script. A temporary `policy-rc.d` keeps Debian from starting services. An existing one
+/// is left untouched.
 const INSTALL_SCRIPT: &str = r#"
 policy=/usr/sbin/policy-rc.d
 if [ ! -e "$policy" ]; then
@@ -31,7 +33,7 @@ fi
 apt-get install -y -qq --no-install-recommends "$@"
 "#;
 
-/// Installs `packages`. What cannot be installed is returned, each with its reason.
+/// Installs `packages` and returns an error for each that fails.
 pub(crate) fn install(packages: &[&'static str]) -> Vec<anyhow::Error> {
     if packages.is_empty() {
         return Vec::new();
@@ -43,13 +45,14 @@ pub(crate) fn install(packages: &[&'static str]) -> Vec<anyhow::Error> {
     install_with_fallback(packages, |packages| {
         let mut install = Command::new("sh");
         install.args(["-c", INSTALL_SCRIPT, "sh"]).args(packages).env("DEBIAN_FRONTEND", "noninteractive");
-        report::command(&format!("installing packages: {}", packages.join(" ")), &mut install)
-            .with_context(|| format!("missing: {}; try by hand: {}", packages.join(" "), manual_command(packages)))?;
+        report::command(&format!("installing packages: {}", packages.join(" ")), &mut install).with_context(|| {
+            format!("missing: {}; to install manually: {}", packages.join(" "), manual_command(packages))
+        })?;
         Ok(())
     })
 }
 
-/// A failing update leaves the lists as they were, which may be good enough.
+/// Updates the package lists once. Failure is ignored, since the existing lists may suffice.
 fn update_lists() {
     static UPDATED: Once = Once::new();
     UPDATED.call_once(|| {
@@ -60,7 +63,7 @@ fn update_lists() {
 fn check_can_install(packages: &[&str]) -> anyhow::Result<()> {
     let missing = packages.join(" ");
     if places::find("apt-get").is_none() {
-        bail!("missing: {missing}; this is not Debian or Ubuntu, so install what has these programs by hand");
+        bail!("missing: {missing}; apt-get is not available, so install the equivalent packages manually");
     }
     if !nix::unistd::geteuid().is_root() {
         bail!("missing: {missing}; run as root: {}", manual_command(packages));
@@ -72,7 +75,8 @@ fn manual_command(packages: &[&str]) -> String {
     format!("apt-get install --no-install-recommends {}", packages.join(" "))
 }
 
-/// All at once, which is faster. Where that fails each by itself, so that one that cannot be had keeps no other away.
+/// Installs all packages at once, falling back to one at a time so that an unavailable package does
+/// not block the rest.
 fn install_with_fallback(
     packages: &[&'static str],
     install: impl Fn(&[&'static str]) -> anyhow::Result<()>,
@@ -84,7 +88,7 @@ fn install_with_fallback(
     }
 }
 
-/// Downloads Debian's cloud kernel and unpacks it into the cache: installing it would change what the machine boots.
+/// Unpacks Debian's cloud kernel into the cache. Installing it would change the host's boot kernel.
 pub(crate) fn unpack_kernel() -> anyhow::Result<()> {
     let remedy = || format!("failed to download a guest kernel; install the package {KERNEL_PACKAGE}");
     update_lists();
@@ -106,14 +110,14 @@ fn is_guest_kernel(release: &str) -> bool {
     release.ends_with("-cloud-amd64") && numbers.next().zip(numbers.next()) >= Some(MIN_KERNEL)
 }
 
-/// Downloads what a Kubernetes node runs and unpacks it into the cache: installing it would start its servers here.
+/// Unpacks the Kubernetes node packages into the cache. Installing them would start their services.
 pub(crate) fn unpack_node() -> anyhow::Result<()> {
     update_lists();
     let install = |dir: &Path| unpack("downloading containerd, runc and etcd", &NODE_PACKAGES, dir);
     cache_entry("containerd")?.get_or_install(install).map(drop)
 }
 
-/// The folder of what [`unpack_node`] unpacked, if it is there.
+/// Returns the directory populated by [`unpack_node`], if it exists.
 pub(crate) fn node_dir() -> Option<PathBuf> {
     cache_entry("containerd").ok()?.get()
 }
@@ -140,7 +144,7 @@ fn unpack(description: &str, packages: &[&str], dir: &Path) -> anyhow::Result<()
     Ok(())
 }
 
-/// Kernel image and the folder of its modules: from the cache, or the one of the machine.
+/// Returns the guest kernel image and its module directory, from the cache or else the host.
 pub(crate) fn kernel() -> Option<(PathBuf, PathBuf)> {
     let cache = cache_entry(KERNEL_CACHE).ok()?.get();
     cache.into_iter().chain([PathBuf::from("/")]).find_map(|root| {

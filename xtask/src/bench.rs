@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: builds with the profile `production` and hands over to the lab's bench.
+//! `cargo xtask bench`: builds with the `production` profile and runs the lab's benchmarks.
 
 use std::process::{Command, ExitCode};
 
@@ -14,16 +14,16 @@ const DEFAULT_ROUNDS: usize = 3;
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What to measure
+    /// Benchmark to run
     #[arg(value_enum)]
     what: Benchmark,
-    /// Seconds of each measurement
+    /// Duration of each measurement in seconds
     #[arg(long, default_value_t = DEFAULT_SECONDS)]
     seconds: u64,
-    /// How often each proxy is measured
+    /// Number of measurements per proxy
     #[arg(long, default_value_t = DEFAULT_ROUNDS)]
     rounds: usize,
-    /// Only this case, without writing anything down
+    /// Run only this case and do not update the report
     #[arg(long)]
     case: Option<String>,
     /// Print one JSON object instead of tables
@@ -33,13 +33,13 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Benchmark {
-    /// Mutual TLS in, plain HTTP/1.1 to the guest's relay; against HAProxy
+    /// Inbound mTLS to plain HTTP/1.1 in the guest, compared with HAProxy
     Ingress,
-    /// What a guest asks for: proxy requests and tunnels; against Envoy
+    /// Outbound proxy requests and tunnels, compared with Envoy
     Egress,
-    /// An app in a microVM whose syscalls the node decides, against the same without; needs root
+    /// A microVM app with and without syscall supervision (needs root)
     Syscalls,
-    /// Latency beside a hostile workload, against a budget; needs root
+    /// Latency next to a hostile workload, against a budget (needs root)
     Isolation,
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         "nova-relay",
     ]);
     build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e"]);
-    report::command("building as for nodes (minutes the first time)", &mut build)?;
+    report::command("building with the production profile (takes minutes the first time)", &mut build)?;
     let bins = places::target_dir()?.join("production");
     let mut bench = Command::new(bins.join("nova-lab"));
     bench.arg("bench");
@@ -82,14 +82,17 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         bench.arg("--json");
     }
     if !bench.status()?.success() {
-        bail!("the bench failed");
+        bail!("benchmark failed");
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Runs the test scenarios that call `nova_testkit::latency::report`, one at a time and with their budgets enforced.
 fn isolation(args: &Args) -> anyhow::Result<ExitCode> {
-    ensure!(!args.json && (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS), "`isolation` supports only --case");
+    ensure!(
+        !args.json && (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS),
+        "`isolation` supports only --case"
+    );
     ensure!(nix::unistd::geteuid().is_root(), "`isolation` needs root");
     let all = vec!["hostile::", "serves_neighbour", "drain::idle_connections", "drain::zero", "scale::"];
     let mut cargo = places::cargo();

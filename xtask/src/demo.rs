@@ -1,4 +1,4 @@
-//! `cargo xtask demo`: builds, then hands over to the lab, which plays the scenario and checks it from outside.
+//! `cargo xtask demo`: builds the workspace and runs the lab's end-to-end demo.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
@@ -12,16 +12,16 @@ use crate::{places, report, setup};
 /// Arguments of `cargo xtask demo`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What the guests are: microVMs (needs root), or processes (needs nothing)
+    /// Guest backend: microVMs (needs root) or processes
     #[arg(long, value_enum, default_value = "microvm")]
     guest: Guest,
-    /// Take the workloads' identities from a real SPIRE (built once, which takes a few minutes)
+    /// Use a real SPIRE for identities (first build takes a few minutes)
     #[arg(long)]
     spire: bool,
     /// Print one JSON object instead of the table
     #[arg(long)]
     json: bool,
-    /// Leave the node up and print the commands to try it by hand
+    /// Leave the node running and print commands for trying it manually
     #[arg(long)]
     keep: bool,
 }
@@ -52,6 +52,6 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut demo = Command::new(places::target_dir()?.join("debug/nova-lab"));
     demo.args(["demo", "--guest", guest]).envs(Stage::default().env()?);
     demo.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));
-    // Replaced by the lab, so that signals reach what has to clean up.
+    // Exec the lab so that it receives signals directly and can clean up.
     Err(demo.exec().into())
 }

@@ -1,7 +1,9 @@
-//! `cargo xtask fuzz`: builds the targets in `fuzz/` with coverage counters and runs them on libFuzzer.
+//! `cargo xtask fuzz`: builds the targets in `fuzz/` with coverage instrumentation and runs them
+//! with libFuzzer.
 //!
-//! Coverage counters are a pass of LLVM, which the stable compiler has as well: neither a nightly nor cargo-fuzz is needed,
-//! only a C++ compiler for libFuzzer itself. What is found goes to `fuzz/artifacts`, what was learnt stays under `target/`.
+//! SanitizerCoverage is an LLVM pass that stable rustc also has, so neither nightly nor cargo-fuzz
+//! is needed, only a C++ compiler for libFuzzer. Findings go to `fuzz/artifacts`, and the corpus
+//! stays under `target/`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -11,23 +13,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::{places, report};
 
-/// What libFuzzer needs in every crate that it looks into.
+/// Compiler flags that instrument every crate for libFuzzer.
 const COVERAGE_RUSTFLAGS: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Cdebug-assertions -Coverflow-checks";
-/// Longest input, in bytes: beyond every limit of the parsers.
+/// Maximum input length in bytes, above every parser limit.
 const MAX_LEN: usize = 64 * 1024;
-/// An input that takes longer is a finding, in seconds.
+/// Per-input time limit. Exceeding it is a finding.
 const INPUT_TIMEOUT_SECS: usize = 10;
-/// More memory than this is a finding, in MiB.
+/// Memory limit. Exceeding it is a finding.
 const RSS_LIMIT_MIB: usize = 2048;
 
 /// Arguments of `cargo xtask fuzz`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Targets to run; all without any
+    /// Targets to run [default: all]
     targets: Vec<String>,
-    /// Seconds for each target
+    /// Seconds to run each target
     #[arg(long, default_value_t = 30)]
     seconds: u64,
     /// Print one JSON array instead of a table
@@ -45,15 +47,15 @@ struct Bin {
     name: String,
 }
 
-/// What became of one target.
+/// The result of fuzzing one target.
 #[derive(Serialize)]
 pub(crate) struct FuzzResult {
     pub(crate) target: String,
-    /// Inputs that were tried.
+    /// Number of inputs executed.
     runs: u64,
-    /// Inputs that are kept because each reaches something new.
+    /// Number of inputs in the corpus.
     corpus: usize,
-    /// The file that holds an input on which it failed.
+    /// Path of the failing input, if any.
     pub(crate) finding: Option<PathBuf>,
 }
 
@@ -86,12 +88,12 @@ pub(crate) fn targets() -> anyhow::Result<Vec<String>> {
 fn select_targets(requested: &[String]) -> anyhow::Result<Vec<String>> {
     let all = targets()?;
     if let Some(unknown) = requested.iter().find(|name| !all.contains(name)) {
-        bail!("there is no target {unknown}; there are {}", all.join(", "));
+        bail!("unknown target {unknown}; available targets: {}", all.join(", "));
     }
     Ok(if requested.is_empty() { all } else { requested.to_vec() })
 }
 
-/// With `--target`, so that build scripts and macros are built without counters.
+/// Builds the targets. Passing `--target` keeps build scripts and proc macros uninstrumented.
 fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
     let host = host_triple()?;
     let dir = places::target_dir()?.join("fuzz");
@@ -108,7 +110,7 @@ fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
 fn host_triple() -> anyhow::Result<String> {
     let version = report::quiet(Command::new("rustc").arg("-vV"))?;
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    Ok(host.context("rustc does not say what it builds for")?.to_owned())
+    Ok(host.context("`rustc -vV` did not report a host triple")?.to_owned())
 }
 
 fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
@@ -121,13 +123,17 @@ fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
     let seeds = Some(places::root().join("tests/fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
     command.arg(&corpus).args(seeds).arg(format!("-artifact_prefix={}/", artifacts.display()));
     command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_LEN}"));
-    command.arg(format!("-timeout={INPUT_TIMEOUT_SECS}")).arg(format!("-rss_limit_mb={RSS_LIMIT_MIB}")).arg("-print_final_stats=1");
+    command
+        .arg(format!("-timeout={INPUT_TIMEOUT_SECS}"))
+        .arg(format!("-rss_limit_mb={RSS_LIMIT_MIB}"))
+        .arg("-print_final_stats=1");
     let output = command.output().with_context(|| format!("cannot run {target}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     // Not a directory listing, which would miss a crash that an earlier run has already saved.
-    let finding = stderr.lines().rev().find_map(|line| Some(PathBuf::from(line.split_once("Test unit written to ")?.1)));
+    let finding =
+        stderr.lines().rev().find_map(|line| Some(PathBuf::from(line.split_once("Test unit written to ")?.1)));
     if !output.status.success() && finding.is_none() {
-        bail!("{target} ended with {} and left no input behind:\n{stderr}", output.status);
+        bail!("{target} exited with {} without saving an input:\n{stderr}", output.status);
     }
     Ok(FuzzResult { target: target.to_owned(), runs: parse_runs(&stderr), corpus: list_files(&corpus)?.len(), finding })
 }

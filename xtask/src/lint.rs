@@ -18,23 +18,23 @@ pub(crate) const CHECKS: [(&str, Check); 4] =
 
 /// Crates that may be linked into `nova-uds-csi`, which runs as root on every node.
 const CSI_DEPENDENCIES: [&str; 7] = [
-    // Our own.
+    // Workspace crates.
     "nova-daemon nova-proto nova-uds-csi",
-    // The kernel.
+    // Syscalls.
     "bitflags errno libc linux-raw-sys memoffset nix rustix socket2",
-    // Tasks and sockets.
+    // Async runtime.
     "atomic-waker bytes futures-channel futures-core futures-sink futures-task futures-util mio pin-project pin-project-lite \
      signal-hook-registry slab tokio tokio-stream tokio-util",
-    // gRPC, and only its server.
+    // gRPC, server side only.
     "base64 equivalent fnv h2 hashbrown http http-body http-body-util httparse httpdate hyper hyper-util indexmap itoa \
      percent-encoding prost sync_wrapper tonic tonic-prost tower tower-layer tower-service",
-    // The command line, and tables for operators.
+    // Command line and table output.
     "anstream anstyle anstyle-parse anstyle-query clap clap_builder clap_lex colorchoice comfy-table is_terminal_polyfill \
      strsim unicode-segmentation unicode-width utf8parse",
-    // The log.
+    // Logging.
     "lazy_static log matchers nu-ansi-term once_cell regex-automata regex-syntax sharded-slab smallvec thread_local tracing \
      tracing-core tracing-log tracing-serde tracing-subscriber",
-    // What every daemon of the project has.
+    // Shared by all of the project's daemons.
     "arc-swap cfg-if ipnet memchr serde serde_core serde_json serde_spanned thiserror toml toml_datetime toml_parser toml_writer \
      winnow zeroize zmij",
 ];

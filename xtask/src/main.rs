@@ -1,4 +1,4 @@
-//! The project's own task runner. `cargo xtask demo` is the first thing to try.
+//! The project's task runner. Start with `cargo xtask demo`.
 
 mod apt;
 mod bench;
@@ -31,19 +31,19 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run the whole scenario for real and print it as a table
+    /// Run the end-to-end demo and print the results as a table
     Demo(demo::Args),
-    /// Run the tests and end with one line: N passed, N failed, N skipped
+    /// Run the tests and print a one-line summary
     Test(test::Args),
-    /// Compare what real clients and servers see directly and through the supervisor, and print it as a table
+    /// Compare real clients and servers with and without the supervisor
     Transparency(transparency::Args),
-    /// Measure against peers and write the section of docs/benchmarks.md about it
+    /// Run benchmarks and update docs/benchmarks.md
     Bench(bench::Args),
-    /// Run the fuzz targets for a while each, on the stable compiler
+    /// Run the fuzz targets on the stable compiler
     Fuzz(fuzz::Args),
-    /// Install what demo, tests and benches need, and say what
+    /// Install the tools needed by the demo, tests and benchmarks
     Setup(setup::Args),
-    /// Compile the policy's Rego to WebAssembly with real OPA; the result is committed
+    /// Compile the Rego policy to the committed WebAssembly module with OPA
     PolicyWasm(policy_wasm::Args),
     /// Run rustfmt, clippy and the dependency checks
     Lint,

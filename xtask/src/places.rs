@@ -1,4 +1,4 @@
-//! Where things are: the workspace, what is built, and programs of this machine.
+//! Locates the workspace, the target directory and host programs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,20 +12,20 @@ use crate::report;
 pub(crate) const GO_ENV: [(&str, &str); 2] =
     [("GOFLAGS", "-trimpath -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-s"), ("CGO_CFLAGS", "-O0")];
 
-/// `cargo`, from the root of the workspace.
+/// Prepares a `cargo` command that runs in the workspace root.
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"));
     command.current_dir(root());
     command
 }
 
-/// The root of the workspace.
+/// Returns the workspace root.
 pub(crate) fn root() -> PathBuf {
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     manifest_dir.parent().unwrap_or(manifest_dir).to_owned()
 }
 
-/// Cargo's target folder, wherever the user put it.
+/// Returns Cargo's target directory, honouring the user's configuration.
 pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     static TARGET_DIR: OnceLock<PathBuf> = OnceLock::new();
     if let Some(cached) = TARGET_DIR.get() {
@@ -33,7 +33,7 @@ pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     }
     let text = report::quiet(cargo().args(["metadata", "--no-deps", "--format-version", "1", "--offline"]))?;
     let metadata: serde_json::Value = serde_json::from_str(&text)?;
-    let dir = metadata["target_directory"].as_str().context("cargo metadata names no target folder")?;
+    let dir = metadata["target_directory"].as_str().context("cargo metadata did not report a target directory")?;
     Ok(TARGET_DIR.get_or_init(|| dir.into()).clone())
 }
 

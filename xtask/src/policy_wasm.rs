@@ -1,7 +1,7 @@
-//! `cargo xtask policy-wasm`: compiles the Rego with real OPA into policy/rego/policy.wasm, which is committed.
+//! `cargo xtask policy-wasm`: compiles the Rego policy with OPA into the committed `policy.wasm`.
 //!
-//! The same OPA makes the same bytes, so `--check` needs no more than a comparison. A file beside it, in the form of
-//! `sha256sum`, says which Rego it was made of: a test finds a stale one where there is no OPA.
+//! The output is reproducible for a given OPA version, so `--check` is a byte comparison. A
+//! `sha256sum` file records the source, which lets a test detect a stale module without OPA.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -20,7 +20,7 @@ const ENTRY_POINT: &str = "nova/authz/decision";
 /// Arguments of `cargo xtask policy-wasm`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Change nothing; fail when the file is not what OPA makes of the Rego
+    /// Fail if the committed module is out of date, without changing it
     #[arg(long)]
     check: bool,
 }
@@ -36,7 +36,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let path = dir.join(WASM_FILE);
     if args.check {
         if std::fs::read(&path).with_context(|| path.display().to_string())? != built {
-            bail!("{REGO_DIR}/{WASM_FILE} is not what OPA {} makes of {REGO_FILE}; run: cargo xtask policy-wasm", OPA.version);
+            bail!(
+                "{REGO_DIR}/{WASM_FILE} differs from the output of OPA {} for {REGO_FILE}; run: cargo xtask \
+                 policy-wasm",
+                OPA.version
+            );
         }
     } else {
         std::fs::write(&path, &built)?;
@@ -47,14 +51,15 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds in a folder of its own, from a relative path: OPA writes the paths it was given into what it makes.
+/// Builds in a separate directory with a relative source path, because OPA embeds paths in its
+/// output.
 fn build(opa: &Path, dir: &Path) -> anyhow::Result<Vec<u8>> {
     let work = places::work_dir("policy-wasm")?;
     std::fs::copy(dir.join(REGO_FILE), work.join(REGO_FILE))?;
     let mut build = Command::new(opa);
     build.args(["build", "-t", "wasm", "-e", ENTRY_POINT, "-o", "bundle.tar.gz", REGO_FILE]).current_dir(&work);
     report::command("compiling the Rego with OPA", &mut build)?;
-    // OPA's archives have names with a slash in front.
+    // OPA's archive entries have a leading slash.
     report::quiet(Command::new("tar").args(["-xzf", "bundle.tar.gz", "/policy.wasm"]).current_dir(&work))?;
     Ok(std::fs::read(work.join(WASM_FILE))?)
 }

@@ -1,4 +1,4 @@
-//! Steps that say what they do while they do it, and how long it took. Everything goes to stderr: stdout is for results.
+//! Progress reporting for steps and commands. It writes to stderr, leaving stdout for results.
 
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-/// How often a step that takes long says that it still runs.
+/// Interval between progress dots of a long-running command.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -21,12 +21,12 @@ pub(crate) fn step<T>(description: &str, action: impl FnOnce() -> anyhow::Result
     result
 }
 
-/// Runs a command as a step, quiet unless it fails; a long one shows that it lives.
+/// Runs a command as a named step, showing its output only on failure.
 pub(crate) fn command(description: &str, command: &mut Command) -> anyhow::Result<String> {
     step(description, || quiet(command))
 }
 
-/// Runs a command to its end and returns its standard output; its standard error is shown only if it fails.
+/// Runs a command and returns its stdout. On failure, the error includes the tail of its output.
 pub(crate) fn quiet(command: &mut Command) -> anyhow::Result<String> {
     let command_line = format!("{command:?}");
     let mut child = command
@@ -43,7 +43,7 @@ pub(crate) fn quiet(command: &mut Command) -> anyhow::Result<String> {
     };
     let (stdout, stderr) = (join_output(stdout), join_output(stderr));
     if !status.success() {
-        bail!("{command_line} ended with {status}\n{}{}", tail(&stdout), tail(&stderr));
+        bail!("{command_line} exited with {status}\n{}{}", tail(&stdout), tail(&stderr));
     }
     Ok(stdout)
 }
@@ -67,14 +67,14 @@ fn drain<R: Read + Send + 'static>(stream: Option<R>) -> std::thread::JoinHandle
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
         if let Some(mut stream) = stream {
-            // What could be read until the pipe broke is all there is to show.
+            // On a read error, keep the output collected so far.
             let _ = stream.read_to_end(&mut bytes);
         }
         bytes
     })
 }
 
-/// The last lines are the ones that say what went wrong.
+/// Returns the last 40 lines, indented.
 fn tail(text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(40)..].iter().map(|line| format!("  {line}\n")).collect()

@@ -1,4 +1,4 @@
-//! Tools that are not Rust: which are missing, how they are installed, and what to do where they cannot be.
+//! `cargo xtask setup`: checks for and installs external tools.
 
 use std::process::ExitCode;
 
@@ -6,15 +6,15 @@ use anyhow::ensure;
 use clap::ValueEnum;
 
 use crate::apt;
-use crate::tools::{ToolSet, TOOLS, Tool};
+use crate::tools::{TOOLS, Tool, ToolSet};
 
 /// Arguments of `cargo xtask setup`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What the tools are for; everything without any
+    /// Tool sets to install [default: all]
     #[arg(value_enum)]
     needs: Vec<ToolSet>,
-    /// Only say what is missing
+    /// Only report missing tools
     #[arg(long)]
     check: bool,
 }

@@ -1,5 +1,7 @@
-//! SPIRE's server and agent, the identity source of a real fleet: tests and the demo run them. Built once of SPIRE's own
-//! sources into the cache, without the plugins that nobody uses here: those of clouds are most of the code and of the time.
+//! Builds the SPIRE server and agent for tests and the demo.
+//!
+//! They are built from source once and cached. Unused plugins are removed first, since the cloud
+//! plugins account for most of the code and build time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,13 +13,13 @@ use serde::Deserialize;
 use crate::{places, report};
 
 pub(crate) const VERSION: &str = "1.15.3";
-/// Of its sources, as Go computes it. Its go.sum pins everything else.
+/// Go module checksum of the SPIRE sources. Their `go.sum` pins all dependencies.
 const MODULE_SUM: &str = "h1:z1h9DOYWtPdPQiKL2F+BShzfTq0k235tdROg0WRo8S8=";
 pub(crate) const PROGRAMS: [&str; 2] = ["spire-server", "spire-agent"];
-/// The plugins that the configurations in tests/e2e/spire name.
+/// Plugins used by the test configurations.
 const PLUGINS: [&str; 4] = ["disk", "jointoken", "memory", "unix"];
 
-/// What `go mod download` says.
+/// Output of `go mod download -json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct GoModule {
@@ -40,16 +42,16 @@ pub(crate) fn build(version: &str, dir: &Path) -> anyhow::Result<()> {
     Ok(fs::remove_dir_all(source)?)
 }
 
-/// Puts the sources into a folder where they can be changed.
+/// Downloads and verifies the sources, and copies them to a writable directory.
 fn unpack(source: &Path) -> anyhow::Result<()> {
     let mut download = places::go("mod")?;
     download.args(["download", "-json", &format!("github.com/spiffe/spire@v{VERSION}")]);
     let module: GoModule = serde_json::from_str(&report::quiet(&mut download)?)?;
-    ensure!(module.sum == MODULE_SUM, "its sources are not those that are expected: {} instead of {MODULE_SUM}", module.sum);
+    ensure!(module.sum == MODULE_SUM, "SPIRE source checksum mismatch: got {}, expected {MODULE_SUM}", module.sum);
     report::quiet(Command::new("cp").args(["-r", "--no-preserve=mode"]).arg(module.dir).arg(source)).map(drop)
 }
 
-/// Takes the plugins that are not used out of the lists in a folder.
+/// Removes unused plugins from the Go files in a catalog directory.
 fn prune_catalog(catalog_dir: &Path) -> anyhow::Result<()> {
     for file in fs::read_dir(catalog_dir)? {
         let path = file?.path();
@@ -59,15 +61,17 @@ fn prune_catalog(catalog_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A list of plugins without those that are not used: neither their imports nor the lines that put them into the list.
+/// Removes the imports and `BuiltIn()` entries of unused plugins from Go source.
 fn remove_unused_plugins(source: &str) -> String {
     let builtin_name = |line| str::trim(line).strip_suffix(".BuiltIn(),");
     let unused: Vec<&str> = source.lines().filter_map(builtin_name).filter(|name| !PLUGINS.contains(name)).collect();
-    let is_unused = |line| builtin_name(line).or_else(|| imported_plugin(line)).is_some_and(|name| unused.contains(&name));
+    let is_unused =
+        |line| builtin_name(line).or_else(|| imported_plugin(line)).is_some_and(|name| unused.contains(&name));
     source.lines().filter(|line| !is_unused(line)).flat_map(|line| [line, "\n"]).collect()
 }
 
-/// The name that an import gives to a plugin: `disk` for `"…/plugin/keymanager/disk"`, unless another one stands before it.
+/// Returns the name that a plugin import binds: its alias, or `disk` for
+/// `"…/plugin/keymanager/disk"`.
 fn imported_plugin(line: &str) -> Option<&str> {
     let (alias, path) = line.trim().strip_suffix('"')?.split_once('"')?;
     let (_, kind_and_name) = path.split_once("/plugin/")?;

@@ -1,4 +1,4 @@
-//! Tells tests and `nova-lab` where the installed tools are, through `PATH` and `NOVA_STAGE`.
+//! Passes the locations of installed tools to tests and `nova-lab` through `PATH` and `NOVA_STAGE`.
 
 use std::ffi::OsString;
 use std::fs;
@@ -20,7 +20,8 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    /// Returns the environment variables. `NOVA_STAGE` is the JSON form of `nova_e2e::lab::stage::Stage`.
+    /// Returns the environment variables. `NOVA_STAGE` holds the tool paths as JSON, which the lab
+    /// deserializes.
     pub(crate) fn env(&self) -> anyhow::Result<Vec<(&'static str, OsString)>> {
         let (kernel, modules) = apt::kernel().unzip();
         let kubernetes = KUBERNETES.find().zip(apt::node_dir());

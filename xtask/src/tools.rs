@@ -1,11 +1,11 @@
-//! Everything that demo, tests and benches use besides Rust. One more tool is one more row of [`TOOLS`].
+//! External tools used by the demo, tests and benchmarks. To add one, add a row to [`TOOLS`].
 
 use std::path::PathBuf;
 
 use anyhow::Context;
 
-use self::ToolSet::{Bench, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
+use self::ToolSet::{Bench, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
 use crate::pinned::{self, Pinned};
 use crate::{apt, places, report};
 
@@ -30,7 +30,7 @@ pub(crate) enum ToolSet {
     Switch,
 }
 
-/// A tool, by where it comes from.
+/// An external tool, classified by how it is installed.
 pub(crate) enum Tool {
     /// A program name or absolute path, and the Debian package that provides it.
     Package(&'static str, &'static str),
@@ -64,13 +64,13 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Namespaces], Package("sysctl", "procps")),
     (&[Interop], Package("nginx", "nginx")),
     (&[Interop], Package("apache2", "apache2-bin")),
-    // Its server is the same program as one of its tools.
+    // `redis-server` is the same binary as `redis-check-rdb`.
     (&[Interop], Package("redis-check-rdb", "redis-tools")),
     (&[Interop], Package("pg_ctlcluster", "postgresql")),
     (&[Interop], Package("node", "nodejs")),
     (&[Interop], Package("npm", "npm")),
     (&[Interop], Package("git", "git")),
-    // The compiler as well: clients are run from their source.
+    // The JDK is needed because the Java clients run from source.
     (&[Interop], Package("javac", "default-jdk-headless")),
     (&[Switch], Package("ovs-vswitchd", "openvswitch-switch")),
     (&[Switch], Package("ethtool", "ethtool")),
@@ -90,7 +90,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
 ];
 
 impl Tool {
-    /// The name by which a user knows it.
+    /// Returns the name shown to users.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Package(_, package) => package,
@@ -101,7 +101,7 @@ impl Tool {
         }
     }
 
-    /// Where it is, if it is there.
+    /// Returns the tool's path if it is installed.
     pub(crate) fn find(&self) -> Option<PathBuf> {
         match self {
             Package(program, _) => places::find(program),
@@ -112,7 +112,8 @@ impl Tool {
         }
     }
 
-    /// Makes it, unless it is there. Packages are installed together: [`apt::install`].
+    /// Installs the tool if necessary. Debian packages are installed in one batch by
+    /// [`apt::install`] instead.
     pub(crate) fn install(&self) -> anyhow::Result<()> {
         match self {
             Package(..) => Ok(()),

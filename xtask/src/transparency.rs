@@ -1,4 +1,5 @@
-//! `cargo xtask transparency`: every pair of client and server of `tests/transparency`, directly and through the supervisor.
+//! `cargo xtask transparency`: runs each client and server pair both directly and through the
+//! supervisor.
 
 use std::process::ExitCode;
 
@@ -11,7 +12,7 @@ use crate::{places, setup};
 /// Arguments of `cargo xtask transparency`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Only rows with this in their name, for instance `curl to go` or `intercept`
+    /// Run only rows whose name contains this, e.g. `curl to go`
     #[arg(long)]
     only: Option<String>,
     /// Print one JSON object instead of the table

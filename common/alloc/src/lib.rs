@@ -1,18 +1,20 @@
-//! The allocator of the process: the system's, which also knows for whom each block was allocated.
+//! A global allocator that wraps [`System`] and attributes each block to an owner.
 //!
-//! Most of what a connection holds is allocated by libraries: decoded heads, frames, buffers of TLS. So the blocks
-//! themselves are counted: nothing is missed, and no code has to say what it keeps.
+//! Most of a connection's memory (decoded headers, frames, TLS buffers) is allocated by libraries.
+//! Counting in the allocator captures all of it without their cooperation.
 //!
 //! ```text
 //!   +-------+----------------------+
-//!   | owner | what was asked for   |     8 bytes more a block, or as many as its alignment
+//!   | owner | requested allocation |     the header is 8 bytes, or the alignment if that is larger
 //!   +-------+----------------------+
 //! ```
-//! While code runs for an [`Owner`], the blocks that it allocates are the owner's, until they are freed, wherever that is. What comes
-//! and goes meanwhile is added up in the thread: no atomic for each block.
 //!
-//! A thread that handles secrets has each of its blocks wiped before the memory is used for anything else: libraries for HTTP and gRPC
-//! leave what they have read in the buffers that they free. The lowest bit of the owner says so.
+//! Blocks allocated inside [`MemoryOwner::run`] are charged to that owner until they are freed, on
+//! any thread. Changes for the thread's current owner accumulate in a thread-local, which avoids an
+//! atomic operation per block.
+//!
+//! The low bit of the owner pointer marks blocks that are zeroed when freed. Threads that handle
+//! secrets set it, because the HTTP and gRPC libraries free their buffers without clearing them.
 
 #![allow(unsafe_code, reason = "implements GlobalAlloc; each block states its invariant")]
 
@@ -24,42 +26,49 @@ use std::sync::atomic::{AtomicIsize, Ordering, fence};
 
 use zeroize::Zeroize;
 
-/// To be the `#[global_allocator]`. Without it every owner holds nothing.
+/// The accounting allocator. Unless it is installed as the `#[global_allocator]`, every owner
+/// reports zero bytes.
 pub struct AccountingAllocator;
 
-/// An owner of memory, such as a connection.
+/// An entity that allocations are charged to, such as a connection.
 pub struct MemoryOwner(NonNull<ByteCounter>);
 
-/// The bytes of an owner's blocks. It lives as long as the owner or any of its blocks, which name it.
+/// The total size of an owner's blocks. It doubles as a reference count: it is freed once the owner
+/// and all its blocks are gone.
 struct ByteCounter(AtomicIsize);
 
-/// Added to a count while its owner lives, so that only a count without owner and blocks is zero.
+/// Added to a counter while its owner is alive, so that the counter reaches zero only with no owner
+/// and no blocks.
 const OWNER_BIAS: isize = isize::MAX / 2;
 
-/// The owner for which the thread runs, and by how many bytes that owner's blocks have grown since.
+/// The thread's current owner, and the change in its bytes that has not been committed to its
+/// counter yet.
 struct ThreadState {
     owner: Cell<*const ByteCounter>,
     pending: Cell<isize>,
-    /// [`WIPED`] if the thread's blocks are wiped when they are freed.
+    /// [`WIPE_TAG`] if this thread's new blocks are zeroed when freed, otherwise 0.
     tag: Cell<usize>,
 }
 
-/// The bit in front of a block that has to be wiped. A [`Count`] is aligned, so its address has room for it.
+/// Header bit that marks a block to be zeroed. A [`ByteCounter`] is aligned, so the low bit of its
+/// address is free.
 const WIPE_TAG: usize = 1;
 
 thread_local! {
-    // Made at compile time and never dropped, so it can be used at any moment of the thread, and needs no memory itself.
+    // Const-initialized and without a destructor, so it never allocates and is accessible
+    // throughout the thread's lifetime.
     static THREAD_STATE: ThreadState = const { ThreadState { owner: Cell::new(ptr::null()), pending: Cell::new(0), tag: Cell::new(0) } };
 }
 
-/// Has every block wiped that this thread allocates from now on, when it is freed, wherever that is.
+/// Causes every block that this thread allocates from now on to be zeroed when it is freed, on any
+/// thread.
 pub fn enable_wipe_on_free() {
     THREAD_STATE.with(|state| state.tag.set(WIPE_TAG));
 }
 
-/// Runs code and has every block wiped that it allocates, when it is freed, wherever that is.
+/// Runs `f` and causes every block that it allocates to be zeroed when it is freed, on any thread.
 pub fn with_wipe_on_free<T>(f: impl FnOnce() -> T) -> T {
-    /// The mark that the thread goes back to when this is dropped, also by a panic.
+    /// Restores the previous tag on drop, including during unwinding.
     struct RestoreGuard(usize);
     impl Drop for RestoreGuard {
         fn drop(&mut self) {
@@ -71,30 +80,31 @@ pub fn with_wipe_on_free<T>(f: impl FnOnce() -> T) -> T {
 }
 
 impl MemoryOwner {
-    /// An owner that holds nothing yet.
+    /// Creates an owner with no allocations.
     #[must_use]
     pub fn new() -> Self {
         Self(NonNull::from(Box::leak(Box::new(ByteCounter(AtomicIsize::new(OWNER_BIAS))))))
     }
 
-    /// How much it holds now.
+    /// Returns the number of bytes currently charged to this owner, including block headers.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        // SAFETY: the count lives as long as the owner.
+        // SAFETY: the counter lives at least as long as the owner.
         let committed = unsafe { self.0.as_ref() }.0.load(Ordering::Relaxed) - OWNER_BIAS;
-        let pending = THREAD_STATE.with(|state| if ptr::eq(state.owner.get(), self.0.as_ptr()) { state.pending.get() } else { 0 });
+        let pending = THREAD_STATE
+            .with(|state| if ptr::eq(state.owner.get(), self.0.as_ptr()) { state.pending.get() } else { 0 });
         usize::try_from(committed + pending).unwrap_or(0)
     }
 
-    /// Runs code whose blocks are the owner's.
+    /// Runs `f`, charging its allocations to this owner.
     pub fn run<T>(&self, f: impl FnOnce() -> T) -> T {
-        // SAFETY: the owner is borrowed until the call returns.
+        // SAFETY: `self` is borrowed until the call returns, which keeps the counter alive.
         unsafe { run_with_owner(self.0.as_ptr(), f) }
     }
 
-    /// Runs code whose blocks have no owner, whatever owner the thread runs for.
+    /// Runs `f` without charging its allocations to any owner.
     pub fn run_unowned<T>(f: impl FnOnce() -> T) -> T {
-        // SAFETY: null names no owner, so none has to live.
+        // SAFETY: null is always a valid owner.
         unsafe { run_with_owner(ptr::null(), f) }
     }
 }
@@ -107,44 +117,46 @@ impl Default for MemoryOwner {
 
 impl Drop for MemoryOwner {
     fn drop(&mut self) {
-        // SAFETY: what is taken was added in `new`, and nothing uses the count for this owner after it.
+        // SAFETY: this removes the bias added in `new`, and the owner does not access the counter
+        // afterwards.
         unsafe { commit_delta(self.0.as_ptr(), -OWNER_BIAS) };
     }
 }
 
-/// Runs code for `owner`; null: for none.
+/// Runs `f` with `owner` as the current owner. Null means no owner.
 ///
 /// # Safety
-/// `owner` is null or the count of an owner that lives until this returns.
+/// `owner` must be null or the counter of an owner that outlives this call.
 unsafe fn run_with_owner<T>(owner: *const ByteCounter, f: impl FnOnce() -> T) -> T {
-    /// The owner that the thread goes back to when this is dropped, also by a panic.
+    /// Restores the previous owner on drop, including during unwinding.
     struct RestoreGuard(*const ByteCounter);
     impl Drop for RestoreGuard {
         fn drop(&mut self) {
-            // SAFETY: the call for the owner before still runs, and that owner lives until it returns.
+            // SAFETY: the enclosing call for the previous owner is still running, and that owner
+            // outlives it.
             unsafe { swap_owner(self.0) };
         }
     }
-    // SAFETY: the owner lives until `Before` is dropped, which ends its turn.
+    // SAFETY: the owner outlives the guard, whose drop makes the next `swap_owner` call.
     let _guard = RestoreGuard(unsafe { swap_owner(owner) });
     f()
 }
 
-/// Lets the thread run for `owner`, or for none if null. Returns the owner before.
+/// Sets the thread's current owner (null for none) and returns the previous one.
 ///
 /// # Safety
-/// `owner` is null or the count of an owner that lives until the next call.
+/// `owner` must be null or the counter of an owner that lives until the next call on this thread.
 unsafe fn swap_owner(owner: *const ByteCounter) -> *const ByteCounter {
     let (previous, pending) = THREAD_STATE.with(|state| (state.owner.replace(owner), state.pending.take()));
-    // SAFETY: `before` is null, or its owner lives until this call, as it was promised.
+    // SAFETY: by the contract of the previous call, `previous` is null or its owner is still alive.
     unsafe { commit_delta(previous, pending) };
     previous
 }
 
-/// Notes that blocks of `owner` have grown.
+/// Records a change in the size of `owner`'s blocks.
 ///
 /// # Safety
-/// `owner` is null, or a count that lives because of its owner or of a block that is part of it.
+/// `owner` must be null or a counter that is kept alive by its owner or by one of its blocks.
 unsafe fn record_delta(owner: *const ByteCounter, delta: isize) {
     let is_current = THREAD_STATE.with(|state| {
         let is_current = ptr::eq(state.owner.get(), owner);
@@ -154,70 +166,74 @@ unsafe fn record_delta(owner: *const ByteCounter, delta: isize) {
         is_current
     });
     if !is_current {
-        // SAFETY: as this function's.
+        // SAFETY: the caller upholds the same contract.
         unsafe { commit_delta(owner, delta) };
     }
 }
 
-/// Adds to a count, and frees it when nothing is left of it.
+/// Adds `delta` to a counter, and frees the counter if it reaches zero.
 ///
 /// # Safety
-/// As [`note`].
+/// Same as [`record_delta`].
 unsafe fn commit_delta(owner: *const ByteCounter, delta: isize) {
     if owner.is_null() || delta == 0 {
         return;
     }
-    // SAFETY: the count lives, see above.
+    // SAFETY: `owner` is not null, and the caller guarantees that it is alive.
     let previous = unsafe { &*owner }.0.fetch_add(delta, Ordering::Release);
     if previous.wrapping_add(delta) == 0 {
-        // As `Arc` does: every other use of the count comes before its end.
+        // As in `Arc`: all other uses of the counter must happen before it is freed.
         fence(Ordering::Acquire);
-        // SAFETY: made by `Box` in `Owner::new`; zero means that neither the owner nor a block names it any more.
+        // SAFETY: the counter was boxed in `MemoryOwner::new`, and zero means that neither the
+        // owner nor any block refers to it.
         drop(unsafe { Box::from_raw(owner.cast_mut()) });
     }
 }
 
-/// What stands before a block, so that it is still aligned.
+/// Returns the header size that keeps an allocation of `layout` aligned.
 fn header_len(layout: Layout) -> usize {
     layout.align().max(size_of::<*const ByteCounter>())
 }
 
-/// The block of the system for what was asked for; `None` when there is none so large.
+/// Returns the layout to request from [`System`] for `size` bytes plus the header, or `None` on
+/// overflow.
 fn outer_layout(layout: Layout, size: usize) -> Option<Layout> {
     Layout::from_size_align(size.checked_add(header_len(layout))?, header_len(layout)).ok()
 }
 
-/// The size of a layout as a signed number, which always has room for it.
+/// Converts a layout size, which never exceeds `isize::MAX`.
 fn signed(size: usize) -> isize {
     isize::try_from(size).unwrap_or(isize::MAX)
 }
 
-/// The owner of a block, and whether the block has to be wiped.
+/// Returns a block's owner and whether the block must be zeroed.
 ///
 /// # Safety
-/// `start` is the beginning of a block for which [`begin`] has run.
+/// `start` must point to the header of a block initialized by [`init_block`].
 unsafe fn read_header(start: *mut u8) -> (*const ByteCounter, bool) {
-    // SAFETY: `begin` has written it there.
+    // SAFETY: `init_block` wrote an aligned pointer at `start`.
     let tagged = unsafe { start.cast::<*const ByteCounter>().read() };
     (tagged.map_addr(|address| address & !WIPE_TAG), tagged.addr() & WIPE_TAG != 0)
 }
 
-/// Overwrites a block, which need not have been written wholly before.
+/// Zeroes a block, which may be partly uninitialized.
 ///
 /// # Safety
-/// `start` is the beginning of a block of `size` bytes that nobody else looks at.
+/// `start` must point to `size` writable bytes that the caller has exclusive access to.
 unsafe fn wipe(start: *mut u8, size: usize) {
-    // SAFETY: as the caller says; bytes that may be uninitialised are all that the slice promises.
+    // SAFETY: guaranteed by the caller; a `MaybeUninit<u8>` slice does not require initialized
+    // bytes.
     unsafe { std::slice::from_raw_parts_mut(start.cast::<MaybeUninit<u8>>(), size) }.zeroize();
 }
 
-/// Moves a block that has to be wiped: the system's allocator would leave its old place as it was.
+/// Reallocates a block and zeroes the old one, which `System.realloc` would leave intact.
 ///
 /// # Safety
-/// `start` is the beginning of a block of the layout `before`, and `after` has room for a pointer.
+/// `start` must point to a live [`System`] block of `old_layout`, and `new_layout` must have room
+/// for the header.
 unsafe fn realloc_wiped(start: *mut u8, old_layout: Layout, new_layout: Layout) -> *mut u8 {
-    // SAFETY: the layout is larger than nothing. The new block is as long as what is copied, and another one than the old, which
-    // belongs to the caller until it is freed here.
+    // SAFETY: `new_layout` has a non-zero size. The copy fits in both blocks, which are distinct,
+    // and the caller owns the old block until it is freed here.
     unsafe {
         let moved = System.alloc(new_layout);
         if !moved.is_null() {
@@ -229,17 +245,19 @@ unsafe fn realloc_wiped(start: *mut u8, old_layout: Layout, new_layout: Layout) 
     }
 }
 
-/// Writes the owner in front of a new block. Returns the part that was asked for, or null when there is no block.
+/// Writes the header of a new block and returns a pointer to the requested part, or null if `start`
+/// is null.
 ///
 /// # Safety
-/// `start` is null or a new block of this layout, which is that of [`whole`] for `asked`.
+/// `start` must be null or a new block of layout `outer`, which must be the [`outer_layout`] of
+/// `layout`.
 unsafe fn init_block(start: *mut u8, outer: Layout, layout: Layout) -> *mut u8 {
     if start.is_null() {
         return start;
     }
     let (owner, tag) = THREAD_STATE.with(|state| (state.owner.get(), state.tag.get()));
-    // SAFETY: the block has room for a pointer in front of what was asked for, and is aligned for one. The thread runs for
-    // `owner`, so that lives.
+    // SAFETY: the header is large enough and aligned for a pointer. `owner` is the thread's current
+    // owner, so it is null or alive.
     unsafe {
         start.cast::<*const ByteCounter>().write(owner.map_addr(|address| address | tag));
         record_delta(owner, signed(outer.size()));
@@ -247,24 +265,26 @@ unsafe fn init_block(start: *mut u8, outer: Layout, layout: Layout) -> *mut u8 {
     }
 }
 
-// SAFETY: blocks are those of the system's allocator, asked for with room and alignment for the owner in front. Nothing here panics.
+// SAFETY: every block comes from `System`, with additional space and alignment for the header. None
+// of these methods panic.
 unsafe impl GlobalAlloc for AccountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(outer) = outer_layout(layout, layout.size()) else { return ptr::null_mut() };
-        // SAFETY: the layout is larger than nothing, and the block is new.
+        // SAFETY: `outer` has a non-zero size, and the block is newly allocated with it.
         unsafe { init_block(System.alloc(outer), outer, layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         let Some(outer) = outer_layout(layout, layout.size()) else { return ptr::null_mut() };
-        // SAFETY: as above.
+        // SAFETY: same as in `alloc`.
         unsafe { init_block(System.alloc_zeroed(outer), outer, layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let Some(outer) = outer_layout(layout, layout.size()) else { return };
-        // SAFETY: the caller names a block of ours with the layout that it asked for, so `begin` made it with this layout and
-        // wrote its owner in front. That lives while the block does, and is not looked at after it is noted.
+        // SAFETY: the caller passes one of our blocks with its original layout, so `init_block`
+        // wrote its header for the same outer layout. The block keeps its counter alive until
+        // `record_delta`, after which the counter is not accessed.
         unsafe {
             let start = block.sub(header_len(layout));
             let (owner, is_wiped) = read_header(start);
@@ -277,15 +297,19 @@ unsafe impl GlobalAlloc for AccountingAllocator {
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let (Some(old_layout), Some(new_layout)) = (outer_layout(layout, layout.size()), outer_layout(layout, size)) else {
+        let (Some(old_layout), Some(new_layout)) = (outer_layout(layout, layout.size()), outer_layout(layout, size))
+        else {
             return ptr::null_mut();
         };
-        // SAFETY: as in `dealloc`; the owner moves with the block.
+        // SAFETY: same as in `dealloc`; the header moves with the block.
         unsafe {
             let start = block.sub(header_len(layout));
             let (owner, is_wiped) = read_header(start);
-            let start =
-                if is_wiped { realloc_wiped(start, old_layout, new_layout) } else { System.realloc(start, old_layout, new_layout.size()) };
+            let start = if is_wiped {
+                realloc_wiped(start, old_layout, new_layout)
+            } else {
+                System.realloc(start, old_layout, new_layout.size())
+            };
             if start.is_null() {
                 return start;
             }
@@ -299,7 +323,7 @@ unsafe impl GlobalAlloc for AccountingAllocator {
 mod tests {
     use super::*;
 
-    /// What `owner` holds more than its own few bytes.
+    /// Returns `true` if `owner` holds `bytes` plus a small allowance for headers.
     fn holds_about(owner: &MemoryOwner, bytes: usize) -> bool {
         (bytes..bytes + 200).contains(&owner.bytes())
     }
@@ -315,8 +339,8 @@ mod tests {
         });
         assert!(holds_about(&one, 1000) && other.bytes() == 0);
         other.run(|| block.reserve_exact(9000));
-        assert!(holds_about(&one, 10_000) && other.bytes() == 0, "it grows for its owner");
-        std::thread::spawn(move || drop(block)).join().expect("no panic");
+        assert!(holds_about(&one, 10_000) && other.bytes() == 0, "a reallocated block keeps its owner");
+        std::thread::spawn(move || drop(block)).join().unwrap();
         assert_eq!((one.bytes(), other.bytes()), (0, 0));
     }
 
@@ -339,38 +363,38 @@ mod tests {
 
     #[test]
     fn wipes_on_free_and_realloc() {
-        /// A block that was freed may be looked at through the system's allocator alone, so this looks at what `realloc` and
-        /// `dealloc` leave behind: the next block of the same size, which is most often the same one.
+        /// Counts `secret` bytes that survive a free. Freed memory cannot be read directly, so this
+        /// inspects the next allocation of the same size, which usually reuses the block.
         fn count_leftover(secret: u8) -> usize {
             let mut count = 0;
             for _ in 0..100 {
                 let block = vec![secret; 3000];
                 drop(block);
                 let next: Vec<MaybeUninit<u8>> = Vec::with_capacity(3000);
-                // Not the first bytes: the system's allocator keeps pointers there, whose bytes may be any.
-                // SAFETY: only a test reads memory that nobody has written since: the block is this long, and volatile reads of
-                // bytes have no other demands.
+                // Skip the first bytes, where the system allocator stores free-list pointers.
+                // SAFETY: test only. The reads are within the allocation, and are volatile because
+                // the memory is uninitialized.
                 count += (32..2900)
                     .filter(|index| unsafe { next.as_ptr().add(*index).cast::<u8>().read_volatile() } == secret)
                     .count();
             }
             count
         }
-        let unwiped = std::thread::spawn(|| count_leftover(0xa7)).join().expect("no panic");
-        assert!(unwiped > 100_000, "the control: the allocator leaves what was there ({unwiped})");
+        let unwiped = std::thread::spawn(|| count_leftover(0xa7)).join().unwrap();
+        assert!(unwiped > 100_000, "control: freed memory is normally left intact ({unwiped})");
         let wiped = std::thread::spawn(|| {
             enable_wipe_on_free();
             let mut grown = vec![0xb6_u8; 100];
             for _ in 0..100 {
                 grown.extend_from_slice(&[0xb6; 100]);
             }
-            assert!(grown.iter().all(|byte| *byte == 0xb6), "what moves stays as it is");
+            assert!(grown.iter().all(|byte| *byte == 0xb6), "reallocation must preserve the contents");
             drop(grown);
             count_leftover(0xb6)
         });
-        assert_eq!(wiped.join().expect("no panic"), 0);
+        assert_eq!(wiped.join().unwrap(), 0);
         let within = std::thread::spawn(|| (super::with_wipe_on_free(|| count_leftover(0xc5)), count_leftover(0xd4)));
-        let (within, after) = within.join().expect("no panic");
+        let (within, after) = within.join().unwrap();
         assert!(within == 0 && after > 100_000, "{within} and {after}");
     }
 

@@ -1,5 +1,7 @@
-//! A whole daemon: configuration with all mistakes at once, privileges dropped, a file that is followed, an audit log, an operator's
-//! socket with its commands. Its purpose: it says which words are allowed, and keeps a record of who asked for others.
+//! A complete example daemon that checks words against an allowlist and audits each query.
+//!
+//! It demonstrates configuration validation, dropping privileges, file watching, the audit log, and
+//! an admin socket with its commands.
 //!
 //! ```text
 //! minimal run --config minimal.toml        minimal ready --socket ./minimal.sock
@@ -13,8 +15,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use clap::Parser;
-use nova_daemon::admin::{AdminClient, ErrorCode, AdminError, AdminSocket};
-use nova_daemon::audit::{RecordBuffer, AuditLog, LogDescription};
+use nova_daemon::admin::{AdminClient, AdminError, AdminSocket, ErrorCode};
+use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::config::{self, Document};
 use nova_daemon::file_watch::FileVersions;
 use nova_daemon::part::{Component, ComponentRegistry};
@@ -26,7 +28,7 @@ use nova_daemon::{admin, file_watch};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// Says which words are allowed.
+/// Checks words against an allowlist.
 #[derive(Parser)]
 enum Command {
     /// Run in the foreground
@@ -34,14 +36,14 @@ enum Command {
         #[arg(long)]
         config: PathBuf,
     },
-    /// Check the configuration; changes nothing
+    /// Validate the configuration without changing anything
     Check {
         #[arg(long)]
         config: PathBuf,
     },
-    /// Say whether it works
+    /// Report whether the daemon is ready
     Ready(AdminClient),
-    /// Ask for a word
+    /// Check whether a word is allowed
     Ask {
         #[command(flatten)]
         client: AdminClient,
@@ -49,7 +51,7 @@ enum Command {
     },
 }
 
-/// What can be asked on the socket.
+/// A request on the admin socket.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 enum AdminRequest {
@@ -73,7 +75,7 @@ impl Config {
         let run_as = config::run_as(&mut node);
         node.finish();
         let mut section = document.section("words");
-        let words = section.file("file", "write the path of a file with one word a line");
+        let words = section.file("file", "set it to the path of a file with one word per line");
         section.finish();
         let mut section = document.section("audit");
         let audit = config::audit_file(&mut section);
@@ -85,7 +87,7 @@ impl Config {
     }
 }
 
-/// The words that are allowed, as their file says now.
+/// The allowlist, reloaded whenever its file changes.
 struct Allowlist {
     file: PathBuf,
     allowed: Mutex<BTreeSet<String>>,
@@ -102,7 +104,7 @@ impl Component for Allowlist {
 
     fn problem(&self) -> Option<String> {
         let is_empty = self.allowed.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
-        is_empty.then(|| format!("no word is allowed; write some into {}", self.file.display()))
+        is_empty.then(|| format!("the allowlist is empty; add words to {}", self.file.display()))
     }
 
     fn watched_files(&self) -> FileVersions {
@@ -111,7 +113,8 @@ impl Component for Allowlist {
 
     fn reload(&self) -> Result<(), String> {
         let bytes = file_watch::read(&self.file, 1 << 20).map_err(|error| error.to_string())?;
-        let text = String::from_utf8(bytes).map_err(|_| "it is not UTF-8; the words of before stay".to_owned())?;
+        let text = String::from_utf8(bytes)
+            .map_err(|_| "file is not valid UTF-8; keeping the previous allowlist".to_owned())?;
         *self.allowed.lock().unwrap_or_else(PoisonError::into_inner) = text.lines().map(str::to_owned).collect();
         Ok(())
     }
@@ -120,7 +123,7 @@ impl Component for Allowlist {
 fn main() -> ExitCode {
     let outcome = match Command::parse() {
         Command::Run { config } => load(&config).and_then(|config| run(&config).map_err(CliError::Failure)),
-        Command::Check { config } => load(&config).map(|_| println!("no mistakes")),
+        Command::Check { config } => load(&config).map(|_| println!("configuration is valid")),
         Command::Ready(client) => client.show(&AdminRequest::Ready, render).map(drop),
         Command::Ask { client, word } => client.show(&AdminRequest::Ask { word }, render).map(drop),
     };
@@ -139,7 +142,7 @@ fn load(path: &Path) -> Result<Config, CliError> {
 
 fn render(response: &Value) -> Result<String, serde_json::Error> {
     let rows = response.as_object().into_iter().flatten().map(|(name, value)| [name.clone(), value.to_string()]);
-    Ok(table(["what", "how"], rows.collect(), "nothing"))
+    Ok(table(["field", "value"], rows.collect(), "no data"))
 }
 
 fn run(config: &Config) -> Result<(), String> {
@@ -151,8 +154,9 @@ fn run(config: &Config) -> Result<(), String> {
 
 async fn serve(config: &Config) -> Result<(), String> {
     let mut shutdown = ShutdownSignal::install().map_err(|error| error.to_string())?;
-    let description = LogDescription { name: "the log of words", impact: "no word is allowed until it can" };
-    let log = AuditLog::open(&config.audit, description).map_err(|error| format!("{}: {error}", config.audit.display()))?;
+    let description = LogDescription { name: "the query log", impact: "all words are denied until it is writable" };
+    let log =
+        AuditLog::open(&config.audit, description).map_err(|error| format!("{}: {error}", config.audit.display()))?;
     let words = Arc::new(Allowlist { file: config.words.clone(), allowed: Mutex::default() });
     let components = ComponentRegistry::new(vec![Arc::clone(&words) as _]);
     tokio::spawn(Arc::clone(&components).watch());
@@ -171,12 +175,16 @@ async fn serve(config: &Config) -> Result<(), String> {
             if allowed {
                 return Ok(json!({"allowed": word}));
             }
-            Err(AdminError::new(ErrorCode::Forbidden, format!("{word:?} is not allowed"), "add it to the file of words"))
+            Err(AdminError::new(
+                ErrorCode::Forbidden,
+                format!("{word:?} is not allowed"),
+                "add it to the allowlist file",
+            ))
         }
     };
     admin::serve(&socket, handler, shutdown.wait()).await.map_err(|error| error.to_string())?;
     match log.flush(&mut RecordBuffer::default()) {
         Some(0) => Ok(()),
-        _ => Err("the last lines of the log may be missing".to_owned()),
+        _ => Err("the last audit records may have been lost".to_owned()),
     }
 }

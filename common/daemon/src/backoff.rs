@@ -1,28 +1,30 @@
-//! How long to wait before something is tried again: longer each time, and never in step with others.
+//! Exponential backoff with jitter.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The pauses between tries of one thing. They begin anew after a try that has lasted longer than the pause to come: what works for a
-/// moment and fails, again and again, is no success.
+/// The retry delay of one operation.
+///
+/// The delay resets only after an attempt that lasted longer than the next delay, so an operation
+/// that repeatedly succeeds briefly and then fails still backs off.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     initial: Duration,
     max: Duration,
     next: Duration,
-    /// When the last pause ends.
+    /// When the most recent attempt started, that is, when the last delay ended.
     attempt_started: Option<Instant>,
 }
 
 impl Backoff {
-    /// Pauses that begin with `first` and double up to `longest`.
+    /// Creates a backoff that starts at `initial` and doubles up to `max`.
     #[must_use]
     pub fn new(initial: Duration, max: Duration) -> Self {
         Self { initial, max, next: initial, attempt_started: None }
     }
 
-    /// Waits for the next try: between half and all of the pause.
+    /// Sleeps before the next attempt, for a random 50% to 100% of the current delay.
     pub async fn wait(&mut self) {
         if self.attempt_started.is_some_and(|attempt_started| attempt_started.elapsed() > self.next) {
             self.next = self.initial;
@@ -36,8 +38,8 @@ impl Backoff {
 
 fn jittered(delay: Duration) -> Duration {
     let mut byte = [u8::MAX];
-    let _result =
-        rustix::rand::getrandom(&mut byte, rustix::rand::GetRandomFlags::NONBLOCK);
+    // If `getrandom` fails, `byte` is unchanged and the full delay is used.
+    let _result = rustix::rand::getrandom(&mut byte, rustix::rand::GetRandomFlags::NONBLOCK);
     delay / 2 + (delay / 2) * u32::from(byte[0]) / u32::from(u8::MAX)
 }
 
@@ -62,7 +64,7 @@ mod tests {
             backoff.wait().await;
             let elapsed = start.elapsed();
             let max = Duration::from_secs(max);
-            // Timers of tokio end on the next millisecond.
+            // Tokio timers round up to the next millisecond.
             assert!(elapsed >= max / 2 && elapsed <= max + Duration::from_millis(2), "{elapsed:?} of {max:?}");
         }
     }

@@ -1,20 +1,22 @@
-//! A token bucket that all threads share without a lock: one atomic number, moved once per take.
+//! A lock-free token bucket, implemented as the generic cell rate algorithm (GCRA).
 //!
-//! The number is the time at which the bucket will be full again. Each take moves that time on by its cost, and returns
-//! how long to wait until the bucket would have held the amount. So takers queue in the order of their takes, and
-//! nobody is refused. A full bucket holds what its rate gives in one second, unless it is made to hold more.
+//! The only mutable state is the time at which the bucket will be full again. Each acquisition
+//! advances that time by its cost and returns how long to wait until the tokens would have been
+//! available, so callers are delayed in FIFO order rather than rejected. The default capacity is
+//! one second's worth of tokens.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 const NANOS_PER_SEC: u64 = 1_000_000_000;
 
-/// A bucket. Its rate comes with each take, so that it may change at any time.
+/// A token bucket shared between threads. The rate is passed with each call, so it can change at
+/// any time.
 #[derive(Debug)]
 pub struct TokenBucket {
     origin: Instant,
     full_at: AtomicU64,
-    /// Size of the bucket, as the nanoseconds in which its rate fills it.
+    /// Capacity, expressed as the nanoseconds needed to refill an empty bucket.
     capacity_nanos: u64,
 }
 
@@ -25,33 +27,37 @@ impl Default for TokenBucket {
 }
 
 impl TokenBucket {
-    /// A bucket that holds what its rate gives in `time`.
+    /// Creates a bucket whose capacity is `window` worth of tokens.
     #[must_use]
     pub fn with_window(window: Duration) -> Self {
         Self { origin: Instant::now(), full_at: AtomicU64::new(0), capacity_nanos: nanos(window) }
     }
 
-    /// How long the rate needs to fill the bucket again; longer than its size if more was taken than it held.
+    /// Returns the time until the bucket is full again. Exceeds the window if the bucket is
+    /// overdrawn.
     #[must_use]
     pub fn time_to_refill(&self) -> Duration {
         Duration::from_nanos(self.full_at.load(Ordering::Relaxed).saturating_sub(self.now()))
     }
 
-    /// Takes `amount` at `rate` a second and says how long to wait before it may be used.
+    /// Acquires `amount` tokens at `rate` per second and returns how long to wait before using
+    /// them.
     pub fn acquire(&self, amount: u64, rate: u64) -> Duration {
         self.acquire_at(self.now(), amount, rate, u64::MAX).unwrap_or_default()
     }
 
-    /// As [`Bucket::take`], unless the wait would be longer than `longest`: then nothing is taken.
+    /// Like [`Self::acquire`], but acquires nothing and returns `None` if the wait would exceed
+    /// `max_wait`.
     #[must_use]
     pub fn acquire_within(&self, amount: u64, rate: u64, max_wait: Duration) -> Option<Duration> {
         self.acquire_at(self.now(), amount, rate, nanos(max_wait))
     }
 
-    /// Gives back an amount that was taken and is not used.
+    /// Returns unused tokens to the bucket.
     pub fn release(&self, amount: u64, rate: u64) {
         let cost = cost(amount, rate);
-        // Never fails, since the closure always gives a value. A time in the past counts as now at the next take.
+        // Cannot fail, since the closure always returns `Some`. The next acquisition clamps a past
+        // time to now.
         let _ = self
             .full_at
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(full_at.saturating_sub(cost)));
@@ -94,7 +100,7 @@ mod tests {
     const NO_WAIT: Duration = Duration::ZERO;
 
     fn acquire(bucket: &TokenBucket, at_ms: u64, amount: u64, rate: u64) -> Duration {
-        bucket.acquire_at(at_ms * 1_000_000, amount, rate, u64::MAX).expect("any wait is fine")
+        bucket.acquire_at(at_ms * 1_000_000, amount, rate, u64::MAX).unwrap()
     }
 
     #[test]
@@ -104,8 +110,8 @@ mod tests {
             assert_eq!(acquire(&bucket, 0, 1, 10), NO_WAIT);
         }
         assert_eq!(acquire(&bucket, 0, 1, 10), Duration::from_millis(100));
-        assert_eq!(acquire(&bucket, 0, 1, 10), Duration::from_millis(200), "behind the one before");
-        assert_eq!(acquire(&bucket, 1_000, 1, 10), NO_WAIT, "after a second there is room again");
+        assert_eq!(acquire(&bucket, 0, 1, 10), Duration::from_millis(200), "queued behind the previous acquisition");
+        assert_eq!(acquire(&bucket, 1_000, 1, 10), NO_WAIT, "refilled after one second");
     }
 
     #[test]
@@ -138,9 +144,9 @@ mod tests {
         let last = std::thread::scope(|scope| {
             let threads: Vec<_> =
                 (0..4).map(|_| scope.spawn(|| (0..500).map(|_| acquire(&bucket, 0, 1, 100)).max())).collect();
-            threads.into_iter().filter_map(|thread| thread.join().expect("no panic")).max()
+            threads.into_iter().filter_map(|thread| thread.join().unwrap()).max()
         });
-        // 2,000 at 100 a second: the first 100 at once, the last one 19 s later.
+        // 2,000 tokens at 100 per second: the first 100 are immediate, the last waits 19 s.
         assert_eq!(last, Some(Duration::from_secs(19)));
     }
 

@@ -1,8 +1,9 @@
-//! Errors with their causes on one line, for places that have room for a text only.
+//! Single-line formatting of an error and its sources.
 
 use std::error::Error;
 
-/// The error and its causes, outermost first. A cause that the line has already is left out.
+/// Formats `error` and its sources as `outer: inner`, skipping any source whose message is already
+/// included.
 #[must_use]
 pub fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();

@@ -1,7 +1,8 @@
-//! Files that somebody else writes, followed: one rule for all of them.
+//! Polling change detection for files written by other processes.
 //!
-//! A file may be half written, and half a list is a valid list. So a change counts only when two looks in a row saw the
-//! same. A look is a call of stat(2): no watch on a file would see a rename, or the links that Kubernetes swaps.
+//! A partially written file can still parse (half a list is a valid list), so a change is reported
+//! only after two consecutive polls agree. Polling uses stat(2), because an inotify watch on the
+//! file would miss renames and the symlink swaps that Kubernetes performs.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -14,42 +15,44 @@ use tokio::time::Instant;
 
 use crate::files::{self, FileError, remedy};
 
-/// Time between two looks.
+/// Interval between polls.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Files that could not be used are read again after this time: a certificate may be valid by now, descriptors be free.
+/// Delay before unusable files are reread. By then a certificate may have become valid, or
+/// descriptors may be available.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a file cannot be read.
+/// An error reading a watched file.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    /// There is no such file.
-    #[error("{path} does not exist; publish it there", path = .0.display())]
+    /// The file does not exist.
+    #[error("{path} does not exist; publish the file at this path", path = .0.display())]
     Missing(PathBuf),
-    /// It is there, but not readable.
-    #[error("{path} cannot be read: {source}; {remedy}", path = path.display(), remedy = remedy(source, "let this daemon's user read it"))]
+    /// The file exists but could not be read.
+    #[error("{path} cannot be read: {source}; {remedy}", path = path.display(), remedy = remedy(source, "grant this daemon's user read access"))]
     Io {
-        /// The file.
+        /// The path that was read.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It is a pipe, a folder, a device.
+    /// The path is a pipe, directory, device or socket.
     #[error("{path} is not a regular file; publish a file there", path = .0.display())]
     NotAFile(PathBuf),
-    /// It is larger than what belongs there.
-    #[error("{path} is larger than {max_bytes} bytes; it is not a file of this system", path = path.display())]
+    /// The file exceeds the size limit.
+    #[error("{path} is larger than {max_bytes} bytes; check that it is the right file", path = path.display())]
     TooLarge {
-        /// The file.
+        /// The path that was read.
         path: PathBuf,
-        /// The most that is read.
+        /// The size limit, in bytes.
         max_bytes: u64,
     },
-    /// It was written to while it was read.
-    #[error("{path} changed while it was read; it is tried again (publish with a rename to avoid this)", path = .0.display())]
+    /// The file was modified during the read.
+    #[error("{path} changed while it was read; retrying (publish with a rename to avoid this)", path = .0.display())]
     ChangedDuringRead(PathBuf),
 }
 
-/// What tells one content of a path from another without reading it. A rename over the path changes the inode.
+/// File metadata that identifies one version of a file. Renaming another file over the path changes
+/// the inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint {
     device: u64,
@@ -71,16 +74,14 @@ impl From<&Metadata> for Fingerprint {
     }
 }
 
-/// What is at the path now; symbolic links are followed, since mounted configuration swaps them.
+/// Returns the current fingerprint of `path`. Follows symlinks, since mounted configuration is
+/// updated by swapping them.
 #[must_use]
 pub fn fingerprint(path: &Path) -> Option<Fingerprint> {
     std::fs::metadata(path).ok().map(|meta| Fingerprint::from(&meta))
 }
 
-/// The whole of a file of at most `most` bytes that did not change meanwhile.
-///
-/// # Errors
-/// [`ReadError`], with what to do.
+/// Reads an entire file of at most `max_bytes`, failing if it changes during the read.
 pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, ReadError> {
     let to_read_error = |error: FileError| match error {
         FileError::Io(source) if source.kind() == io::ErrorKind::NotFound => ReadError::Missing(path.to_owned()),
@@ -99,46 +100,47 @@ fn fingerprint_of(file: &File) -> io::Result<Fingerprint> {
     Ok(Fingerprint::from(&file.metadata()?))
 }
 
-/// Files, each as it is now.
+/// A set of paths with their fingerprints. `None` marks a missing or inaccessible file.
 pub type FileVersions = Vec<(PathBuf, Option<Fingerprint>)>;
 
-/// These files, as they are now.
+/// Returns the current fingerprints of `paths`.
 pub fn versions(paths: impl IntoIterator<Item = PathBuf>) -> FileVersions {
     paths.into_iter().map(|path| (path.clone(), fingerprint(&path))).collect()
 }
 
-/// All files of a folder, as they are now; none when it cannot be read.
+/// Returns the current fingerprints of all entries in `dir`, or an empty set if it cannot be read.
 #[must_use]
 pub fn versions_in(dir: &Path) -> FileVersions {
-    let mut paths: Vec<_> =
-        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    let mut paths: Vec<_> = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.sort();
     versions(paths)
 }
 
-/// Why files have to be read.
+/// The reason that watched files must be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReloadReason {
-    /// The files are new, or have changed.
+    /// This is the first read, or the files have changed.
     Changed,
-    /// The files are as before, but could not be used then.
+    /// The files are unchanged, but the previous attempt to use them failed.
     Retry,
 }
 
-/// When files have to be read.
+/// A debouncing watcher that decides when a set of files must be read.
 #[derive(Default)]
 pub struct FileWatcher {
-    /// What was there when they were read last.
+    /// The versions that were last reported to the caller.
     reported: Option<FileVersions>,
-    /// What was there at the last look.
+    /// The versions seen by the previous poll.
     previous: Option<FileVersions>,
-    /// When to read them again without a change.
+    /// When to report the files again even if they are unchanged.
     retry_at: Option<Instant>,
 }
 
 impl FileWatcher {
-    /// Waits until the files that `look` lists have to be read: the first time at once, then when they have changed, or
-    /// some time after [`Changes::try_again`].
+    /// Waits until the files listed by `snapshot` must be read.
+    ///
+    /// Returns immediately on the first call, and afterwards when the files have changed or a retry
+    /// from [`Self::schedule_retry`] is due.
     pub async fn next(&mut self, snapshot: impl Fn() -> FileVersions) -> ReloadReason {
         loop {
             if let Some(reason) = self.observe(snapshot()) {
@@ -148,7 +150,7 @@ impl FileWatcher {
         }
     }
 
-    /// Notes that the files could not be used, but may be usable later as they are.
+    /// Schedules another read of files that were unusable but may become usable without changing.
     pub fn schedule_retry(&mut self) {
         self.retry_at.get_or_insert_with(|| Instant::now() + RETRY_DELAY);
     }
@@ -179,7 +181,7 @@ mod tests {
     #[test]
     fn waits_until_file_is_stable() {
         let mut watcher = FileWatcher::default();
-        assert_eq!(watcher.observe(version(10)), Some(ReloadReason::Changed), "the first time at once");
+        assert_eq!(watcher.observe(version(10)), Some(ReloadReason::Changed), "the first poll reports immediately");
         let reported = [20, 30, 40, 40, 40, 10, 10].map(|size| watcher.observe(version(size)).is_some());
         assert_eq!(reported, [false, false, false, true, false, false, true]);
     }
@@ -192,6 +194,6 @@ mod tests {
         assert_eq!(watcher.next(|| version(1)).await, ReloadReason::Retry);
         assert!(start.elapsed() >= RETRY_DELAY);
         let result = tokio::time::timeout(RETRY_DELAY * 2, watcher.next(|| version(1))).await;
-        assert!(result.is_err(), "it was good");
+        assert!(result.is_err(), "no retry was scheduled");
     }
 }

@@ -1,6 +1,8 @@
-//! Files that somebody else writes: opened once, judged by the descriptor, never read beyond a bound.
+//! Bounded reads of files written by other processes.
 //!
-//! A pipe, a device or a folder at the path is an error at once: whoever read it would wait for ever, or fill memory.
+//! A file is opened once and checked through its descriptor, which avoids a time-of-check race.
+//! Pipes, devices and directories are rejected immediately, since reading one could block forever
+//! or exhaust memory.
 
 use std::fs::{File, FileType, OpenOptions};
 use std::io::{self, Read};
@@ -12,16 +14,16 @@ use nix::fcntl::OFlag;
 use nix::unistd::{AccessFlags, eaccess};
 use thiserror::Error;
 
-/// Why a file is not read. Its path is for the caller to name.
+/// An error reading a file. The message omits the path, which the caller should add.
 #[derive(Debug, Error)]
 pub enum FileError {
-    /// The kernel says no.
+    /// A system call failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The path leads to something else than a regular file.
+    /// The path is not a regular file. Holds a description of its type.
     #[error("it is {0}, not a regular file")]
     NotRegular(&'static str),
-    /// It has more than this many bytes.
+    /// The file exceeds the given size limit, in bytes.
     #[error("it is larger than {0} bytes")]
     TooLarge(u64),
 }
@@ -36,69 +38,68 @@ impl From<FileError> for io::Error {
     }
 }
 
-/// Opens a regular file to read. Links are followed.
+/// Opens a regular file for reading, following symlinks.
 ///
 /// # Errors
-/// [`FileError::NotRegular`] for anything else at the path, or what the kernel says.
+/// Returns [`FileError::NotRegular`] for any other file type, or [`FileError::Io`].
 pub fn open(path: &Path) -> Result<File, FileError> {
-    // Without O_NONBLOCK a pipe that nobody writes would hold this thread.
+    // Without `O_NONBLOCK`, opening a FIFO that has no writer would block this thread.
     let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
     let file = OpenOptions::new().read(true).custom_flags(flags.bits()).open(path)?;
     let kind = file.metadata()?.file_type();
     if kind.is_file() { Ok(file) } else { Err(FileError::NotRegular(describe_type(kind))) }
 }
 
-/// The whole of a regular file of at most `most` bytes.
+/// Reads an entire regular file of at most `max_bytes`.
 ///
 /// # Errors
-/// As [`open`], and [`FileError::TooLarge`].
+/// Returns the errors of [`open`], or [`FileError::TooLarge`].
 pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, FileError> {
     read_bounded(open(path)?, max_bytes)
 }
 
-/// The whole of what `source` has, at most `most` bytes.
+/// Reads `source` to the end.
 ///
 /// # Errors
-/// [`FileError::TooLarge`], or why it cannot be read.
+/// Returns [`FileError::TooLarge`] if it holds more than `max_bytes`, or [`FileError::Io`].
 pub fn read_bounded(source: impl Read, max_bytes: u64) -> Result<Vec<u8>, FileError> {
     let mut content = Vec::new();
     let size = source.take(max_bytes.saturating_add(1)).read_to_end(&mut content)?;
     if size as u64 > max_bytes { Err(FileError::TooLarge(max_bytes)) } else { Ok(content) }
 }
 
-/// Whether this process could write to a file, or make files in a folder, with the rights that it has now. Changes nothing.
-///
-/// # Errors
-/// What the kernel says.
+/// Checks with `eaccess` that the process can currently write to a file, or create files in a
+/// directory.
 pub fn check_writable(path: &Path) -> io::Result<()> {
     let search = if path.is_dir() { AccessFlags::X_OK } else { AccessFlags::empty() };
     eaccess(path, AccessFlags::W_OK | search).map_err(io::Error::from)
 }
 
-/// What to do about a file that cannot be used: `permit` where nothing but permissions is known to be missing.
+/// Suggests a fix for `error`, falling back to `permission_remedy` if the errno has no more
+/// specific one.
 #[must_use]
 pub fn remedy(error: &io::Error, permission_remedy: &'static str) -> &'static str {
     match error.raw_os_error().map(Errno::from_raw) {
-        Some(Errno::EMFILE) => "all descriptors are in use: raise the limit of open files",
-        Some(Errno::ENFILE) => "all descriptors of the machine are in use: raise fs.file-max",
-        Some(Errno::ENOSPC | Errno::EDQUOT) => "make room on its file system",
-        Some(Errno::EROFS) => "mount its file system for writing",
-        Some(Errno::EIO) => "its disk fails: look at the kernel's log",
+        Some(Errno::EMFILE) => "out of file descriptors: raise the open file limit",
+        Some(Errno::ENFILE) => "the system is out of file descriptors: raise fs.file-max",
+        Some(Errno::ENOSPC | Errno::EDQUOT) => "free up space on its file system",
+        Some(Errno::EROFS) => "mount its file system read-write",
+        Some(Errno::EIO) => "its disk is failing: check the kernel log",
         _ => permission_remedy,
     }
 }
 
-/// What a type of file is called in messages.
+/// Describes a file type for use in messages, such as `a pipe`.
 #[must_use]
 pub fn describe_type(kind: FileType) -> &'static str {
     match () {
         () if kind.is_file() => "a regular file",
-        () if kind.is_dir() => "a folder",
+        () if kind.is_dir() => "a directory",
         () if kind.is_fifo() => "a pipe",
         () if kind.is_socket() => "a socket",
         () if kind.is_block_device() => "a block device",
         () if kind.is_char_device() => "a device",
-        () => "something else",
+        () => "an unknown file type",
     }
 }
 
@@ -108,19 +109,19 @@ mod tests {
 
     #[test]
     fn reads_only_regular_files_within_limit() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let (pipe, file, link) = (dir.path().join("pipe"), dir.path().join("file"), dir.path().join("link"));
-        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).expect("a pipe");
-        std::fs::write(&file, "12345").expect("written");
-        std::os::unix::fs::symlink(&file, &link).expect("a link");
+        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        std::fs::write(&file, "12345").unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
         for (path, expected) in [
             (pipe.as_path(), "it is a pipe, not a regular file"),
-            (dir.path(), "it is a folder, not a regular file"),
+            (dir.path(), "it is a directory, not a regular file"),
             (Path::new("/dev/zero"), "it is a device, not a regular file"),
         ] {
-            assert_eq!(read(path, 10).expect_err("refused").to_string(), expected);
+            assert_eq!(read(path, 10).unwrap_err().to_string(), expected);
         }
-        assert_eq!(read(&link, 5).expect("small enough"), b"12345");
+        assert_eq!(read(&link, 5).unwrap(), b"12345");
         assert!(matches!(read(&file, 4), Err(FileError::TooLarge(4))));
     }
 }

@@ -1,4 +1,4 @@
-//! gRPC to other programs of the node, over their Unix sockets.
+//! gRPC connections to other processes on the node over Unix sockets.
 
 use std::future::Future;
 use std::io;
@@ -14,8 +14,9 @@ use tonic::codegen::http::Uri;
 use crate::peer;
 use crate::unix::UnixStream;
 
-/// Connects to one socket, and talks to nobody but the program that should serve it. For
-/// [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector); the address that is given there is a formality.
+/// A connector for
+/// [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector) that
+/// dials one Unix socket and verifies the server's UID. The endpoint's URI is ignored.
 #[derive(Clone)]
 pub struct UnixConnector {
     socket: Arc<Path>,
@@ -24,7 +25,8 @@ pub struct UnixConnector {
 }
 
 impl UnixConnector {
-    /// A connector to `socket`, which must be served by root or the user `uid`. `remedy` says what to do about another one.
+    /// Creates a connector for `socket`, which must be served by root or `uid`. `remedy` is added
+    /// to the error if it is not.
     #[must_use]
     pub fn new(socket: PathBuf, uid: u32, remedy: &'static str) -> Self {
         Self { socket: socket.into(), uid, remedy }

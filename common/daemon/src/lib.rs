@@ -1,26 +1,26 @@
-//! What every trusted program of a node is made of, so that each has only its own purpose to write.
+//! Shared infrastructure for the trusted daemons of a node.
 //!
-//! | module | what a program gets from it |
+//! | Module | Provides |
 //! |---|---|
-//! | [`config`] | a TOML file as typed values, with all its mistakes at once and where they stand |
-//! | [`files`], [`file_watch`] | files that others write: read whole, and read again when they have changed |
-//! | [`spelling`] | the known word that a mistyped one is closest to |
-//! | [`audit`] | a log that is followed when it is moved, and says when it cannot be written |
-//! | [`admin`], [`terminal`] | the socket that an operator asks, the command that asks it, and tables |
-//! | [`part`] | what is followed, warned about and measured, as one list |
-//! | [`metrics`] | counts by label, and all numbers as text for Prometheus |
-//! | [`bucket`] | how long somebody waits who takes more than a rate gives |
-//! | [`clock`] | moments by the wall clock that stay when somebody sets it |
-//! | [`backoff`], [`grpc`], [`peer`] | calls to other programs of the node, tried again and again, and to nobody in their place |
-//! | [`privileges`], [`process`], [`watchdog`] | limits, capabilities, signals, the log for people, signs of life |
-//! | [`sandbox`] | Landlock and seccomp for the program itself |
+//! | [`config`] | Typed TOML configuration, with all errors and their locations reported together |
+//! | [`files`], [`file_watch`] | Bounded reads of files written by other processes, and change detection |
+//! | [`spelling`] | Suggestions for misspelled names |
+//! | [`audit`] | An audit log that survives rotation and reports when it is not writable |
+//! | [`admin`], [`terminal`] | The admin socket, its command-line client, and table output |
+//! | [`component`] | A registry of components for reloads, warnings and metrics |
+//! | [`metrics`] | Labeled counters and the Prometheus text format |
+//! | [`token_bucket`] | Rate limiting |
+//! | [`clock`] | Wall-clock timestamps that are unaffected by clock steps |
+//! | [`backoff`], [`grpc`], [`peer`] | Retried, authenticated connections to other processes on the node |
+//! | [`privileges`], [`process`], [`watchdog`] | Resource limits, capabilities, signals, logging and liveness |
+//! | [`sandbox`] | Landlock and seccomp restrictions for the daemon itself |
 //! | [`unix`] | Unix sockets whose peer cannot block a thread by passing descriptors |
-//! | [`secrets`] | a thread for clients of services that hand out secrets |
-//! | [`socket_in`], [`broker`] | a socket of an app in the folder of its pod, opened without following any link, by oneself or by who may |
-//! | [`guest`], [`pressure`] | the only way to and from a guest; accept loops that rest while the process lacks what they need |
+//! | [`secrets`] | A dedicated thread for clients of secret stores |
+//! | [`pod_socket`], [`broker`] | Symlink-safe access to an app's socket in its pod directory, directly or through the broker |
+//! | [`guest`], [`pressure`] | Connections to and from guests; accept backoff under resource exhaustion |
 //!
-//! `examples/minimal.rs` is a whole program. Without the feature `runtime` there are only [`files`], [`report`],
-//! [`spelling`] and [`causes`].
+//! See the `minimal` example for a complete daemon. [`files`], [`report`], [`spelling`] and
+//! [`error_chain`] are available without the `runtime` feature.
 
 pub mod causes;
 pub mod files;
@@ -75,7 +75,7 @@ pub mod unix;
 #[cfg(feature = "runtime")]
 pub mod watchdog;
 
-/// Unit tests use the allocator that knows whose each block is: see [`nova_alloc::Owner`].
+/// Unit tests use the accounting allocator, which tracks the owner of each block.
 #[cfg(all(test, feature = "runtime"))]
 #[global_allocator]
 static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;

@@ -1,10 +1,11 @@
-//! The metrics of a daemon, in the text format of Prometheus.
+//! Daemon metrics in the Prometheus text format.
 //!
-//! Each thread counts what happens on it ([`Counts`]); somebody who asks gets the sums. Gauges, such as the number of
-//! open connections, are read then. Each part writes its numbers into a [`Sheet`]: [`crate::part::Part::measure`].
+//! Counters are kept per thread in [`WorkloadCounters`] and summed at scrape time. Gauges, such as
+//! the number of open connections, are read at scrape time. Each
+//! [`Component`](crate::component::Component) adds its values to a [`MetricsSnapshot`].
 //!
-//! A label's value comes from a closed set or from the operator, never from a guest or a caller: each new value costs memory here and
-//! wherever the numbers are kept.
+//! To bound cardinality, label values come from a closed set or from the operator, never from a
+//! guest or a client.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -16,7 +17,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use serde::{Deserialize, Serialize};
 use thread_local::ThreadLocal;
 
-/// Sums `V` for each workload and each kind of event `L`, which is made of a few enums.
+/// Per-thread counters of type `V`, keyed by workload and by a label set `L` that consists of a few
+/// enums.
 pub struct WorkloadCounters<L: Send, V: Send>(ThreadLocal<Mutex<ByWorkload<L, V>>>);
 
 type ByWorkload<L, V> = HashMap<Box<str>, HashMap<L, V>>;
@@ -32,7 +34,7 @@ where
     L: Copy + Eq + Hash + Send,
     V: Copy + Default + AddAssign + Send,
 {
-    /// Adds `more` to what this thread has counted.
+    /// Adds `delta` to the current thread's counter.
     pub fn add(&self, workload: &str, labels: L, delta: V) {
         let mut local = lock(self.0.get_or_default());
         if !local.contains_key(workload) {
@@ -43,7 +45,8 @@ where
         }
     }
 
-    /// The sums of all threads. Workloads that are not `known` any more are forgotten.
+    /// Sums the counters of all threads, first discarding workloads for which `is_known` returns
+    /// `false`.
     pub fn sum(&self, is_known: impl Fn(&str) -> bool) -> BTreeMap<Box<str>, HashMap<L, V>> {
         let mut totals = BTreeMap::<Box<str>, HashMap<L, V>>::new();
         for shard in &self.0 {
@@ -58,16 +61,17 @@ where
     }
 }
 
-/// A thread waits here only while the counts are added up. Each change leaves them whole, also when it ends by a panic.
+/// The lock is contended only while counters are summed. Updates leave the map consistent even if
+/// they panic.
 fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
     shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// All numbers of a daemon at one moment.
+/// All metrics of a daemon at one point in time.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct MetricsSnapshot(BTreeMap<String, MetricFamily>);
 
-/// One kind of number.
+/// A metric family: the samples that share a name.
 #[derive(Debug, Serialize, Deserialize)]
 struct MetricFamily {
     help: String,
@@ -89,17 +93,17 @@ struct Sample {
 }
 
 impl MetricsSnapshot {
-    /// A number that only grows. Its name ends in `_total`.
+    /// Adds a counter sample. By convention, `name` ends in `_total`.
     pub fn counter(&mut self, name: &str, help: &str, labels: &[(&str, &dyn Display)], value: u64) {
         self.add(MetricKind::Counter, (name, help), labels, value);
     }
 
-    /// A number that goes up and down.
+    /// Adds a gauge sample.
     pub fn gauge(&mut self, name: &str, help: &str, labels: &[(&str, &dyn Display)], value: u64) {
         self.add(MetricKind::Gauge, (name, help), labels, value);
     }
 
-    /// Takes in the numbers of another instance, each with one more label.
+    /// Merges the metrics of another instance, adding `instance_label` to each of its samples.
     pub fn merge(&mut self, other: Self, instance_label: Option<(&str, &str)>) {
         for (name, mut family) in other.0 {
             if let Some((label, value)) = instance_label {
@@ -122,7 +126,7 @@ impl MetricsSnapshot {
     }
 }
 
-/// The text format of Prometheus, version 0.0.4.
+/// Formats the snapshot in the Prometheus text format, version 0.0.4.
 impl Display for MetricsSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, MetricFamily { help, kind, samples }) in &self.0 {
@@ -177,20 +181,19 @@ mod tests {
         let totals = counts.sum(|_| true);
         assert_eq!(totals["a"], HashMap::from([(true, 1000), (false, 1000)]));
         assert_eq!(counts.sum(|workload| workload == "b").keys().collect::<Vec<_>>(), [&Box::from("b")]);
-        assert_eq!(counts.sum(|_| true).len(), 1, "also when it is known again");
+        assert_eq!(counts.sum(|_| true).len(), 1, "discarded counters must not reappear");
     }
 
     #[test]
     fn formats_prometheus_text() {
         let mut snapshot = MetricsSnapshot::default();
-        snapshot.counter("b_total", "What was.", &[("of", &"x\"\\\n"), ("how", &"well")], 3);
-        snapshot.gauge("a", "What is.", &[], 7);
-        snapshot.counter("b_total", "What was.", &[("of", &"a"), ("how", &"well")], 4);
-        let text = "# HELP a What is.\n# TYPE a gauge\na 7\n\
-            # HELP b_total What was.\n# TYPE b_total counter\n\
-            b_total{of=\"a\",how=\"well\"} 4\nb_total{of=\"x\\\"\\\\\\n\",how=\"well\"} 3\n";
+        snapshot.counter("b_total", "A counter.", &[("kind", &"x\"\\\n"), ("result", &"ok")], 3);
+        snapshot.gauge("a", "A gauge.", &[], 7);
+        snapshot.counter("b_total", "A counter.", &[("kind", &"a"), ("result", &"ok")], 4);
+        let text = "# HELP a A gauge.\n# TYPE a gauge\na 7\n# HELP b_total A counter.\n# TYPE b_total \
+             counter\nb_total{kind=\"a\",result=\"ok\"} 4\nb_total{kind=\"x\\\"\\\\\\n\",result=\"ok\"} 3\n";
         assert_eq!(snapshot.to_string(), text);
-        let decoded: MetricsSnapshot = serde_json::from_value(serde_json::to_value(&snapshot).expect("JSON")).expect("the same");
+        let decoded: MetricsSnapshot = serde_json::from_value(serde_json::to_value(&snapshot).unwrap()).unwrap();
         assert_eq!(decoded.to_string(), text);
     }
 
@@ -199,13 +202,13 @@ mod tests {
         let mut totals = MetricsSnapshot::default();
         for (name, value) in [("a", 1), ("b", 2)] {
             let mut instance = MetricsSnapshot::default();
-            instance.counter("calls_total", "What was.", &[("of", &"x")], value);
-            instance.gauge("up", "What is.", &[], value);
+            instance.counter("calls_total", "A counter.", &[("kind", &"x")], value);
+            instance.gauge("up", "A gauge.", &[], value);
             totals.merge(instance, Some(("supervisor", name)));
         }
-        let text = "# HELP calls_total What was.\n# TYPE calls_total counter\n\
-            calls_total{of=\"x\",supervisor=\"a\"} 1\ncalls_total{of=\"x\",supervisor=\"b\"} 2\n\
-            # HELP up What is.\n# TYPE up gauge\nup{supervisor=\"a\"} 1\nup{supervisor=\"b\"} 2\n";
+        let text = "# HELP calls_total A counter.\n# TYPE calls_total \
+             counter\ncalls_total{kind=\"x\",supervisor=\"a\"} 1\ncalls_total{kind=\"x\",supervisor=\"b\"} \
+             2\n# HELP up A gauge.\n# TYPE up gauge\nup{supervisor=\"a\"} 1\nup{supervisor=\"b\"} 2\n";
         assert_eq!(totals.to_string(), text);
     }
 }

@@ -1,5 +1,4 @@
-//! The parts of a daemon, as one list. Each part says which files it follows, what an operator should know, whether it
-//! works, and its metrics.
+//! A registry of a daemon's components, which drives readiness, warnings, metrics and file reloads.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -7,70 +6,74 @@ use std::time::SystemTime;
 use arc_swap::ArcSwapOption;
 use tokio::task::JoinSet;
 
-use crate::file_watch::{FileWatcher, FileVersions};
+use crate::file_watch::{FileVersions, FileWatcher};
 use crate::metrics::MetricsSnapshot;
 
-/// Something that a daemon has for as long as it runs.
+/// A long-lived part of a daemon.
 pub trait Component: Send + Sync + 'static {
-    /// What it is called in messages: `audit`, `certificate web`.
+    /// Returns the name used in messages, such as `audit` or `certificate web`.
     fn name(&self) -> String;
 
-    /// Whether the daemon is ready only without a [`Part::problem`] of this part.
+    /// Returns `true` if a [`Self::problem`] with this component makes the daemon not ready.
     fn is_required(&self) -> bool {
         false
     }
 
-    /// What keeps a part that is needed from working, and what to do about it.
+    /// Describes why a required component is not working, and how to fix it.
     fn problem(&self) -> Option<String> {
         None
     }
 
-    /// What an operator should know, in whole sentences.
+    /// Returns warnings for the operator, as complete sentences.
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
         Vec::new()
     }
 
-    /// Writes its metrics into the sheet.
+    /// Adds this component's metrics to the snapshot.
     fn collect_metrics(&self, _snapshot: &mut MetricsSnapshot) {}
 
-    /// The files that it is made from, as they are now.
+    /// Returns the current versions of the files that this component is loaded from.
     fn watched_files(&self) -> FileVersions {
         Vec::new()
     }
 
-    /// Reads these files again. Files that cannot be used change nothing.
+    /// Reloads the watched files. A failed reload must leave the component unchanged.
     ///
     /// # Errors
-    /// What cannot be used, and what stays in force instead. It is told to the operator until a later reading is good.
+    /// Describes the failure and the state that remains in effect. It is shown as a warning until a
+    /// reload succeeds.
     fn reload(&self) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// All parts of a daemon.
+/// The components of a daemon.
 #[derive(Default)]
 pub struct ComponentRegistry(Vec<Entry>);
 
 struct Entry {
     component: Arc<dyn Component>,
-    /// Why its files, as they are now, are not in force.
+    /// The error from the most recent reload, if it failed.
     reload_error: ArcSwapOption<String>,
 }
 
 impl ComponentRegistry {
-    /// Takes the parts in the order in which an operator reads of them.
+    /// Creates a registry. Components are reported to the operator in the given order.
     #[must_use]
     pub fn new(components: Vec<Arc<dyn Component>>) -> Arc<Self> {
         let to_entry = |component| Entry { component, reload_error: ArcSwapOption::empty() };
         Arc::new(Self(components.into_iter().map(to_entry).collect()))
     }
 
-    /// Each part that is needed, and what keeps it from working.
+    /// Returns the name and current problem of each required component.
     pub fn required(&self) -> impl Iterator<Item = (String, Option<String>)> {
-        self.0.iter().filter(|entry| entry.component.is_required()).map(|entry| (entry.component.name(), entry.component.problem()))
+        self.0
+            .iter()
+            .filter(|entry| entry.component.is_required())
+            .map(|entry| (entry.component.name(), entry.component.problem()))
     }
 
-    /// What an operator should know now.
+    /// Returns the reload errors and warnings of all components.
     #[must_use]
     pub fn warnings(&self, now: SystemTime) -> Vec<String> {
         let entry_warnings = |entry: &Entry| {
@@ -81,7 +84,7 @@ impl ComponentRegistry {
         self.0.iter().flat_map(entry_warnings).collect()
     }
 
-    /// The numbers of all parts.
+    /// Collects the metrics of all components.
     #[must_use]
     pub fn collect_metrics(&self) -> MetricsSnapshot {
         let mut snapshot = MetricsSnapshot::default();
@@ -89,7 +92,7 @@ impl ComponentRegistry {
         snapshot
     }
 
-    /// Follows the files of all parts, for ever.
+    /// Watches the files of all components and reloads them on change. Runs indefinitely.
     pub async fn watch(self: Arc<Self>) {
         let mut tasks = JoinSet::new();
         for index in 0..self.0.len() {
@@ -110,11 +113,11 @@ impl Entry {
                 watcher.schedule_retry();
             }
             match (self.reload_error.swap(reload_error.clone()), reload_error) {
-                // The files are tried again and again, but the same problem is told once.
+                // Reloads are retried periodically, so log each distinct error only once.
                 (previous, Some(error)) if previous.as_ref() != Some(&error) => {
                     tracing::error!("{}: {error}", component.name());
                 }
-                (Some(_), None) => tracing::info!("{}: its files can be used again", component.name()),
+                (Some(_), None) => tracing::info!("{}: reloaded successfully", component.name()),
                 _ => {}
             }
         }
@@ -142,15 +145,15 @@ mod tests {
 
         fn reload(&self) -> Result<(), String> {
             let word = std::fs::read_to_string(&self.0).map_err(|error| error.to_string())?;
-            if word == "good" { Ok(()) } else { Err(format!("{word:?} is refused, the old word stays")) }
+            if word == "good" { Ok(()) } else { Err(format!("{word:?} is invalid, keeping the old word")) }
         }
     }
 
     #[tokio::test]
     async fn warns_until_reload_succeeds() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("word");
-        std::fs::write(&path, "bad").expect("written");
+        std::fs::write(&path, "bad").unwrap();
         let components = ComponentRegistry::new(vec![Arc::new(WordFile(path.clone()))]);
         let watch_task = tokio::spawn(Arc::clone(&components).watch());
         let wait_for_warnings = async |expected: &[&str]| {
@@ -159,10 +162,10 @@ mod tests {
             }
         };
         let limit = Duration::from_secs(60);
-        let reload_error = ["word: \"bad\" is refused, the old word stays"];
-        tokio::time::timeout(limit, wait_for_warnings(&reload_error)).await.expect("it is told");
-        std::fs::write(&path, "good").expect("written");
-        tokio::time::timeout(limit, wait_for_warnings(&[])).await.expect("it is taken back");
+        let reload_error = ["word: \"bad\" is invalid, keeping the old word"];
+        tokio::time::timeout(limit, wait_for_warnings(&reload_error)).await.unwrap();
+        std::fs::write(&path, "good").unwrap();
+        tokio::time::timeout(limit, wait_for_warnings(&[])).await.unwrap();
         watch_task.abort();
     }
 }

@@ -1,4 +1,4 @@
-//! Who serves a Unix socket.
+//! Peer authentication for Unix sockets, using `SO_PEERCRED`.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -9,10 +9,11 @@ use nix::sys::socket::sockopt::PeerCredentials;
 
 use crate::unix::UnixStream;
 
-/// Connects to `socket`, which root or the user `uid` must serve. `remedy` says what to do about another one.
+/// Connects to `socket` and verifies that it is served by root or `uid`.
 ///
 /// # Errors
-/// Those of connect(2), and [`io::ErrorKind::PermissionDenied`] when somebody else serves it.
+/// Returns errors from connect(2), or [`io::ErrorKind::PermissionDenied`] with `remedy` appended if
+/// another user serves it.
 pub async fn connect(socket: &Path, uid: u32, remedy: &str) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(socket).await?;
     let server_uid = stream.peer_cred()?.uid();
@@ -23,10 +24,7 @@ pub async fn connect(socket: &Path, uid: u32, remedy: &str) -> io::Result<UnixSt
     Ok(stream)
 }
 
-/// The user at the other end of a connected Unix socket of any kind.
-///
-/// # Errors
-/// Those of getsockopt(2).
+/// Returns the UID of the peer of a connected Unix socket of any type.
 pub fn uid(socket: &impl AsFd) -> io::Result<u32> {
     Ok(getsockopt(socket, PeerCredentials)?.uid())
 }

@@ -1,5 +1,7 @@
-//! What an accept loop does without descriptors or memory: it rests, longer each time, and the node is not ready until
-//! the loop can accept again. Without a rest it would spin: the error stays for as long as the lack does.
+//! Exponential backoff for accept loops that run out of descriptors or memory.
+//!
+//! The error persists as long as the shortage does, so a loop that retried immediately would spin.
+//! The node is not ready while any loop is backing off.
 
 use std::io;
 use std::sync::Arc;
@@ -11,23 +13,22 @@ use tokio::task::coop::unconstrained;
 
 use crate::part::Component;
 
-/// First rest of a loop that cannot accept.
 const INITIAL_DELAY: Duration = Duration::from_millis(5);
-/// Longest rest: also how long the end of the lack may go unseen.
+/// Also bounds how long it takes to notice that the shortage has ended.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
-/// How many accept loops of the process cannot accept.
+/// The number of accept loops in the process that are backing off.
 #[derive(Debug, Clone, Default)]
 pub struct AcceptPressure(Arc<AtomicUsize>);
 
 impl AcceptPressure {
-    /// Whether all accept loops can accept.
+    /// Returns `true` if no accept loop is backing off.
     #[must_use]
     pub fn is_clear(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
-    /// The state of one more accept loop.
+    /// Creates the backoff state for a new accept loop.
     #[must_use]
     pub fn accept_loop(&self) -> AcceptBackoff {
         AcceptBackoff { pressure: self.clone(), delay: None }
@@ -44,13 +45,14 @@ impl Component for AcceptPressure {
     }
 
     fn problem(&self) -> Option<String> {
-        let message = "connections cannot be accepted: no open files or no memory left; raise the limit of open files \
-                       (LimitNOFILE), or lower max_connections of the endpoints";
+        let message = "cannot accept connections: out of file descriptors or memory; raise the open file limit \
+             (LimitNOFILE), or lower max_connections of the endpoints";
         (!self.is_clear()).then(|| message.to_owned())
     }
 }
 
-/// One accept loop that may be in trouble. Dropping it ends its trouble.
+/// The backoff state of one accept loop. Dropping it removes the loop from the [`AcceptPressure`]
+/// count.
 #[derive(Debug)]
 pub struct AcceptBackoff {
     pressure: AcceptPressure,
@@ -58,11 +60,12 @@ pub struct AcceptBackoff {
 }
 
 impl AcceptBackoff {
-    /// The next connection that `accept` gives; rests while the process lacks what it needs to accept.
+    /// Returns the next connection from `accept`, backing off on resource errors. `listener` names
+    /// the loop in log messages.
     pub async fn next<T, A: Future<Output = io::Result<T>>>(&mut self, listener: &str, accept: impl Fn() -> A) -> T {
         loop {
             let accepted = if self.delay.is_some() {
-                // Accepting works again if it would wait for a connection, even if none comes.
+                // `Pending` also means that the shortage has ended, even if no connection arrives.
                 let Some(accepted) = unconstrained(accept()).now_or_never() else {
                     self.on_success();
                     continue;
@@ -85,12 +88,12 @@ impl AcceptBackoff {
         }
     }
 
-    /// Notes a failed accept and says how long to rest. Logged when it begins, not each time.
+    /// Records a failed accept and returns the next delay. Only the first failure is logged.
     fn on_failure(&mut self, error: &io::Error, listener: &str) -> Duration {
         let delay = match self.delay {
             Some(delay) => (delay * 2).min(MAX_DELAY),
             None => {
-                tracing::warn!(%error, listener, "connections cannot be accepted; resting");
+                tracing::warn!(%error, listener, "cannot accept connections; backing off");
                 self.pressure.0.fetch_add(1, Ordering::Relaxed);
                 INITIAL_DELAY
             }
@@ -99,11 +102,10 @@ impl AcceptBackoff {
         delay
     }
 
-    /// Notes that accepting works.
     fn on_success(&mut self) {
         if self.delay.take().is_some() {
             self.pressure.0.fetch_sub(1, Ordering::Relaxed);
-            tracing::warn!("connections are accepted again");
+            tracing::warn!("accepting connections again");
         }
     }
 }
@@ -116,10 +118,10 @@ impl Drop for AcceptBackoff {
     }
 }
 
-/// Whether a failed accept is about one connection alone, so that the next one may work.
+/// Returns `true` if `error` affects only one connection, so the next accept may succeed.
 fn is_connection_error(error: &io::Error) -> bool {
     use nix::libc;
-    // accept(2) also returns errors that the network already has for the new connection.
+    // accept(2) also reports network errors that are already pending on the new connection.
     let network_errors = [
         libc::ENETDOWN,
         libc::EPROTO,
@@ -156,11 +158,15 @@ mod tests {
     fn reports_pressure_from_any_loop() {
         let pressure = AcceptPressure::default();
         let (mut first, mut second) = (pressure.accept_loop(), pressure.accept_loop());
-        let _ = (first.on_failure(&emfile(), "a port"), first.on_failure(&emfile(), "a port"), second.on_failure(&emfile(), "a guest"));
+        let _ = (
+            first.on_failure(&emfile(), "a port"),
+            first.on_failure(&emfile(), "a port"),
+            second.on_failure(&emfile(), "a guest"),
+        );
         first.on_success();
         assert!(!pressure.is_clear());
         drop(second);
-        assert!(pressure.is_clear(), "a loop that ends has no trouble any more");
+        assert!(pressure.is_clear(), "a dropped loop no longer counts");
     }
 
     #[test]

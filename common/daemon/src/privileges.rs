@@ -1,4 +1,4 @@
-//! Gives up all privileges that this process can live without, before it reads its first foreign byte.
+//! Drops every privilege that the process does not need, before it reads any untrusted input.
 
 use std::io;
 
@@ -11,41 +11,39 @@ use rustix::thread::{
     set_keep_capabilities, set_no_new_privs,
 };
 
-/// Why privileges could not be given up. The program must not go on.
+/// An error dropping privileges. The process must exit.
 #[derive(Debug, thiserror::Error)]
 pub enum PrivilegeError {
-    /// Capabilities belong to threads: one that runs already would keep them.
+    /// Capabilities are per-thread, so a thread that is already running would keep them.
     #[error("privileges must be dropped before threads start, and {0} are running")]
     Threads(usize),
-    /// `run_as` needs rights that the process does not have.
-    #[error("run_as = {uid}:{gid} cannot be entered; start it as root, or leave run_as out")]
+    /// The process lacks the privileges to switch to `run_as`.
+    #[error("failed to switch to run_as = {uid}:{gid}; start as root, or omit run_as")]
     RunAs {
-        /// Wanted user.
+        /// The requested UID.
         uid: u32,
-        /// Wanted group.
+        /// The requested GID.
         gid: u32,
-        /// What the kernel says.
+        /// The error from `setgroups`, `setresgid` or `setresuid`.
         #[source]
         source: nix::Error,
     },
-    /// A step failed.
+    /// A system call failed.
     #[error("{step} failed")]
     Step {
-        /// What was being done.
+        /// A description of the failed step.
         step: &'static str,
-        /// What the kernel says.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The kernel says that a capability is still there.
-    #[error("capabilities {0:?} could not be given up")]
+    /// The kernel still reports these capabilities after they were dropped.
+    #[error("failed to drop capabilities {0:?}")]
     CapabilitiesRemain(CapabilitySet),
 }
 
-/// Allows as many open files as the hard limit does; returns that number. Each connection takes two descriptors.
-///
-/// # Errors
-/// Those of the kernel.
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit and returns it. Each connection uses two
+/// descriptors.
 pub fn raise_file_limit() -> io::Result<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < hard {
@@ -54,10 +52,11 @@ pub fn raise_file_limit() -> io::Result<u64> {
     Ok(hard)
 }
 
-/// Becomes `run_as`, a user and a group, and keeps the capabilities `keep` alone. Call it before any thread starts.
+/// Switches to the UID and GID in `run_as` and drops all capabilities except `keep`. Must be called
+/// before any thread is spawned.
 ///
 /// # Errors
-/// When anything of it fails; the caller must end the program.
+/// Any error leaves privileges in an unknown state, so the caller must exit.
 pub fn drop(keep: CapabilitySet, run_as: Option<(u32, u32)>) -> Result<(), PrivilegeError> {
     require_single_thread()?;
     keep_only(keep, run_as)
@@ -78,8 +77,11 @@ pub fn final_uid(run_as: Option<(u32, u32)>) -> u32 {
     run_as.map_or_else(|| geteuid().as_raw(), |(uid, _)| uid)
 }
 
-/// Gives up every capability but `keep` in the calling thread, for good: bounding set, ambient set, no new privileges. Also
-/// keeps other processes of the user from reading this one's memory, which holds keys.
+/// Permanently drops all capabilities except `keep` for the calling thread, including the bounding
+/// and ambient sets, and sets `no_new_privs`.
+///
+/// Also makes the process non-dumpable, so that other processes of the same user cannot read keys
+/// from its memory.
 fn keep_only(keep: CapabilitySet, run_as: Option<(u32, u32)>) -> Result<(), PrivilegeError> {
     let before = capabilities(None).map_err(step("reading capabilities"))?;
     if before.effective.contains(CapabilitySet::SETPCAP) {
@@ -93,9 +95,9 @@ fn keep_only(keep: CapabilitySet, run_as: Option<(u32, u32)>) -> Result<(), Priv
     let sets = CapabilitySets { effective: retained, permitted: retained, inheritable: CapabilitySet::empty() };
     set_capabilities(None, sets).map_err(step("dropping capabilities"))?;
     set_no_new_privs(true).map_err(step("setting no_new_privs"))?;
-    set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(step("making memory private"))?;
-    // Said twice, because this one can be read in /proc/<pid>/limits.
-    setrlimit(Resource::RLIMIT_CORE, 0, 0).map_err(step("forbidding core files"))?;
+    set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(step("making the process non-dumpable"))?;
+    // Redundant with the above, but can be verified in `/proc/<pid>/limits`.
+    setrlimit(Resource::RLIMIT_CORE, 0, 0).map_err(step("disabling core dumps"))?;
     let after = capabilities(None).map_err(step("reading capabilities"))?;
     let remaining = (after.permitted | after.effective | after.inheritable) - keep;
     if remaining.is_empty() { Ok(()) } else { Err(PrivilegeError::CapabilitiesRemain(remaining)) }
@@ -108,7 +110,7 @@ fn shrink_bounding_set(keep: CapabilitySet) -> Result<(), PrivilegeError> {
             continue;
         }
         match remove_capability_from_bounding_set(capability) {
-            // The first number that the kernel does not know.
+            // Past the last capability that this kernel supports.
             Err(rustix::io::Errno::INVAL) => return Ok(()),
             other => other.map_err(step("shrinking the bounding set"))?,
         }
@@ -121,8 +123,9 @@ fn become_user(uid: u32, gid: u32) -> Result<(), PrivilegeError> {
     if geteuid() == user && getegid() == group && !user.is_root() {
         return Ok(());
     }
-    // Otherwise the kernel clears the capabilities with the change of user. Those that are not kept go right after it.
-    set_keep_capabilities(true).map_err(step("keeping capabilities over setuid"))?;
+    // Without `PR_SET_KEEPCAPS`, changing the UID clears all capabilities. The unwanted ones are
+    // dropped right afterwards.
+    set_keep_capabilities(true).map_err(step("keeping capabilities across setuid"))?;
     setgroups(&[])
         .and_then(|()| setresgid(group, group, group))
         .and_then(|()| setresuid(user, user, user))
@@ -140,8 +143,8 @@ mod tests {
 
     #[test]
     fn raises_file_limit_to_hard_limit() {
-        let raised = raise_file_limit().expect("the soft limit may always rise to the hard one");
-        let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("readable");
+        let raised = raise_file_limit().unwrap();
+        let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         assert_eq!((soft, hard), (raised, raised));
     }
 
@@ -151,23 +154,24 @@ mod tests {
         let thread = std::thread::spawn(move || stopped.recv());
         assert!(matches!(drop(CapabilitySet::empty(), None), Err(PrivilegeError::Threads(2..))));
         std::mem::drop(stop);
-        thread.join().expect("joins").expect_err("the sender is gone");
+        thread.join().unwrap().unwrap_err();
     }
 
     #[test]
     fn keeps_only_requested_capability() {
-        // Capabilities and no_new_privs belong to the thread; memory privacy to the process, which is harmless here.
+        // Capabilities and `no_new_privs` are per-thread. The dumpable flag is per-process, but
+        // harmless to other tests.
         std::thread::spawn(|| {
-            keep_only(CapabilitySet::NET_BIND_SERVICE, None).expect("giving up is always allowed");
-            let after = capabilities(None).expect("readable");
+            keep_only(CapabilitySet::NET_BIND_SERVICE, None).unwrap();
+            let after = capabilities(None).unwrap();
             assert!((after.permitted - CapabilitySet::NET_BIND_SERVICE).is_empty());
             assert!(after.inheritable.is_empty());
-            assert!(rustix::thread::no_new_privs().expect("readable"));
-            let dumpable = rustix::process::dumpable_behavior().expect("readable");
+            assert!(rustix::thread::no_new_privs().unwrap());
+            let dumpable = rustix::process::dumpable_behavior().unwrap();
             assert_eq!(dumpable, DumpableBehavior::NotDumpable, "a core file would hold keys and credentials");
-            assert_eq!(getrlimit(Resource::RLIMIT_CORE).expect("readable"), (0, 0));
+            assert_eq!(getrlimit(Resource::RLIMIT_CORE).unwrap(), (0, 0));
         })
         .join()
-        .expect("joins");
+        .unwrap();
     }
 }

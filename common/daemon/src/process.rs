@@ -1,41 +1,44 @@
-//! The process as a whole: the log for people, and when it has to end.
+//! Process-wide setup: logging and shutdown signals.
 
 use std::io::{self, IsTerminal};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-/// Writes what the program tells people to standard error. `RUST_LOG` chooses how much; audit lines are not part of it.
+/// Installs a `tracing` subscriber that writes to stderr, filtered by `RUST_LOG` (default `info`).
+/// Audit records are separate.
 ///
 /// # Errors
-/// When something else was set up before.
+/// Fails if a global subscriber is already installed.
 pub fn log_to_stderr() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(io::stderr)
-        // A file or a collector has no use for colours.
+        // Use colors only on a terminal.
         .with_ansi(io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()))
-        // If a line cannot be written, the library would report that on the same stream, and panic if that fails too.
+        // `tracing_subscriber` would report a failed write to stderr as well, and panic if that
+        // fails too.
         .log_internal_errors(false)
         .try_init()
 }
 
-/// The signals that end the process, watched.
+/// A listener for the signals that shut down the process.
 pub struct ShutdownSignal {
     signals: [Signal; 3],
-    /// A signal that is watched does not end the process: a file that may not grow is a write error, as a full disk is.
+    /// Handling `SIGXFSZ` turns an exceeded file size limit into a write error, like a full disk,
+    /// instead of killing the process.
     _sigxfsz: Signal,
 }
 
 impl ShutdownSignal {
-    /// Watches from now on. SIGHUP changes nothing: all files are followed anyway.
+    /// Installs the signal handlers. `SIGHUP` is ignored, because files are reloaded automatically.
     ///
     /// # Errors
-    /// Those of sigaction(2).
+    /// Returns errors from sigaction(2).
     pub fn install() -> io::Result<Self> {
         tokio::spawn(ignore_hangups(signal(SignalKind::hangup())?));
-        // The default of SIGQUIT is a dump of memory, which holds keys.
+        // The default action of `SIGQUIT` is a core dump, which would contain keys.
         let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::quit()];
         let [interrupt, terminate, quit] = kinds.map(signal);
         Ok(Self {
@@ -55,9 +58,11 @@ impl ShutdownSignal {
     }
 }
 
-/// A terminal that closes, or a tool that wants files read again, is no reason to end.
+/// Ignores `SIGHUP`, so that neither a closed terminal nor a reload request stops the process.
 async fn ignore_hangups(mut hangup: Signal) {
     while hangup.recv().await.is_some() {
-        tracing::info!("SIGHUP changes nothing: files and logs are followed by themselves; SIGTERM ends this process");
+        tracing::info!(
+            "ignoring SIGHUP: files are reloaded and logs reopened automatically; use SIGTERM to stop this process"
+        );
     }
 }

@@ -1,28 +1,31 @@
-//! Mistakes in files that people write: all of them at once, each with its place and what to do.
+//! Diagnostics for hand-written files. All errors are reported together, each with a location and a
+//! remedy.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// Most problems kept; a file with more is not worth reading on.
+/// Maximum number of diagnostics in a report. Further ones are dropped.
 const MAX_DIAGNOSTICS: usize = 200;
-/// Longest text of a problem, in bytes: names out of a file are in it, and a file may have a name of megabytes.
+/// Maximum length of a message or remedy, in bytes. They quote the input, which may contain
+/// megabyte-long names.
 const MAX_TEXT_LEN: usize = 2_000;
 
-/// One mistake.
+/// An error at a location in a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Diagnostic {
-    /// The file.
+    /// The file's path, as shown to the user.
     pub file: String,
-    /// Line, from 1; 0 when it is about the whole file.
+    /// One-based line number, or 0 if the error applies to the whole file.
     pub line: usize,
-    /// Column, from 1.
+    /// One-based column number, in characters.
     pub column: usize,
-    /// What it is about: `rule x-to-a`, `endpoint service-a`, `audit.file`; empty at the top.
+    /// The item concerned, such as `rule x-to-a`, `endpoint service-a` or `audit.file`. Empty at
+    /// the top level.
     pub subject: String,
-    /// What is wrong.
+    /// A description of the error.
     pub message: String,
-    /// What to do.
+    /// A suggested fix.
     pub remedy: String,
 }
 
@@ -40,42 +43,39 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// What is wrong with a value. Whoever reads the file knows the place.
+/// An invalid value of a named key. The file's parser attaches the source location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}: {remedy}")]
 pub struct InvalidFieldError {
-    /// The key of the value.
+    /// The key whose value is invalid.
     pub key: &'static str,
-    /// What is wrong.
+    /// A description of the error.
     pub message: String,
-    /// What to do.
+    /// A suggested fix.
     pub remedy: String,
 }
 
 impl InvalidFieldError {
-    /// A value of `key` that cannot be used, and what to do.
+    /// Creates an error for the value of `key`.
     pub fn new(key: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { key, message: message.into(), remedy: remedy.into() }
     }
 }
 
-/// All mistakes of one run, in the order of the files.
+/// The diagnostics of one validation run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, thiserror::Error)]
 pub struct Report {
-    /// The mistakes.
+    /// The diagnostics, in insertion order unless sorted with [`Report::sort`].
     pub problems: Vec<Diagnostic>,
 }
 
 impl Report {
-    /// `Ok` when there is nothing to report.
-    ///
-    /// # Errors
-    /// The report itself, when it is not empty.
+    /// Returns `Ok(())` if the report is empty, and the report as the error otherwise.
     pub fn into_result(self) -> Result<(), Self> {
         if self.problems.is_empty() { Ok(()) } else { Err(self) }
     }
 
-    /// Adds a mistake.
+    /// Adds a diagnostic, truncating overlong text. Does nothing if the report is full.
     pub fn push(&mut self, mut diagnostic: Diagnostic) {
         if self.problems.len() < MAX_DIAGNOSTICS {
             truncate(&mut diagnostic.message);
@@ -84,26 +84,26 @@ impl Report {
         }
     }
 
-    /// Whether further mistakes would be dropped: looking for them is not worth the time.
+    /// Returns `true` if further diagnostics would be dropped, so validation can stop early.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.problems.len() >= MAX_DIAGNOSTICS
     }
 
-    /// Adds all mistakes of another report.
+    /// Adds all diagnostics from `other`.
     pub fn append(&mut self, other: Self) {
         for diagnostic in other.problems {
             self.push(diagnostic);
         }
     }
 
-    /// Whether there is nothing to report.
+    /// Returns `true` if there are no diagnostics.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.problems.is_empty()
     }
 
-    /// Puts the mistakes into the order of the text.
+    /// Sorts the diagnostics by file and position, and removes duplicates.
     pub fn sort(&mut self) {
         self.problems.sort_by(|a, b| (&a.file, a.line, a.column).cmp(&(&b.file, b.line, b.column)));
         self.problems.dedup();
@@ -118,10 +118,10 @@ fn truncate(text: &mut String) {
     }
 }
 
-/// The bytes of a file that people write, as text.
+/// Decodes the contents of `file` as UTF-8.
 ///
 /// # Errors
-/// When they are not UTF-8: where the first wrong byte is.
+/// Returns a report that locates the first invalid byte.
 pub fn decode_utf8<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Report> {
     let to_report = |error: std::str::Utf8Error| {
         let before = &bytes[..error.valid_up_to()];
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn locates_invalid_utf8() {
-        let report = decode_utf8("rules.yaml", b"rules:\n- \xc3\xa4\xff\n").expect_err("refused");
+        let report = decode_utf8("rules.yaml", b"rules:\n- \xc3\xa4\xff\n").unwrap_err();
         assert_eq!(report.to_string(), "rules.yaml:2:4: this byte is not UTF-8 (remedy: save the file as UTF-8)");
         assert_eq!(decode_utf8("rules.yaml", "ä\n".as_bytes()), Ok("ä\n"));
     }

@@ -1,7 +1,8 @@
-//! A thread of its own for the clients of services that hand out keys and credentials.
+//! A dedicated thread for clients of services that provide keys and credentials.
 //!
-//! What such a client reads goes through buffers of libraries for HTTP and gRPC, which free them as they are. On this thread every block is
-//! wiped when it is freed. What is to be kept belongs into [`SecretBytes`](crate::sys::SecretBytes).
+//! Secrets pass through the internal buffers of the HTTP and gRPC libraries, which are freed
+//! without being cleared. On this thread the allocator zeroes every block when it is freed. Store
+//! long-lived secrets in [`SecretBytes`](crate::sys::SecretBytes).
 
 use std::future::Future;
 use std::io;
@@ -9,10 +10,11 @@ use std::io;
 use nova_alloc::enable_wipe_on_free;
 use tokio::sync::oneshot;
 
-/// Runs `work` on a thread of this name, with a runtime of its own, until it ends or the returned future is dropped.
+/// Runs `work` on a new thread called `name`, with its own runtime, until it completes or the
+/// returned future is dropped.
 ///
 /// # Errors
-/// When there is no thread or runtime to be had, or `work` has panicked.
+/// Fails if the thread or runtime cannot be created, or if `work` panics.
 pub async fn run<F>(name: &str, work: impl FnOnce() -> F + Send + 'static) -> io::Result<()>
 where
     F: Future<Output = ()>,
@@ -28,10 +30,10 @@ where
                 }
             });
         });
-        // Nobody waits for it when the future was dropped.
+        // The receiver is gone if the future was dropped.
         let _result = result_tx.send(result);
     })?;
-    result_rx.await.unwrap_or_else(|_| Err(io::Error::other("the thread has panicked")))
+    result_rx.await.unwrap_or_else(|_| Err(io::Error::other("thread panicked")))
 }
 
 #[cfg(test)]
@@ -42,7 +44,7 @@ mod tests {
 
     #[tokio::test]
     async fn ends_on_completion_panic_or_cancel() {
-        run("short", || async {}).await.expect("it ran");
+        run("short", || async {}).await.unwrap();
         let panicked = run("broken", || async { std::panic::resume_unwind(Box::new(())) }).await;
         assert!(panicked.is_err());
         let (held, released) = oneshot::channel::<()>();
@@ -50,7 +52,7 @@ mod tests {
             let _held = held;
             std::future::pending::<()>().await;
         });
-        tokio::time::timeout(Duration::from_millis(10), endless).await.expect_err("it has no end");
-        released.await.expect_err("what it held is gone");
+        tokio::time::timeout(Duration::from_millis(10), endless).await.expect_err("the work never completes");
+        released.await.expect_err("cancellation drops the work's state");
     }
 }

@@ -1,10 +1,11 @@
-//! Opens the socket of an app in the folder of its pod, for whoever may: the supervisor itself, or the broker for a supervisor that is not
-//! root.
+//! Symlink-safe access to an app's socket in its pod directory. Used by the supervisor, or by the
+//! broker on behalf of an unprivileged supervisor.
 //!
-//! The app owns that folder. In place of its socket it could put a link to the socket of another pod, or to one of the node's own programs,
-//! and whoever connects by the path would speak there in its own name. Two things keep that from happening, and either is enough: the file
-//! system of the folder follows no links, and what is opened here is looked at first and then connected to by its descriptor, which no
-//! renaming changes.
+//! The app owns that directory. It could replace its socket with a symlink to the socket of another
+//! pod or of a node service, and a process that connected by path would then reach that socket with
+//! its own credentials. Two independent defenses prevent this: the directory's file system is
+//! mounted `nosymfollow`, and the socket is opened with `O_PATH`, checked, and then connected to
+//! through that descriptor, which a rename cannot redirect.
 
 use std::ffi::c_long;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -24,33 +25,32 @@ const TMPFS_MAGIC: c_long = 0x0102_1994;
 /// `ST_NOSYMFOLLOW` of `linux/statfs.h`.
 const ST_NOSYMFOLLOW: c_long = 0x2000;
 
-/// The folder of a pod's sockets. It is not kept: an open descriptor would outlive the pod, and hold its file system.
+/// Opens a pod's socket directory. Do not cache the descriptor: it would outlive the pod and pin
+/// its file system.
 ///
 /// # Errors
-/// [`Refusal::Absent`] if there is none.
+/// Returns [`BrokerError::Absent`] if the directory does not exist.
 pub fn open_dir(root: &Path, pod: &PodUid) -> Result<OwnedFd, BrokerError> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     open(root.join(pod.as_str()), flags, Mode::empty()).map_err(to_broker_error)
 }
 
-/// Whether the folder is on a file system as the carrier makes them: in memory, and nobody on this node follows a link in it.
+/// Returns `true` if `dir` is on a `nosymfollow` tmpfs, as the CSI driver creates them.
 #[must_use]
 pub fn is_csi_volume(dir: BorrowedFd<'_>) -> bool {
     fstatfs(dir).is_ok_and(|stat| stat.f_type == TMPFS_MAGIC && stat.f_flags & ST_NOSYMFOLLOW != 0)
 }
 
-/// Connects to a socket on which an app is called, in this folder: [`find_in`] and [`connect_to`].
-///
-/// # Errors
-/// Why there is no connection.
+/// Connects to an app's socket in `dir`. Equivalent to [`find_in`] followed by [`connect_to`].
 pub fn connect_in(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<OwnedFd, BrokerError> {
     connect_to(find_in(dir, file)?.as_fd())
 }
 
-/// Finds a socket on which an app is called, in this folder. What was found stays the same, whatever the app does with the name.
+/// Opens an `O_PATH` descriptor for an app's socket in `dir`. It refers to the same inode even if
+/// the app replaces the path.
 ///
 /// # Errors
-/// Why there is none.
+/// Fails if `file` is missing, a symlink, not a socket, or reserved for egress.
 pub fn find_in(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<OwnedFd, BrokerError> {
     if file.is_egress() {
         return Err(BrokerError::Forbidden);
@@ -63,11 +63,10 @@ pub fn find_in(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<OwnedFd, Broker
     if kind == FileType::Socket { Ok(path_fd) } else { Err(BrokerError::NotASocket) }
 }
 
-/// Connects to a socket that was found. It never waits: an app whose queue is full is [`Refusal::Overloaded`]. The connection does not
-/// block.
+/// Connects to a socket returned by [`find_in`] and returns a non-blocking stream.
 ///
 /// # Errors
-/// Why there is no connection.
+/// Never waits: returns [`BrokerError::Overloaded`] if the app's backlog is full.
 pub fn connect_to(path_fd: BorrowedFd<'_>) -> Result<OwnedFd, BrokerError> {
     let socket = unix_socket(SocketType::STREAM).map_err(to_broker_error)?;
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", path_fd.as_raw_fd())).map_err(to_broker_error)?;
@@ -78,15 +77,15 @@ pub fn connect_to(path_fd: BorrowedFd<'_>) -> Result<OwnedFd, BrokerError> {
 fn to_broker_error(error: Errno) -> BrokerError {
     match error {
         Errno::NOENT | Errno::CONNREFUSED => BrokerError::Absent,
-        // What is mounted over the socket leads elsewhere as well.
+        // A mount over the socket redirects it just as a symlink does.
         Errno::LOOP | Errno::XDEV => BrokerError::Symlink,
         Errno::PROTOTYPE => BrokerError::NotASocket,
         Errno::ACCESS | Errno::PERM => BrokerError::Denied,
         Errno::NOTDIR => BrokerError::UnmanagedDir,
-        // Our own lack is over in a moment as well, and says nothing about the app.
+        // Our own resource exhaustion is also transient, and does not mean that the app is absent.
         other if is_resource_exhausted(&other.into()) => BrokerError::Overloaded,
         other => {
-            tracing::debug!(error = %other, "a socket of an app cannot be opened");
+            tracing::debug!(error = %other, "failed to open an app's socket");
             BrokerError::Failed
         }
     }
@@ -110,9 +109,9 @@ mod tests {
 
     impl Pod {
         fn new() -> Self {
-            let root = tempfile::tempdir().expect("a folder");
-            std::fs::create_dir(root.path().join("pod-a")).expect("made");
-            let dir = open_dir(root.path(), &PodUid::new("pod-a").expect("a uid")).expect("opened");
+            let root = tempfile::tempdir().unwrap();
+            std::fs::create_dir(root.path().join("pod-a")).unwrap();
+            let dir = open_dir(root.path(), &PodUid::new("pod-a").unwrap()).unwrap();
             Self { root, dir }
         }
 
@@ -121,26 +120,26 @@ mod tests {
         }
 
         fn open(&self, name: &str) -> Result<OwnedFd, BrokerError> {
-            connect_in(self.dir.as_fd(), &SocketFile::new(name).expect("a name"))
+            connect_in(self.dir.as_fd(), &SocketFile::new(name).unwrap())
         }
     }
 
     #[test]
     fn connects_only_to_stream_sockets() {
         let pod = Pod::new();
-        assert_eq!(pod.open("app.sock").err(), Some(BrokerError::Absent), "not there yet");
-        let listener = UnixListener::bind(pod.path("app.sock")).expect("bound");
-        let mut connection = UnixStream::from(pod.open("app.sock").expect("opened"));
-        connection.write_all(b"hello").expect("written");
+        assert_eq!(pod.open("app.sock").err(), Some(BrokerError::Absent), "not bound yet");
+        let listener = UnixListener::bind(pod.path("app.sock")).unwrap();
+        let mut connection = UnixStream::from(pod.open("app.sock").unwrap());
+        connection.write_all(b"hello").unwrap();
         let mut received = [0; 5];
-        listener.accept().expect("a connection").0.read_exact(&mut received).expect("read");
+        listener.accept().unwrap().0.read_exact(&mut received).unwrap();
         assert_eq!(&received, b"hello");
 
-        symlink(pod.path("app.sock"), pod.path("link")).expect("made");
-        symlink("app.sock", pod.path("near")).expect("made");
-        File::create(pod.path("file")).expect("made");
-        std::fs::create_dir(pod.path("dir")).expect("made");
-        let _datagrams = UnixDatagram::bind(pod.path("datagrams")).expect("bound");
+        symlink(pod.path("app.sock"), pod.path("link")).unwrap();
+        symlink("app.sock", pod.path("near")).unwrap();
+        File::create(pod.path("file")).unwrap();
+        std::fs::create_dir(pod.path("dir")).unwrap();
+        let _datagrams = UnixDatagram::bind(pod.path("datagrams")).unwrap();
         for (name, expected) in [
             ("link", BrokerError::Symlink),
             ("near", BrokerError::Symlink),
@@ -151,22 +150,26 @@ mod tests {
             assert_eq!(pod.open(name).err(), Some(expected), "{name}");
         }
         drop(listener);
-        assert_eq!(pod.open("app.sock").err(), Some(BrokerError::Absent), "left over by an app that has ended");
+        assert_eq!(pod.open("app.sock").err(), Some(BrokerError::Absent), "stale socket of an app that has exited");
     }
 
     #[test]
     fn rejects_egress_socket() {
         let pod = Pod::new();
-        let _listener = UnixListener::bind(pod.path("mesh.sock")).expect("bound");
-        assert_eq!(pod.open("mesh.sock").err(), Some(BrokerError::Forbidden), "the caller would be taken for the app");
+        let _listener = UnixListener::bind(pod.path("mesh.sock")).unwrap();
+        assert_eq!(
+            pod.open("mesh.sock").err(),
+            Some(BrokerError::Forbidden),
+            "the caller would gain the app's identity"
+        );
     }
 
     #[test]
     fn reports_full_backlog_as_overloaded() {
         let pod = Pod::new();
-        let listener = Socket::new(Domain::UNIX, Type::STREAM, None).expect("a socket");
-        listener.bind(&SockAddr::unix(pod.path("app.sock")).expect("short")).expect("bound");
-        listener.listen(1).expect("listens");
+        let listener = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
+        listener.bind(&SockAddr::unix(pod.path("app.sock")).unwrap()).unwrap();
+        listener.listen(1).unwrap();
         let queued: Vec<_> = std::iter::from_fn(|| pod.open("app.sock").ok()).take(100).collect();
         assert!((1..100).contains(&queued.len()), "{}", queued.len());
         assert_eq!(pod.open("app.sock").err(), Some(BrokerError::Overloaded));
@@ -176,8 +179,8 @@ mod tests {
     fn rejects_unmanaged_directories() {
         let pod = Pod::new();
         assert!(!is_csi_volume(pod.dir.as_fd()));
-        symlink("pod-a", pod.root.path().join("pod-b")).expect("made");
-        let other = open_dir(pod.root.path(), &PodUid::new("pod-b").expect("a uid"));
-        assert_eq!(other.err(), Some(BrokerError::UnmanagedDir), "the folder of a pod is no link");
+        symlink("pod-a", pod.root.path().join("pod-b")).unwrap();
+        let other = open_dir(pod.root.path(), &PodUid::new("pod-b").unwrap());
+        assert_eq!(other.err(), Some(BrokerError::UnmanagedDir), "a pod directory must not be a symlink");
     }
 }

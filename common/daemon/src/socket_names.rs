@@ -1,19 +1,24 @@
-//! Clients that call on a Unix socket over HTTP/2 and are told no host name the socket instead: some libraries of gRPC write its path as
-//! `:authority`, with `/` or `%2F`. The library behind resets such a stream before anybody could say why, so the name is made one that it
-//! accepts and that is no host's: `/run/mesh.sock` becomes `=run=mesh.sock`.
+//! Rewrites socket paths in the HTTP/2 `:authority` header, in place.
 //!
-//! Go, and so the kubelet, writes such names in Huffman code. A server that is all that its socket can mean takes [`SocketNames::any`], which
-//! makes every authority a host without reading it.
+//! When they are given no host name, some gRPC libraries send the Unix socket's path as
+//! `:authority`, with `/` or `%2F`. The h2 crate resets such a stream before an error can be
+//! reported, so the value is rewritten to one that h2 accepts and that cannot be a host name:
+//! `/run/mesh.sock` becomes `=run=mesh.sock`.
 //!
-//! Sans-io: [`SocketNames`] is shown what comes from the client and changes single bytes of it. A header block keeps its length, and so does
-//! each field of it, so what both ends remember of it (RFC 7541, section 2.3.2) stays the same size. Values in Huffman code are left alone:
-//! the libraries that write paths write them plainly.
+//! Go clients, including the kubelet, Huffman-encode the value. A server that ignores the authority
+//! can use [`AuthorityRewriter::rewrite_all`], which replaces every authority with a valid host
+//! without decoding it.
+//!
+//! [`AuthorityRewriter`] is sans-io and only substitutes individual bytes. Header blocks and their
+//! fields keep their length, so the HPACK dynamic tables of both peers (RFC 7541, section 2.3.2)
+//! stay the same size. In the default mode, Huffman-encoded values are left unchanged; the
+//! libraries that this mode targets send paths unencoded.
 
-/// Stands for what no authority may have. No host has it.
+/// Replaces bytes that are invalid in an authority. It never occurs in a host name.
 const REPLACEMENT: u8 = b'=';
-/// What the name of a host may be made of, for [`SocketNames::any`].
+/// The byte that [`AuthorityRewriter::rewrite_all`] fills authorities with.
 const HOST_FILLER: u8 = b'x';
-/// Says in the length of a text that it is in Huffman code.
+/// The flag in a string's length prefix that marks Huffman encoding (RFC 7541, section 5.2).
 const HUFFMAN_FLAG: u8 = 0x80;
 
 const PREFACE_LEN: usize = 24;
@@ -22,63 +27,65 @@ const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
-/// Length of what a HEADERS frame with that flag begins with.
+/// Length of the priority fields that precede the header block when the `PRIORITY` flag is set.
 const PRIORITY_LEN: usize = 5;
 const AUTHORITY: &[u8] = b":authority";
-/// The same in the table that every HTTP/2 client knows.
+/// Index of `:authority` in the HPACK static table.
 const AUTHORITY_INDEX: usize = 1;
 
-/// Whether an authority, as it came over a Unix socket, names that socket instead of a host.
+/// Returns `true` if an authority received over a Unix socket refers to that socket rather than to
+/// a host.
 #[must_use]
 pub fn is_socket_authority(authority: &[u8]) -> bool {
-    // With the port of their URL, if that has one.
+    // Clients append the port from their URL, if it has one.
     let host = authority.split(|byte| *byte == b':').next().unwrap_or_default();
     host.eq_ignore_ascii_case(b"localhost") || authority.iter().any(|byte| matches!(*byte, REPLACEMENT | b'/' | b'%'))
 }
 
-/// Follows what one client sends.
+/// An incremental parser and rewriter for the bytes that one HTTP/2 client sends.
 #[derive(Debug)]
 pub struct AuthorityRewriter {
     frame_header: [u8; FRAME_HEADER_LEN],
     filled: usize,
-    /// Bytes that are no header block, before the next ones that are.
+    /// Bytes to pass through before the next header block bytes or frame header.
     skip: usize,
-    /// Bytes of a header block that follow then.
+    /// Header block bytes remaining in the current frame.
     block: usize,
-    /// Bytes of padding after them.
+    /// Padding bytes that follow the header block.
     padding: usize,
-    /// The next byte says how long the padding is.
+    /// Whether the next byte is the Pad Length field.
     is_padded: bool,
     state: HpackState,
-    /// Every authority is made a host.
+    /// Whether to replace every authority, not only socket paths.
     replace_all: bool,
 }
 
-/// A place in a header block.
+/// The position of the HPACK decoder within a header block.
 #[derive(Debug, Clone, Copy)]
 enum HpackState {
-    /// Before a field.
+    /// At the start of a field.
     Field,
-    /// In the index of a field; one that has a text of its own `is_literal`.
+    /// Inside a field's index. If `is_literal` is set, a string follows.
     Index { partial: PartialInt, is_literal: bool },
-    /// Before a text.
+    /// At the start of a string literal.
     StringStart(StringKind),
-    /// In the length of a text.
+    /// Inside a string's length prefix.
     Length { partial: PartialInt, kind: StringKind, is_plain: bool },
-    /// In a text.
+    /// Inside a string's data.
     StringData { remaining: usize, kind: StringKind, is_plain: bool },
 }
 
-/// What a text is.
+/// The role of a string literal in a header field.
 #[derive(Debug, Clone, Copy)]
 enum StringKind {
-    /// A name, of which so many bytes are those of [`AUTHORITY`]; `None`: it is another one.
+    /// A field name. Holds the number of bytes that match [`AUTHORITY`] so far, or `None` after a
+    /// mismatch.
     Name(Option<usize>),
-    /// The value of an authority, or of something else.
+    /// A field value.
     Value { is_authority: bool },
 }
 
-/// A number of which more bytes follow.
+/// A partially decoded HPACK integer (RFC 7541, section 5.1).
 #[derive(Debug, Clone, Copy)]
 struct PartialInt {
     value: usize,
@@ -88,18 +95,27 @@ struct PartialInt {
 impl Default for AuthorityRewriter {
     fn default() -> Self {
         let frame_header = [0; FRAME_HEADER_LEN];
-        Self { frame_header, filled: 0, skip: PREFACE_LEN, block: 0, padding: 0, is_padded: false, state: HpackState::Field, replace_all: false }
+        Self {
+            frame_header,
+            filled: 0,
+            skip: PREFACE_LEN,
+            block: 0,
+            padding: 0,
+            is_padded: false,
+            state: HpackState::Field,
+            replace_all: false,
+        }
     }
 }
 
 impl AuthorityRewriter {
-    /// For a server that does not care which host its clients name.
+    /// Creates a rewriter that replaces every authority, for servers that ignore it.
     #[must_use]
     pub fn rewrite_all() -> Self {
         Self { replace_all: true, ..Self::default() }
     }
 
-    /// Takes the next bytes, however they are cut.
+    /// Rewrites the next chunk of client data in place. Chunks may be split at any byte.
     pub fn rewrite(&mut self, mut bytes: &mut [u8]) {
         while !bytes.is_empty() {
             let consumed = if self.is_padded {
@@ -130,7 +146,7 @@ impl AuthorityRewriter {
         }
     }
 
-    /// The head of a frame is whole.
+    /// Processes a complete frame header.
     fn start_frame(&mut self) {
         let [high, middle, low, kind, flags, ..] = self.frame_header;
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
@@ -148,7 +164,7 @@ impl AuthorityRewriter {
         }
     }
 
-    /// What is more padding than there is room for is an error that the library finds.
+    /// Excessive padding is clamped here; h2 reports it as a protocol error.
     fn set_padding(&mut self, padding: usize) {
         self.is_padded = false;
         self.padding = padding.min(self.block);
@@ -160,11 +176,12 @@ impl AuthorityRewriter {
 }
 
 impl HpackState {
-    /// The place after this byte, which is changed if it is one that no authority may have.
+    /// Consumes `byte`, rewriting it if necessary, and returns the next state.
     fn next(self, byte: &mut u8, replace_all: bool) -> Self {
         match self {
             Self::Field => {
-                // RFC 7541, section 6: an indexed field, a literal that is remembered, a new size of the table, other literals.
+                // RFC 7541, section 6: indexed field, literal with incremental indexing, table size
+                // update, other literals.
                 let (bits, is_literal) = match *byte {
                     0x80.. => (7, false),
                     0x40.. => (6, true),
@@ -182,7 +199,8 @@ impl HpackState {
             },
             Self::StringStart(kind) => {
                 if replace_all && kind.is_authority() {
-                    // Its letters are about to be plain ones. What is remembered of it is shorter then, which does no harm.
+                    // The value is about to be replaced with unencoded bytes. Its dynamic table
+                    // entry shrinks, which is harmless.
                     *byte &= !HUFFMAN_FLAG;
                 }
                 let is_plain = *byte & HUFFMAN_FLAG == 0;
@@ -216,7 +234,9 @@ impl HpackState {
     fn in_string(remaining: usize, kind: StringKind, is_plain: bool) -> Self {
         match kind {
             _ if remaining > 0 => Self::StringData { remaining, kind, is_plain },
-            StringKind::Name(matched) => Self::StringStart(StringKind::Value { is_authority: matched == Some(AUTHORITY.len()) }),
+            StringKind::Name(matched) => {
+                Self::StringStart(StringKind::Value { is_authority: matched == Some(AUTHORITY.len()) })
+            }
             StringKind::Value { .. } => Self::Field,
         }
     }
@@ -229,7 +249,9 @@ impl StringKind {
 
     fn consume(self, byte: &mut u8) -> Self {
         match self {
-            Self::Name(matched) => Self::Name(matched.filter(|index| AUTHORITY.get(*index) == Some(&*byte)).map(|index| index + 1)),
+            Self::Name(matched) => {
+                Self::Name(matched.filter(|index| AUTHORITY.get(*index) == Some(&*byte)).map(|index| index + 1))
+            }
             Self::Value { is_authority } => {
                 if is_authority && matches!(*byte, b'/' | b'%') {
                     *byte = REPLACEMENT;
@@ -241,14 +263,15 @@ impl StringKind {
 }
 
 impl PartialInt {
-    /// The number that the last `bits` of this byte are, or begin.
+    /// Decodes an integer with a `bits`-bit prefix. Returns `Err` with the partial state if more
+    /// bytes follow.
     fn from_prefix(byte: u8, bits: u32) -> Result<usize, Self> {
         let prefix_max = (1 << bits) - 1;
         let value = usize::from(byte) & prefix_max;
         if value < prefix_max { Ok(value) } else { Err(Self { value, shift: 0 }) }
     }
 
-    /// A number that is too large is an error that the library finds.
+    /// Consumes a continuation byte. Overflow is tolerated here; h2 reports it as an error.
     fn push(self, byte: u8) -> Result<usize, Self> {
         let bits = usize::from(byte & 0x7f).checked_shl(self.shift).unwrap_or(0);
         let value = self.value.saturating_add(bits);
@@ -261,15 +284,15 @@ mod tests {
     use super::*;
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
-        let length = u8::try_from(payload.len()).expect("short");
+        let length = u8::try_from(payload.len()).unwrap();
         [&[0, 0, length, kind, flags, 0, 0, 0, 1][..], payload].concat()
     }
 
     fn text(text: &str) -> Vec<u8> {
-        [&[u8::try_from(text.len()).expect("short")][..], text.as_bytes()].concat()
+        [&[u8::try_from(text.len()).unwrap()][..], text.as_bytes()].concat()
     }
 
-    /// All that a client sends, in pieces of every length; the same changes must come of each.
+    /// Rewrites `frames` with every possible chunk size and asserts that all results are equal.
     fn rewrite_frames(frames: &[Vec<u8>]) -> String {
         let sent = [&[b'/'; PREFACE_LEN][..], &frames.concat()].concat();
         let results = (1..=sent.len()).map(|length| {
@@ -284,7 +307,8 @@ mod tests {
 
     #[test]
     fn rewrites_only_authority_paths() {
-        // Path with `/`, a name in words as the library of C writes it, and the same from the table.
+        // `:authority` as a literal name, as the gRPC C library sends it, and as an index into the
+        // static table.
         let named = [&[0x84, 0x40][..], &text(":authority"), &text("%2Frun%2Fmesh.sock")].concat();
         let indexed = [&[0x41][..], &text("/run/mesh.sock"), &[0x04], &text("/a/b%20c")].concat();
         let other = [&[0x00][..], &text(":authoritx"), &text("/x"), &[0x00], &text(":author"), &text("/y")].concat();
@@ -303,7 +327,7 @@ mod tests {
             [frame(HEADERS, PADDED | PRIORITY, &padded), frame(CONTINUATION, 4, &value[6..]), frame(6, 0, b"/")];
         let output = rewrite_frames(&frames);
         assert!(output.contains("=run") && output.contains("=mesh.sock"), "{output}");
-        assert_eq!(output.matches('/').count(), 4, "padding and pings are as they were: {output}");
+        assert_eq!(output.matches('/').count(), 4, "padding and PING frames must be unchanged: {output}");
     }
 
     #[test]

@@ -1,13 +1,20 @@
-//! "Did you mean": the known word that a mistyped one is closest to.
+//! "Did you mean" suggestions for misspelled names.
 
-/// The known word that a mistyped one is closest to, if any is close.
+/// Returns the entry of `known` that is closest to `word`, if it is within one to three edits
+/// (depending on the word's length).
 #[must_use]
 pub fn nearest<'k>(word: &str, known: &[&'k str]) -> Option<&'k str> {
     let limit = (word.chars().count() / 3).clamp(1, 3);
-    known.iter().map(|candidate| (edit_distance(word, candidate), *candidate)).filter(|(edits, _)| *edits <= limit).min().map(|(_, candidate)| candidate)
+    known
+        .iter()
+        .map(|candidate| (edit_distance(word, candidate), *candidate))
+        .filter(|(edits, _)| *edits <= limit)
+        .min()
+        .map(|(_, candidate)| candidate)
 }
 
-/// Edits (insert, remove, replace, swap neighbours) between two words.
+/// Returns the optimal string alignment distance: insertions, deletions, substitutions and adjacent
+/// transpositions.
 fn edit_distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut two_rows_back: Vec<usize> = Vec::new();

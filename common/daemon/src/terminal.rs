@@ -1,5 +1,7 @@
-//! What commands say to people: tables with lines on a terminal, plain columns in a pipe, and nothing that could drive a terminal;
-//! and how they end.
+//! Output and exit codes for command-line tools.
+//!
+//! Tables have borders on a terminal and plain columns in a pipe. Control characters are stripped
+//! from their cells.
 
 use std::io::{ErrorKind, IsTerminal, Write, stdout};
 use std::process::ExitCode;
@@ -7,22 +9,22 @@ use std::process::ExitCode;
 use comfy_table::{ContentArrangement, Table, presets};
 use thiserror::Error;
 
-/// What the help of every command ends with.
+/// The footer of every command's help text.
 pub const EXIT_CODES: &str = "Exit codes: 0 ok, 1 failure (also: not ready), 2 bad input";
 
-/// What went wrong with a command.
+/// The failure of a command.
 #[derive(Debug, Error)]
 pub enum CliError {
-    /// The command line, a file or a question is wrong: the operator can correct it.
+    /// The arguments, an input file or the request are invalid.
     #[error("{0}")]
     BadInput(String),
-    /// It could not be done.
+    /// The operation failed.
     #[error("{0}")]
     Failure(String),
 }
 
 impl CliError {
-    /// The exit code for it. clap uses the same number for a command line that is wrong.
+    /// Returns the exit code: 2 for bad input (matching clap's usage errors), otherwise 1.
     #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         match self {
@@ -32,10 +34,7 @@ impl CliError {
     }
 }
 
-/// Writes to standard output. A reader that has seen enough (`| head`) is no failure.
-///
-/// # Errors
-/// When it cannot be written.
+/// Writes `text` to stdout. A broken pipe, as with `| head`, is not an error.
 pub fn print(text: &str) -> Result<(), CliError> {
     let mut out = stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -46,7 +45,7 @@ pub fn print(text: &str) -> Result<(), CliError> {
     }
 }
 
-/// A table as text, with a newline at the end; a sentence instead when it has no rows.
+/// Renders a table with a trailing newline, or `when_empty` if there are no rows.
 #[must_use]
 pub fn table<const N: usize>(header: [&str; N], rows: Vec<[String; N]>, when_empty: &str) -> String {
     if rows.is_empty() {
@@ -62,7 +61,8 @@ pub fn table<const N: usize>(header: [&str; N], rows: Vec<[String; N]>, when_emp
     lines.fold(String::new(), |text, line| text + &line + "\n")
 }
 
-/// Text that comes from a guest or a caller must not move the cursor or colour the operator's terminal.
+/// Sanitizes a table cell so that text from a guest or client cannot inject terminal escape
+/// sequences. An empty cell becomes `-`.
 #[must_use]
 pub fn cell(text: impl AsRef<str>) -> String {
     let text = text.as_ref();

@@ -1,6 +1,7 @@
-//! Tokio's Unix stream and listener, with the protection of [`Socket`] against descriptors that a peer passes.
+//! Wrappers for Tokio's Unix stream and listener that add [`Socket`]'s protection against passed
+//! descriptors.
 //!
-//! Daemons use these for every Unix socket, accepted or dialled.
+//! Daemons use these for every Unix socket, whether accepted or connected.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -18,13 +19,10 @@ use crate::sys::{self, Socket};
 
 /// The kernel lowers this to `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
-/// The largest read from an exposed socket, whose buffer has to be initialised first.
+/// Maximum read size on an exposed socket, where the buffer must be initialized first.
 const MAX_PEEK: usize = 64 * 1024;
 
 /// Creates a listening stream socket at `path`. Does not need a runtime.
-///
-/// # Errors
-/// Those of bind(2) and listen(2).
 pub fn listen(path: &Path) -> io::Result<Socket> {
     let socket = sys::unix_socket(SocketType::STREAM)?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
@@ -37,34 +35,22 @@ pub fn listen(path: &Path) -> io::Result<Socket> {
 pub struct UnixListener(AsyncFd<Socket>);
 
 impl UnixListener {
-    /// Listens at `path`.
-    ///
-    /// # Errors
-    /// Those of [`listen`] and [`UnixListener::new`].
+    /// Binds a listener to `path` and registers it with the current runtime.
     pub fn bind(path: impl AsRef<Path>) -> io::Result<Self> {
         Self::new(listen(path.as_ref())?)
     }
 
     /// Registers a non-blocking listening socket with the current runtime.
-    ///
-    /// # Errors
-    /// Those of epoll_ctl(2).
     pub fn new(socket: Socket) -> io::Result<Self> {
         socket.register().map(Self)
     }
 
-    /// Accepts a connection for the current runtime.
-    ///
-    /// # Errors
-    /// Those of accept(2) and epoll_ctl(2).
+    /// Accepts a connection and registers it with the current runtime.
     pub async fn accept(&self) -> io::Result<UnixStream> {
         UnixStream::new(self.accept_socket().await?)
     }
 
     /// Accepts a connection without registering it, so that it can move to another runtime.
-    ///
-    /// # Errors
-    /// Those of accept(2).
     pub async fn accept_socket(&self) -> io::Result<Socket> {
         poll_fn(|cx| self.poll_accept(cx)).await
     }
@@ -80,7 +66,7 @@ impl UnixListener {
     }
 }
 
-/// A connected stream socket: AF_UNIX, or AF_VSOCK, which takes the same calls.
+/// A connected stream socket: `AF_UNIX`, or `AF_VSOCK`, which supports the same syscalls.
 ///
 /// Reads fail with [`io::ErrorKind::InvalidData`] once the peer has passed a descriptor.
 #[derive(Debug)]
@@ -94,7 +80,7 @@ impl UnixStream {
     /// Connects to the socket at `path`.
     ///
     /// # Errors
-    /// Those of connect(2), including EAGAIN when the listener's backlog is full.
+    /// Returns errors from connect(2), including `EAGAIN` when the listener's backlog is full.
     pub async fn connect(path: impl AsRef<Path>) -> io::Result<Self> {
         let socket = sys::unix_socket(SocketType::STREAM)?;
         rustix::net::connect(&socket, &SocketAddrUnix::new(path.as_ref())?)?;
@@ -102,19 +88,13 @@ impl UnixStream {
     }
 
     /// Registers a connected non-blocking socket with the current runtime.
-    ///
-    /// # Errors
-    /// Those of epoll_ctl(2).
     pub fn new(socket: Socket) -> io::Result<Self> {
         let is_exposed = socket.is_exposed();
         let inner = tokio::net::UnixStream::from_std(OwnedFd::from(socket).into())?;
         Ok(Self { inner: Some(inner), is_exposed })
     }
 
-    /// Returns the peer's `SO_PEERCRED`.
-    ///
-    /// # Errors
-    /// Those of getsockopt(2).
+    /// Returns the peer's credentials (`SO_PEERCRED`).
     pub fn peer_cred(&self) -> io::Result<UCred> {
         self.inner().peer_cred()
     }
@@ -124,10 +104,11 @@ impl UnixStream {
         self.inner().poll_write_ready(cx)
     }
 
-    /// Runs `write`, a non-blocking write to this socket, and clears the write readiness if it would block.
+    /// Runs `write`, a non-blocking write to this socket, and clears the write readiness if it
+    /// would block.
     ///
     /// # Errors
-    /// Those of `write`, and [`io::ErrorKind::WouldBlock`] when the socket is not ready.
+    /// Returns errors from `write`, or [`io::ErrorKind::WouldBlock`] if the socket is not ready.
     pub fn try_write_with<T>(&self, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         self.inner().try_io(Interest::WRITABLE, write)
     }

@@ -1,15 +1,17 @@
-//! Signs of life for the service manager, as sd_notify(3) has them. A process that hangs keeps its sockets, and the kernel goes on giving it
-//! callers. Only its end sends them elsewhere.
+//! Watchdog keep-alives for the service manager, as specified by sd_notify(3).
+//!
+//! A hung process keeps its sockets open, and the kernel keeps routing connections to it. They only
+//! fail over once it is killed.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 use std::{env, io};
 
-/// Signs within the time after which the service manager ends the process.
+/// Number of keep-alives sent per watchdog timeout.
 const PINGS_PER_TIMEOUT: u32 = 4;
 
-/// A service manager that waits for signs of life.
+/// A connection to the service manager's watchdog.
 pub struct Watchdog {
     socket: UnixDatagram,
     manager: SocketAddr,
@@ -17,10 +19,11 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// The one that `NOTIFY_SOCKET` and `WATCHDOG_USEC` name; none if nobody watches this process.
+    /// Creates a watchdog from `NOTIFY_SOCKET` and `WATCHDOG_USEC`, or returns `None` if none is
+    /// enabled for this process.
     ///
     /// # Errors
-    /// When these variables cannot be used.
+    /// Fails if either variable is invalid.
     pub fn from_environment() -> io::Result<Option<Self>> {
         let (Ok(name), Ok(micros)) = (env::var("NOTIFY_SOCKET"), env::var("WATCHDOG_USEC")) else { return Ok(None) };
         if env::var("WATCHDOG_PID").is_ok_and(|pid| pid.parse() != Ok(std::process::id())) {
@@ -36,10 +39,11 @@ impl Watchdog {
         Ok(Some(Self { socket, manager, interval }))
     }
 
-    /// Gives one sign, and waits until the next is due.
+    /// Sends one keep-alive and sleeps until the next is due.
     pub async fn feed(&self) {
         if let Err(error) = self.socket.send_to_addr(b"WATCHDOG=1", &self.manager) {
-            tracing::warn!(%error, "the service manager takes no sign of life, and may end this process; look at NOTIFY_SOCKET");
+            tracing::warn!(%error, "failed to send watchdog keep-alive, so the service manager may kill this process; check \
+                 NOTIFY_SOCKET");
         }
         tokio::time::sleep(self.interval).await;
     }

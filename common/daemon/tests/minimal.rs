@@ -1,4 +1,4 @@
-//! The example is a daemon that works: everything that the crate gives, seen from outside.
+//! End-to-end test of the `minimal` example daemon, which exercises the crate's public API.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,9 +11,9 @@ use nix::unistd::Pid;
 const CONFIG: &str = "[words]\nfile = \"words\"\n[audit]\nfile = \"log\"\n[admin]\nsocket = \"sock\"\n";
 
 fn minimal(args: &[&str]) -> Command {
-    // Beside the folder of this test's own program.
-    let test_binary = std::env::current_exe().expect("a path");
-    let program: PathBuf = test_binary.parent().and_then(Path::parent).expect("a folder").join("examples/minimal");
+    // Cargo builds examples into a sibling of the test binary's directory.
+    let test_binary = std::env::current_exe().unwrap();
+    let program: PathBuf = test_binary.parent().and_then(Path::parent).unwrap().join("examples/minimal");
     let mut command = Command::new(program);
     command.args(args);
     command
@@ -25,36 +25,36 @@ fn combined_output(output: &Output) -> String {
 
 #[test]
 fn runs_minimal_example_end_to_end() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name).display().to_string();
     let (config, socket) = (path_of("config.toml"), path_of("sock"));
-    fs::write(&config, CONFIG.replace("words]", "wrods]").replace("\"log\"", "7")).expect("written");
-    let checked = minimal(&["check", "--config", &config]).output().expect("it runs");
+    fs::write(&config, CONFIG.replace("words]", "wrods]").replace("\"log\"", "7")).unwrap();
+    let checked = minimal(&["check", "--config", &config]).output().unwrap();
     assert_eq!(checked.status.code(), Some(2));
-    for diagnostic in ["did you mean words?", "words: is missing", "4:8: audit.file: 7 is not a text"] {
+    for diagnostic in ["did you mean words?", "words: is missing", "4:8: audit.file: 7 is not a string"] {
         assert!(combined_output(&checked).contains(diagnostic), "{diagnostic}: {}", combined_output(&checked));
     }
-    fs::write(&config, CONFIG).expect("written");
-    fs::write(path_of("words"), "hello\n").expect("written");
-    let mut daemon = minimal(&["run", "--config", &config]).spawn().expect("it runs");
-    let query = |word: &str| minimal(&["ask", "--socket", &socket, word]).output().expect("it runs");
-    wait_until("it answers", || query("hello").status.success());
+    fs::write(&config, CONFIG).unwrap();
+    fs::write(path_of("words"), "hello\n").unwrap();
+    let mut daemon = minimal(&["run", "--config", &config]).spawn().unwrap();
+    let query = |word: &str| minimal(&["ask", "--socket", &socket, word]).output().unwrap();
+    wait_until("daemon responds", || query("hello").status.success());
     let denied = query("goodbye");
-    assert!(combined_output(&denied).contains("add it to the file of words"), "{}", combined_output(&denied));
-    fs::write(path_of("words"), "goodbye\n").expect("written");
-    wait_until("the file is followed", || query("goodbye").status.success());
-    let ready = minimal(&["ready", "--json", "--socket", &socket]).output().expect("it runs");
+    assert!(combined_output(&denied).contains("add it to the allowlist file"), "{}", combined_output(&denied));
+    fs::write(path_of("words"), "goodbye\n").unwrap();
+    wait_until("allowlist is reloaded", || query("goodbye").status.success());
+    let ready = minimal(&["ready", "--json", "--socket", &socket]).output().unwrap();
     assert!(combined_output(&ready).contains("\"ready\":true"), "{}", combined_output(&ready));
-    kill(Pid::from_raw(daemon.id().try_into().expect("a pid")), Signal::SIGTERM).expect("it runs");
-    assert!(daemon.wait().expect("it ends").success());
-    let log = fs::read_to_string(path_of("log")).expect("a log");
+    kill(Pid::from_raw(daemon.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
+    assert!(daemon.wait().unwrap().success());
+    let log = fs::read_to_string(path_of("log")).unwrap();
     assert!(log.contains("{\"allowed\":false,\"word\":\"goodbye\"}\n") && !Path::new(&socket).exists(), "{log}");
 }
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
-        assert!(Instant::now() < deadline, "not in time: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -1,11 +1,11 @@
-//! Checks that hold between the endpoints of a table.
+//! Consistency checks across the endpoints of a table.
 
 use std::collections::BTreeMap;
 
 use super::{Backend, Placement, Port, Table};
 use crate::yaml::Reader;
 
-/// Notes what two endpoints may not share.
+/// Reports conflicts between endpoints.
 pub(super) fn table(reader: &mut Reader<'_>, table: &Table) {
     check_unique(reader, table, "pod_uid", |placement| Some(placement.endpoint.pod_uid.to_string()));
     check_unique(reader, table, "workload_ip", |placement| Some(placement.endpoint.ip.to_string()));
@@ -18,15 +18,15 @@ pub(super) fn table(reader: &mut Reader<'_>, table: &Table) {
     reader.subject = String::new();
 }
 
-/// An address belongs to one endpoint, whichever of its two it is.
+/// Checks that no additional address belongs to another endpoint, as either of its two addresses.
 fn check_unique_other_ips(reader: &mut Reader<'_>, table: &Table) {
     for placement in &table.endpoints {
         let Some(ip) = placement.endpoint.other_ip else { continue };
         let others = table.endpoints.iter().filter(|other| other.endpoint.pod_uid != placement.endpoint.pod_uid);
         if let Some(owner) = others.into_iter().find(|other| other.endpoint.ips().any(|other| other == ip)) {
             let (first, line) = (&owner.endpoint.workload.id, owner.position.line);
-            let message = format!("the address {ip} of additional_ips is already used by {first} (line {line})");
-            fail(reader, placement, message, "give it an address of its own");
+            let message = format!("the address {ip} in additional_ips is already used by {first} (line {line})");
+            fail(reader, placement, message, "assign a unique address");
         }
     }
 }
@@ -38,14 +38,14 @@ fn check_unique(reader: &mut Reader<'_>, table: &Table, field: &str, key: impl F
         if let Some(first) = seen.get(&key) {
             let (first, line) = (&first.endpoint.workload.id, first.position.line);
             let message = format!("{field} {key} is already used by {first} (line {line})");
-            fail(reader, placement, message, format!("give it a {field} of its own"));
+            fail(reader, placement, message, format!("assign a unique {field}"));
         } else {
             seen.insert(key, placement);
         }
     }
 }
 
-/// Several pods may run one workload, but policy must not depend on which of them is meant.
+/// Checks that all pods of one workload look the same to policy.
 fn check_replicas(reader: &mut Reader<'_>, table: &Table) {
     let mut seen: BTreeMap<&str, &Placement> = BTreeMap::new();
     for placement in &table.endpoints {
@@ -62,8 +62,9 @@ fn check_replicas(reader: &mut Reader<'_>, table: &Table) {
             || first.spiffe_id != workload.spiffe_id
             || policy_view(&first.ports) != policy_view(&workload.ports)
         {
-            let message = format!("workload {} has other labels, ports or identity than on line {line}", workload.id);
-            fail(reader, placement, message, "make all pods of one workload alike");
+            let message =
+                format!("workload {} has different labels, ports or identity than on line {line}", workload.id);
+            fail(reader, placement, message, "use the same values for all pods of a workload");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a node serves: one pod of a workload.
+//! The endpoint: one pod of a workload, as served by a node.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,98 +8,100 @@ use std::time::Duration;
 use ipnet::IpNet;
 use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::{BootToken, ImageDigest, PodUid};
-use nova_proto::uds::{SocketRequest, SocketFile};
+use nova_proto::uds::{SocketFile, SocketRequest};
 use serde::{Deserialize, Serialize};
 
 use super::{HealthPlan, Limits, Workload};
 use crate::host::Host;
 use crate::is_plain_name;
 
-/// How long open connections may finish when nobody says it.
+/// Default time that open connections get to finish during a drain.
 pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long they may, in milliseconds.
+/// Valid range of the drain timeout, in milliseconds.
 pub const DRAIN_TIMEOUT_RANGE_MS: RangeInclusive<u64> = 0..=3_600_000;
-/// Most credentials of one pod.
+/// Maximum number of credentials per pod.
 pub const MAX_CREDENTIALS: usize = 64;
-/// Most dependencies of one pod: as many as there are addresses for them.
+/// Maximum number of dependencies per pod, one for each usable address in 127.0.1.0/24.
 pub const MAX_DEPENDENCIES: usize = 254;
 
-/// Context ids that never belong to a guest: hypervisor, loopback, host, any.
+/// vsock CIDs that never identify a guest: hypervisor, loopback, host and any.
 const RESERVED_CIDS: [u32; 4] = [0, 1, 2, u32::MAX];
 
-/// One pod of a workload, as a node serves it. An update replaces the whole value.
+/// One pod of a workload, as served by a node. An update replaces the whole value.
 ///
-/// A file may leave the guest to whoever starts it; then `G` is `()` until [`Endpoint::with_guest`] says it.
+/// A file may leave the guest for the node agent to choose. `G` is then `()` until
+/// [`Endpoint::with_guest`] supplies it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Endpoint<G = Guest> {
-    /// What rules see.
+    /// The attributes that are visible to rules.
     pub workload: Workload,
-    /// Key of the endpoint.
+    /// Unique key of the endpoint.
     pub pod_uid: PodUid,
-    /// Grows with every restart of the pod.
+    /// Increases with every restart of the pod.
     pub generation: u64,
-    /// Address that the supervisor owns for the pod.
+    /// The address that the supervisor owns on behalf of the pod.
     pub ip: IpAddr,
-    /// The same of the other family, if it has one.
+    /// The pod's address in the other IP family, if it is dual-stack.
     pub other_ip: Option<IpAddr>,
-    /// How its guest is reached and recognised.
+    /// How the guest is reached and authenticated.
     pub guest: G,
-    /// How far it shall serve.
+    /// The desired state.
     pub state: State,
-    /// How often its app is asked whether it is well.
+    /// The schedule of the app's health checks.
     pub health: HealthPlan,
-    /// How long open connections may finish when it drains.
+    /// Time that open connections get to finish during a drain.
     pub drain_timeout: Duration,
-    /// Fixed dependencies: what a `dependency` hello may name.
+    /// The destinations that a `dependency` hello may name.
     pub dependencies: Vec<Dependency>,
     /// Names of the credentials that the pod may use where a rule grants one.
     pub credentials: BTreeSet<String>,
-    /// What it may use, and how long its peers may take.
+    /// Resource limits and peer timeouts.
     pub limits: Limits,
-    /// The image that its app is of: which profile of system calls is for it.
+    /// Digest of the app's image, which selects its syscall profile.
     pub image: Option<ImageDigest>,
-    /// The socket that the pod asked for, if it did. For people: where calls go stands in guest and ports.
+    /// The Unix socket that the pod requested, if any. Informational only: `guest` and the ports
+    /// determine routing.
     pub delivery: Option<SocketRequest>,
 }
 
-/// How a guest is reached, and how it shows that it is the one that was started.
+/// The transport and boot credentials of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Guest {
-    /// Where it is.
+    /// How the guest is reached.
     pub backend: Backend,
-    /// What it was given at boot.
+    /// The token that the guest received at boot, and presents in every hello.
     pub boot_token: BootToken,
 }
 
-/// Where a guest is.
+/// The transport between the supervisor and an endpoint's app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Backend {
-    /// AF_VSOCK: the guest is its CID.
+    /// `AF_VSOCK`. The guest is identified by its CID.
     Vsock {
-        /// Context id.
+        /// The guest's context ID.
         cid: u32,
     },
-    /// A Unix socket per VM: the guest is the directory of its sockets.
+    /// Hybrid vsock over one Unix socket per VM. The guest is identified by its socket directory.
     Hybrid {
-        /// One path segment under `<guest root>/<pod uid>/`.
+        /// Socket file name, a single path segment under `<guest root>/<pod uid>/`.
         file: String,
-        /// Uid that the VMM must have; `None`: the supervisor's own.
+        /// The UID that the VMM must run as. `None` means the supervisor's own.
         vmm_uid: Option<u32>,
-        /// Whether the muxer carries half-close; if not, connections are framed.
+        /// Whether the vsock muxer propagates half-close. If not, connections are framed.
         half_close: bool,
     },
-    /// There is no guest: the app runs on the node, and all ports lead to its one Unix socket.
+    /// No guest: the app runs on the node, and all ports lead to its single Unix socket.
     Uds {
-        /// The socket in the folder of the pod, which the carrier has made.
+        /// The socket file in the pod's directory, which the CSI driver creates.
         file: SocketFile,
     },
 }
 
-/// How far an endpoint shall serve.
+/// The desired state of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// Prepare everything: it may call out, and cannot be called.
+    /// Prepare to serve. Egress works, but ingress does not.
     Pending,
     /// Serve as soon as the app is healthy.
     Ready,
@@ -110,21 +112,21 @@ pub enum State {
 /// A destination with a fixed address inside the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dependency {
-    /// Its name.
+    /// Host name of the destination.
     pub host: Host,
-    /// Its port.
+    /// TCP port of the destination.
     pub port: u16,
-    /// Where the guest finds it; whoever starts the guest must know.
+    /// Its address inside the guest. Required by the agent that starts the guest.
     pub guest_ip: Option<IpAddr>,
 }
 
 impl<G> Endpoint<G> {
-    /// All of its addresses, at most one of a family.
+    /// Returns the endpoint's addresses, at most one per IP family.
     pub fn ips(&self) -> impl Iterator<Item = IpAddr> {
         std::iter::once(self.ip).chain(self.other_ip)
     }
 
-    /// The same endpoint with this guest.
+    /// Returns the endpoint with its guest replaced.
     #[must_use]
     pub fn with_guest<H>(self, guest: H) -> Endpoint<H> {
         Endpoint {
@@ -147,24 +149,28 @@ impl<G> Endpoint<G> {
 }
 
 impl Backend {
-    /// Whether the app runs in a guest, and not on the node.
+    /// Returns whether the app runs in a guest rather than on the node.
     #[must_use]
     pub fn has_guest(&self) -> bool {
         !matches!(self, Self::Uds { .. })
     }
 
-    /// The guest of a context id.
+    /// Returns the vsock backend for `cid`.
     ///
     /// # Errors
-    /// When the id is never a guest's.
+    /// Fails if `cid` is reserved.
     pub fn vsock(cid: u32) -> Result<Self, String> {
         let is_reserved = RESERVED_CIDS.contains(&cid);
-        if is_reserved { Err(format!("vsock_cid {cid} never belongs to a guest")) } else { Ok(Self::Vsock { cid }) }
+        if is_reserved {
+            Err(format!("vsock_cid {cid} is reserved and never belongs to a guest"))
+        } else {
+            Ok(Self::Vsock { cid })
+        }
     }
 }
 
 impl Dependency {
-    /// Whether another dependency has its place in the guest already.
+    /// Returns a diagnostic if one of `others` uses the same guest address and port.
     #[must_use]
     pub fn check_conflict(&self, others: &[Self]) -> Option<InvalidFieldError> {
         let ip = self.guest_ip?;
@@ -174,10 +180,10 @@ impl Dependency {
     }
 }
 
-/// An address that can be one pod's and nobody else's.
+/// Parses an address that a single pod can own.
 ///
 /// # Errors
-/// Why it is not one.
+/// Fails if the address is malformed, unspecified, link-local, multicast, broadcast or IPv4-mapped.
 pub fn parse_pod_ip(text: &str) -> Result<IpAddr, String> {
     let ip: IpAddr = text.parse().map_err(|_| format!("{text:?} is not an IP address"))?;
     let is_usable = match ip {
@@ -185,7 +191,7 @@ pub fn parse_pod_ip(text: &str) -> Result<IpAddr, String> {
             let is_this_network = ip.octets()[0] == 0;
             !(is_this_network || ip.is_broadcast() || ip.is_multicast() || ip.is_link_local())
         }
-        // An IPv4-mapped address would be the same pod under a second name.
+        // An IPv4-mapped address would be an alias for another address.
         IpAddr::V6(ip) => {
             !(ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some())
         }
@@ -194,40 +200,40 @@ pub fn parse_pod_ip(text: &str) -> Result<IpAddr, String> {
     if is_usable { Ok(ip) } else { Err(error()) }
 }
 
-/// The second address of a pod: of the other family than its `first`.
+/// Parses the second address of a dual-stack pod.
 ///
 /// # Errors
-/// Why it is not one.
+/// Fails if a pod cannot own the address, or if it is in the same family as `first`.
 pub fn parse_other_pod_ip(first: Option<IpAddr>, text: &str) -> Result<IpAddr, String> {
     let ip = parse_pod_ip(text)?;
     let is_same_family = first.is_some_and(|first| first.is_ipv4() == ip.is_ipv4());
     if is_same_family { Err(format!("{ip} is of the same family as workload_ip")) } else { Ok(ip) }
 }
 
-/// Where a guest may find a dependency.
+/// Parses the guest-side address of a dependency.
 ///
 /// # Errors
-/// Why it cannot.
+/// Fails unless it is an address in 127.0.1.0/24.
 pub fn parse_dependency_ip(text: &str) -> Result<IpAddr, String> {
     let ip: IpAddr = text.parse().map_err(|_| format!("{text:?} is not an IP address"))?;
     let range = IpNet::new_assert([127, 0, 1, 0].into(), 24);
     if range.contains(&ip) { Ok(ip) } else { Err(format!("{ip} is not in {range}")) }
 }
 
-/// The name of a credential.
+/// Validates a credential name.
 ///
 /// # Errors
-/// What a name may have.
+/// Fails unless the name is 1 to 63 of `a-z`, `0-9` and `-`.
 pub fn parse_credential_name(text: &str) -> Result<String, String> {
     let truncated: String = text.chars().take(64).collect();
-    let error = || format!("{truncated:?} is no name of a credential: 1 to 63 of a-z, 0-9 and '-'");
+    let error = || format!("{truncated:?} is not a valid credential name: expected 1 to 63 of a-z, 0-9 and '-'");
     if is_plain_name(text) { Ok(text.to_owned()) } else { Err(error()) }
 }
 
-/// What a guest is given at boot: 16 bytes, and not zeros, which anybody would guess.
+/// Validates a boot token.
 ///
 /// # Errors
-/// What it must have.
+/// Fails unless the token is 16 bytes long. An all-zero token is rejected as guessable.
 pub fn parse_boot_token(bytes: &[u8]) -> Result<BootToken, String> {
     let error = |_| format!("the boot token has {} bytes and must have 16", bytes.len());
     let token = <[u8; 16]>::try_from(bytes).map_err(error)?;

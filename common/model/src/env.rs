@@ -1,22 +1,25 @@
-//! Variables of an app that hold a secret. Whoever reads placements would know it, and so would the app: it stands in the store of the
-//! supervisor instead, and a placeholder in the variable.
+//! Detects secrets in an app's environment variables.
 //!
-//! Refused is what is certain: a value that has the form of a secret, or a name that says that its value is one. A path, a reference
-//! into a store, a switch or an expression in such a variable is no secret.
+//! Such a secret is exposed to the app and to every reader of the placements file. It belongs in
+//! the supervisor's credential store, with a placeholder in the variable.
+//!
+//! Only clear cases are rejected: a value in a known secret format, or a name that marks its value
+//! as a secret. Paths, references to a secret store, booleans and expressions are accepted under
+//! any name.
 
 use std::collections::BTreeSet;
 
 use nova_daemon::report::InvalidFieldError;
 
-/// How the placeholder of a credential starts; its name follows.
+/// Prefix of a credential placeholder, followed by the credential's name.
 pub const PLACEHOLDER: &str = "nova_credential_";
 
-/// What tokens of well-known services start with, of at least [`TOKEN_LENGTH`] characters in all.
+/// Prefixes of tokens issued by well-known services.
 const TOKEN_PREFIXES: [&str; 12] =
     ["ghp_", "gho_", "ghs_", "ghu_", "github_pat_", "glpat-", "hvs.", "npm_", "rk_live_", "sk_live_", "xoxb-", "xoxp-"];
-/// Shorter ones are words that happen to start so.
+/// Shorter values are assumed to match a token prefix by coincidence.
 const MIN_TOKEN_LENGTH: usize = 20;
-/// What a name ends with whose value is a secret.
+/// Suffixes of variable names that denote a secret.
 const SECRET_NAME_SUFFIXES: [&str; 12] = [
     "PASSWORD",
     "PASSWD",
@@ -31,36 +34,44 @@ const SECRET_NAME_SUFFIXES: [&str; 12] = [
     "SECRET_KEY",
     "SIGNING_KEY",
 ];
-/// How values start that say where a secret is.
+/// Prefixes of values that refer to a secret stored elsewhere.
 const REFERENCE_PREFIXES: [&str; 6] = ["/", "./", "$", "arn:", "vault:", "file:"];
-/// Values of switches such as `ALLOW_EMPTY_PASSWORD`.
+/// Values of flags such as `ALLOW_EMPTY_PASSWORD`.
 const BOOLEAN_VALUES: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "0", "1"];
 
-/// What is wrong with a variable, never with its value in the words. `credentials` are those that the pod may use, if they are known.
-pub(super) fn check_variable(name: &str, value: &str, credentials: Option<&BTreeSet<String>>) -> Option<InvalidFieldError> {
+/// Returns a diagnostic if a variable holds a secret, or a placeholder that the pod may not use.
+/// The diagnostic never includes the secret.
+///
+/// `credentials` lists the credentials that the pod may use, if known.
+pub(super) fn check_variable(
+    name: &str,
+    value: &str,
+    credentials: Option<&BTreeSet<String>>,
+) -> Option<InvalidFieldError> {
     let display_name: String = name.chars().take(64).collect();
     if let Some(credential) = placeholder_credential(value) {
         let is_listed = credentials.is_none_or(|credentials| credentials.contains(credential));
-        let message = || format!("variable {display_name} stands for credential {credential:?}, which the pod may not use");
-        return (!is_listed).then(|| InvalidFieldError::new("env", message(), "write its name under credentials as well"));
+        let message =
+            || format!("variable {display_name} refers to credential {credential:?}, which the pod may not use");
+        return (!is_listed).then(|| InvalidFieldError::new("env", message(), "add its name under credentials"));
     }
     let kind = classify_by_value(value).or_else(|| classify_by_name(name, value, credentials))?;
     let message = format!("variable {display_name} holds {kind}");
     let remedy = format!(
-        "put the value into the credential store, its name under credentials, and write {display_name}: {PLACEHOLDER}<name>; if it is no secret, \
-         name the variable for what it is"
+        "put the value in the credential store, list its name under credentials, and write {display_name}: \
+         {PLACEHOLDER}<name>; if it is not a secret, rename the variable"
     );
     Some(InvalidFieldError::new("env", message, remedy))
 }
 
-/// The credential of the first placeholder.
+/// Returns the credential named by the first placeholder in `value`.
 fn placeholder_credential(value: &str) -> Option<&str> {
     let (_, rest) = value.split_once(PLACEHOLDER)?;
     let is_name_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     rest.split(|c| !is_name_char(c)).next()
 }
 
-/// What a value is that can be nothing but a secret.
+/// Describes `value` if its format is unambiguously that of a secret.
 fn classify_by_value(value: &str) -> Option<&'static str> {
     if value.contains("-----BEGIN ") && value.contains("PRIVATE KEY-----") {
         return Some("a private key");
@@ -69,11 +80,12 @@ fn classify_by_value(value: &str) -> Option<&'static str> {
         return Some("a URL with a password");
     }
     let value = value.trim();
-    let is_token = |prefix: &&str| value.starts_with(*prefix) && value.len() >= MIN_TOKEN_LENGTH && !value.contains(' ');
+    let is_token =
+        |prefix: &&str| value.starts_with(*prefix) && value.len() >= MIN_TOKEN_LENGTH && !value.contains(' ');
     TOKEN_PREFIXES.iter().any(is_token).then_some("a token of a well-known service")
 }
 
-/// `scheme://user:password@host`
+/// Returns whether `value` has the form `scheme://user:password@host`.
 fn has_password(value: &str) -> bool {
     let Some((_, rest)) = value.split_once("://") else { return false };
     let authority = rest.split(['/', '?', '#', ' ']).next().unwrap_or_default();
@@ -81,7 +93,7 @@ fn has_password(value: &str) -> bool {
     user.split_once(':').is_some_and(|(_, password)| !password.is_empty() && !password.starts_with(['$', '<']))
 }
 
-/// What a variable is said to hold, by its name.
+/// Describes the value if the variable's name marks it as a secret.
 fn classify_by_name(name: &str, value: &str, credentials: Option<&BTreeSet<String>>) -> Option<&'static str> {
     let is_reference = REFERENCE_PREFIXES.iter().any(|prefix| value.starts_with(*prefix)) || value.contains("://");
     if value.is_empty() || is_reference || BOOLEAN_VALUES.contains(&value.to_ascii_lowercase().as_str()) {
@@ -89,13 +101,13 @@ fn classify_by_name(name: &str, value: &str, credentials: Option<&BTreeSet<Strin
     }
     let credential_name = name.to_ascii_lowercase().replace('_', "-");
     if credentials.is_some_and(|credentials| credentials.contains(&credential_name)) {
-        return Some("the value of a credential that the pod may use by its name");
+        return Some("the value of the pod's credential of the same name");
     }
     let upper = name.to_ascii_uppercase().replace(['-', '.'], "_");
     let suffix = SECRET_NAME_SUFFIXES.iter().find(|suffix| upper.ends_with(**suffix))?;
-    // MAX_TOKEN=4096 is a number of tokens; a password may well be a number.
+    // `MAX_TOKEN=4096` is a count, but a numeric password is still a password.
     let is_count = *suffix == "TOKEN" && value.bytes().all(|byte| byte.is_ascii_digit());
-    (!is_count).then_some("a secret, as its name says")
+    (!is_count).then_some("a secret, according to its name")
 }
 
 #[cfg(test)]
@@ -151,8 +163,12 @@ mod tests {
 
     #[test]
     fn rejects_unlisted_placeholder() {
-        let text = check("KEY", "nova_credential_other").expect("not listed").to_string();
+        let text = check("KEY", "nova_credential_other").unwrap().to_string();
         assert!(text.contains("\"other\"") && text.contains("credentials"), "{text}");
-        assert_eq!(check_variable("KEY", "nova_credential_other", None), None, "nobody knows which it may use");
+        assert_eq!(
+            check_variable("KEY", "nova_credential_other", None),
+            None,
+            "without a credential list, any placeholder is accepted"
+        );
     }
 }

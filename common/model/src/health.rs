@@ -1,4 +1,4 @@
-//! How an app is asked whether it is well.
+//! Health check settings.
 
 use std::time::Duration;
 
@@ -7,35 +7,35 @@ use nova_daemon::report::InvalidFieldError;
 use super::settings::settings;
 use crate::protocol::Protocol;
 
-/// What an app is asked.
+/// The probe that checks the health of a port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum HealthCheck {
-    /// It accepts a connection.
+    /// Succeeds if the app accepts a connection.
     #[default]
     Connect,
-    /// It answers a GET of this path with 2xx.
+    /// Succeeds if a GET request for this path returns a 2xx status.
     Http(String),
-    /// Its `grpc.health.v1.Health` says SERVING of the whole server.
+    /// Succeeds if `grpc.health.v1.Health` reports `SERVING` for the whole server.
     Grpc,
 }
 
 settings! {
-    /// How often it is asked. The strictest plan of its ports is the endpoint's.
+    /// The timing of health checks. An endpoint uses the strictest values among its ports.
     HealthPlan {
-        /// Between checks of an app that has answered.
+        /// Time between checks once the app has responded.
         interval: Duration = Duration::from_secs(2), "interval_ms" in 50..=60_000;
-        /// Until a check counts as failed.
+        /// Time after which a check fails.
         timeout: Duration = Duration::from_secs(1), "timeout_ms" in 1..=60_000;
-        /// Failed checks in a row until an app counts as unhealthy.
+        /// Number of consecutive failures that mark the app unhealthy.
         unhealthy_after: u32 = 3, "unhealthy_after" in 1..=1_000;
     }
 }
 
 impl HealthCheck {
-    /// From what people and novalet write.
+    /// Builds a check from the settings in a file or control message.
     ///
     /// # Errors
-    /// When both are asked for, or the path cannot be.
+    /// Fails if both kinds of check are requested, or if the path is invalid.
     pub fn new(http_path: Option<&str>, grpc: bool) -> Result<Self, InvalidFieldError> {
         match http_path {
             Some(_) if grpc => Err(InvalidFieldError::new("health", "health has both http_path and grpc", "keep one")),
@@ -43,20 +43,20 @@ impl HealthCheck {
             Some(_) => Err(InvalidFieldError::new(
                 "http_path",
                 "http_path is not a plain absolute path",
-                "write an absolute path of printable ASCII, without a query",
+                "use an absolute path of printable ASCII, without a query",
             )),
             None => Ok(if grpc { Self::Grpc } else { Self::Connect }),
         }
     }
 
-    /// Why an app that speaks `protocol` could not answer.
+    /// Returns a diagnostic if this check cannot work on a port with `protocol`.
     pub(super) fn check_protocol(&self, protocol: Protocol) -> Option<InvalidFieldError> {
         let (message, remedy) = match (self, protocol) {
             (Self::Http(_), Protocol::Grpc) => {
-                ("http_path asks in HTTP/1.1, which an app of grpc does not speak", "write grpc: true")
+                ("http_path checks use HTTP/1.1, but the app on a grpc port speaks HTTP/2", "set grpc: true")
             }
             (Self::Grpc, Protocol::Http) => {
-                ("grpc asks in HTTP/2, which an app of http is not spoken to in", "write http_path: /health")
+                ("grpc checks use HTTP/2, but the app on an http port speaks HTTP/1.1", "set http_path: /health")
             }
             _ => return None,
         };
@@ -65,7 +65,7 @@ impl HealthCheck {
 }
 
 impl HealthPlan {
-    /// The one of several ports.
+    /// Combines the plans of several ports by taking the minimum of each setting.
     #[must_use]
     pub fn strictest(plans: impl IntoIterator<Item = Self>) -> Self {
         let stricter = |a: Self, b: Self| Self {
@@ -77,7 +77,8 @@ impl HealthPlan {
     }
 }
 
-/// Whether `path` can be asked for: absolute, printable ASCII, at most 1,024 bytes, without query and fragment.
+/// Returns whether `path` is absolute, printable ASCII, at most 1,024 bytes long, and has no query
+/// or fragment.
 fn is_plain_path(path: &str) -> bool {
     path.starts_with('/') && path.len() <= 1024 && path.bytes().all(|b| b.is_ascii_graphic() && b != b'#' && b != b'?')
 }

@@ -1,14 +1,16 @@
-//! Endpoints and the workloads that they run, as validated values.
+//! Validated descriptions of endpoints and their workloads.
 //!
 //! ```text
 //!   endpoints.yaml, placements.yaml --read--\
 //!                                            >--> Endpoint { Workload { Port .. }, Guest, Limits .. }
-//!   control protocol (the supervisor) ------/               '--- what rules see
+//!   control protocol (the supervisor) ------/               '--- visible to rules
 //! ```
 //!
-//! Each rule about a value stands with its type, and whoever reads one calls it there: a file tells line and column of a mistake,
-//! a message the field. `endpoints.yaml` is for a node without novalet, `placements.yaml` for the reference novalet, and the compiler
-//! reads either.
+//! Validation lives with each type, so that files and control messages share it. Diagnostics carry
+//! a line and column for a file, and a field name for a message.
+//!
+//! `endpoints.yaml` configures a node without novalet, and `placements.yaml` configures the
+//! reference node agent. The compiler accepts either.
 
 mod check;
 mod endpoint;
@@ -30,8 +32,9 @@ use std::collections::BTreeMap;
 use nova_proto::ids::{BootToken, SpiffeId};
 
 pub use self::endpoint::{
-    Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, MAX_CREDENTIALS, MAX_DEPENDENCIES, State,
-    parse_boot_token, parse_credential_name, parse_dependency_ip, parse_other_pod_ip, parse_pod_ip,
+    Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, MAX_CREDENTIALS,
+    MAX_DEPENDENCIES, State, parse_boot_token, parse_credential_name, parse_dependency_ip, parse_other_pod_ip,
+    parse_pod_ip,
 };
 pub use self::env::PLACEHOLDER;
 pub use self::health::{HealthCheck, HealthPlan};
@@ -40,81 +43,84 @@ pub use self::port::{MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_nam
 pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy};
 pub use self::read::labels as read_labels;
 pub use self::socket::SocketSelection;
-pub use self::workload::{Workload, spiffe_id, tenant_of, parse_workload_id};
+pub use self::workload::{Workload, parse_workload_id, spiffe_id, tenant_of};
 pub use crate::protocol::{Mode, Protocol};
 use nova_daemon::report::Report;
 
 use crate::yaml::{Position, Reader};
 
-/// Trust domain of the dev identity source. In a bundle it stands for the node's own, since nobody else can have it: it is
-/// written there when a file names none.
+/// Trust domain of the development identity source, and the default when a file names none.
+///
+/// In a bundle it stands for the node's own trust domain, since no other party can own an
+/// `.invalid` name.
 pub const DEV_TRUST_DOMAIN: &str = "dev.invalid";
-/// Most endpoints of a table.
+/// Maximum number of endpoints in a table.
 pub const MAX_ENDPOINTS: usize = 20_000;
 
-/// A validated table.
+/// A validated endpoints or placements file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Table {
-    /// Trust domain of the workloads' identities.
+    /// Trust domain of the workloads' SPIFFE IDs.
     pub trust_domain: String,
-    /// Endpoints in the order of the file.
+    /// Endpoints in file order.
     pub endpoints: Vec<Placement>,
 }
 
-/// One row of a table: an endpoint, and what the file says of its guest and its place.
+/// One entry of a [`Table`]: an endpoint, its node and its guest.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Placement {
-    /// What shall be served.
+    /// The endpoint, without a guest.
     pub endpoint: Endpoint<()>,
-    /// The node it runs on; absent: the node the file is for.
+    /// The node that it runs on. `None` means the node that reads the file.
     pub node: Option<String>,
-    /// Where the guest is; absent when the node agent starts it.
+    /// How the guest is reached. `None` if the node agent starts it.
     pub backend: Option<Backend>,
-    /// What the guest is given at boot; absent when the node agent makes it.
+    /// The token that the guest receives at boot. `None` if the node agent generates it.
     pub boot_token: Option<BootToken>,
-    /// Whether it has a supervisor of its own.
+    /// Whether the endpoint has a dedicated supervisor.
     pub dedicated: bool,
-    /// What the reference node agent starts.
+    /// Launch parameters for the node agent.
     pub launch: Option<Launch>,
-    /// Which socket on the node its app serves on, if it is a container.
+    /// The Unix socket settings of an app that runs as a container.
     pub socket: SocketSelection,
-    /// Where it stands in its file.
+    /// Position in the file.
     pub position: Position,
 }
 
-/// What the reference node agent starts for a placement.
+/// Parameters with which the node agent starts a placement.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Launch {
-    /// Image name; absent: the lab's own.
+    /// Image name. `None` selects the lab's built-in image.
     pub image: Option<String>,
     /// Command and arguments.
     pub command: Vec<String>,
-    /// Memory of the microVM.
+    /// Memory size of the microVM, in MiB.
     pub memory_mib: u32,
-    /// Extra environment of the app.
+    /// Additional environment variables for the app.
     pub env: BTreeMap<String, String>,
-    /// Whether it is a container of the node's own kernel, which somebody else runs.
+    /// Whether the app is an externally managed container on the node's kernel rather than a
+    /// microVM.
     pub is_container: bool,
 }
 
-/// Parses a table.
+/// Parses an endpoints or placements file.
 ///
 /// # Errors
-/// Every mistake of the file with its place and remedy.
+/// Returns every diagnostic for the file, each with its position and remedy.
 pub fn parse(file: &str, text: &str) -> Result<Table, Report> {
     parse_with_trust_domain(file, text, DEV_TRUST_DOMAIN)
 }
 
-/// As [`parse`], for a node whose own trust domain is known: it counts where the file names none.
+/// Like [`parse`], but uses `trust_domain` if the file names none.
 ///
 /// # Errors
-/// Every mistake of the file with its place and remedy.
+/// Returns every diagnostic for the file, each with its position and remedy.
 pub fn parse_with_trust_domain(file: &str, text: &str, trust_domain: &str) -> Result<Table, Report> {
     let (table, report) = parse_all(file, text, trust_domain);
     report.into_result().map(|()| table)
 }
 
-/// Parses what can be parsed, and says what is wrong with the rest.
+/// Parses the valid parts of a file and reports diagnostics for the rest.
 pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) {
     let mut report = Report::default();
     let mut table = Table { trust_domain: trust_domain.to_owned(), endpoints: Vec::new() };
@@ -130,8 +136,9 @@ pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) 
 fn read_root(reader: &mut Reader<'_>, root: &yaml::Node, table: &mut Table) {
     let Some(map) = reader.map(root, "the file", &["trust_domain", "endpoints", "socket_policies"]) else { return };
     if let Some(node) = map.get("trust_domain") {
-        let parse_domain = |text: &str| SpiffeId::new(format!("spiffe://{text}/x")).map(|id| id.trust_domain().to_owned());
-        if let Some(domain) = reader.parse_with(node, "trust_domain", "write a name like prod.example", parse_domain) {
+        let parse_domain =
+            |text: &str| SpiffeId::new(format!("spiffe://{text}/x")).map(|id| id.trust_domain().to_owned());
+        if let Some(domain) = reader.parse_with(node, "trust_domain", "use a name like prod.example", parse_domain) {
             table.trust_domain = domain;
         }
     }
@@ -147,7 +154,8 @@ fn read_root(reader: &mut Reader<'_>, root: &yaml::Node, table: &mut Table) {
     }
 }
 
-/// Whether this is a plain name: of a credential, its owner, an external CA or a proxy.
+/// Returns whether `text` is a valid name for a credential, owner, external CA or proxy: 1 to 63 of
+/// `a-z`, `0-9` and `-`.
 #[must_use]
 pub fn is_plain_name(text: &str) -> bool {
     let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';

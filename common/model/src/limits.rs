@@ -1,4 +1,4 @@
-//! What an endpoint may use, and how long its peers may take.
+//! Per-endpoint resource limits and timeouts.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -7,38 +7,42 @@ use nova_daemon::report::InvalidFieldError;
 
 use super::settings::settings;
 
-/// Up to a day: what takes longer is a mistake of the unit.
+/// Valid timeouts in milliseconds. A value above one day is assumed to be in the wrong unit.
 const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;
 
 settings! {
-    /// Limits of one endpoint. In messages 0 is the default.
+    /// The limits of one endpoint. In control messages, 0 selects the default.
     Limits {
-        /// Connections open at once, both directions together.
-        // Bounds what one endpoint may take of the node. How many its guest can carry at a time is another matter.
+        /// Maximum number of open connections, ingress and egress combined.
+        // Bounds the endpoint's share of the node, independently of how many connections its guest
+        // can carry.
         max_connections: usize = 4096, "max_connections" in 1..=100_000;
-        /// Of them, those to one destination outside; `None`: all.
+        /// Maximum number of connections to one external destination. `None` means
+        /// `max_connections`.
         max_destination_connections: Option<usize> = None, "max_destination_connections" in 1..=1_000_000;
-        /// TLS handshakes in flight.
+        /// Maximum number of concurrent TLS handshakes.
         max_handshakes: usize = 64, "max_handshakes" in 1..=10_000;
-        /// Payload each way, bytes a second; 0: as fast as it goes.
+        /// Payload bandwidth in each direction. 0 means unlimited.
         bytes_per_second: u64 = 0, "bytes_per_second" in 1..=1_000_000_000_000;
-        /// New connections a second; 0: as they come.
+        /// Rate of new connections. 0 means unlimited.
         connections_per_second: u32 = 0, "connections_per_second" in 1..=1_000_000;
-        /// Names asked of DNS servers a second.
-        // What an app that does not remember names asks at its start; a tunnel through names gets some kilobytes a second.
+        /// Rate of DNS lookups.
+        // Enough for the startup of an app without a DNS cache, while limiting DNS tunneling to a
+        // few kilobytes per second.
         lookups_per_second: u32 = 50, "lookups_per_second" in 1..=1_000_000;
-        /// Longest head of a request in bytes.
-        // The parser behind the request gate stops at 64 KiB, and below 1 KiB no browser gets through.
+        /// Maximum size of a request head, in bytes.
+        // The parser behind the request gate stops at 64 KiB, and browsers need at least 1 KiB.
         max_header_bytes: usize = 64 * 1024, "max_header_bytes" in 1024..=64 * 1024;
-        /// From the first byte of a head to its last.
+        /// Maximum time from the first byte of a request head to its last.
         header_timeout: Duration = Duration::from_secs(10), "header_timeout_ms" in TIMEOUT_RANGE_MS;
-        /// How long an HTTP connection may be without a request.
-        // Longer than the 60 s after which most clients close theirs, so that they do it and no request meets the end.
+        /// Maximum time that an HTTP connection may be idle between requests.
+        // Longer than the 60 s that most clients use, so that the client closes first and no
+        // request races with our close.
         idle_timeout: Duration = Duration::from_secs(75), "idle_timeout_ms" in TIMEOUT_RANGE_MS;
-        /// How long a stream of bytes may be without a byte either way.
-        // As Envoy's: databases keep silent connections for long.
+        /// Maximum time that a byte stream may be idle in both directions.
+        // Matches Envoy's default. Database clients keep idle connections open for a long time.
         stream_idle_timeout: Duration = Duration::from_hours(1), "stream_idle_timeout_ms" in TIMEOUT_RANGE_MS;
-        /// A request's body must bring at least one byte a second, on an average over this time.
+        /// The window over which a request body must average at least one byte per second.
         body_timeout: Duration = Duration::from_mins(1), "body_timeout_ms" in TIMEOUT_RANGE_MS;
         /// Longest wait for response headers after the last byte of the request, and longest pause in a response body.
         // LLM calls and gRPC watches are silent for many minutes, and their clients have deadlines of their own.
@@ -46,23 +50,24 @@ settings! {
         /// Largest request body, in bytes, that is buffered to sign it or to replace placeholders in it.
         // The request limits of Amazon Bedrock and other LLM APIs, which take images inline, are 20 to 32 MB.
         max_buffered_body_bytes: usize = 32 << 20, "max_buffered_body_bytes" in 1024..=1 << 30;
-        /// After this long a connection is decided again, and again; `None`: only when the policy changes.
+        /// Interval at which open connections are reauthorized. `None` means only when the policy
+        /// changes.
         max_lifetime: Option<Duration> = None, "max_lifetime_ms" in 1..=30 * *TIMEOUT_RANGE_MS.end();
-        /// At `max_lifetime` it is closed instead.
+        /// Whether to close a connection at `max_lifetime` instead of reauthorizing it.
         close_at_max_lifetime: bool = false, "close_at_max_lifetime" in 0..=1;
     }
 }
 
 impl Limits {
-    /// What does not go together.
+    /// Returns a diagnostic if the limits are inconsistent.
     #[must_use]
     pub fn validate(&self) -> Option<InvalidFieldError> {
         let lacks_lifetime = self.close_at_max_lifetime && self.max_lifetime.is_none();
-        let (message, remedy) = ("close_at_max_lifetime stands alone", "add max_lifetime_ms, or remove it");
+        let (message, remedy) = ("close_at_max_lifetime requires max_lifetime_ms", "add max_lifetime_ms, or remove it");
         lacks_lifetime.then(|| InvalidFieldError::new("close_at_max_lifetime", message, remedy))
     }
 
-    /// Connections to one destination outside at once.
+    /// Returns the maximum number of concurrent connections to one external destination.
     #[must_use]
     pub fn destination_connections(&self) -> usize {
         self.max_destination_connections.unwrap_or(self.max_connections)
@@ -87,8 +92,8 @@ mod tests {
             let message = limits.set(key, &value).expect_err(key).to_string();
             assert!(message.contains(expected), "{message}");
         }
-        assert_eq!(limits, Limits::default(), "what is refused changes nothing");
+        assert_eq!(limits, Limits::default(), "a rejected value must not change the limits");
         assert!(limits.set("close_at_max_lifetime", &true.into()).is_ok());
-        assert!(limits.validate().is_some(), "of which age?");
+        assert!(limits.validate().is_some(), "close_at_max_lifetime requires a lifetime");
     }
 }

@@ -1,4 +1,4 @@
-//! An exposed port.
+//! The ports that a workload exposes.
 
 use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::PortName;
@@ -6,40 +6,40 @@ use nova_proto::ids::PortName;
 use super::{HealthCheck, TrustedProxy};
 use crate::protocol::{Mode, Protocol};
 
-/// Most ports of a workload.
+/// Maximum number of ports per workload.
 pub const MAX_PORTS: usize = 256;
 
-/// A port of a workload. Rules see its name, number, mode and protocol.
+/// A port of a workload. Its name, number, mode and protocol are visible to rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Port {
-    /// Its name, which rules use.
+    /// The name that rules reference.
     pub name: PortName,
-    /// Number on the workload's address.
+    /// Port number on the workload's address.
     pub port: u16,
     /// Where the app listens.
     pub target: PortTarget,
-    /// How the supervisor terminates it.
+    /// How the supervisor terminates connections.
     pub mode: Mode,
-    /// What is spoken on it.
+    /// The application protocol.
     pub protocol: Protocol,
-    /// What it says of TLS.
+    /// TLS settings.
     pub tls: PortTls,
-    /// How its app is asked whether it is well.
+    /// The health probe for this port.
     pub health: HealthCheck,
-    /// Whether the app gets a PROXY header in front of each connection's bytes.
+    /// Whether each connection to the app starts with a PROXY protocol v2 header.
     pub proxy_v2: bool,
-    /// Who may say of a caller what only a proxy in front of the port knows.
+    /// Proxies that may set forwarding headers.
     pub trusted_proxies: Vec<TrustedProxy>,
 }
 
-/// What a port that terminates TLS says of it.
+/// The settings of a port that terminates TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortTls {
-    /// TLS 1.2 beside 1.3.
+    /// Whether TLS 1.2 is accepted in addition to TLS 1.3.
     pub tls12: bool,
-    /// Name of a certificate in the supervisor's configuration; absent: the workload's SVID.
+    /// Name of a certificate in the supervisor's configuration. `None` selects the workload's SVID.
     pub certificate: Option<String>,
-    /// The app does not see the bearer token.
+    /// Whether the bearer token is removed before the request reaches the app.
     pub strip_token: bool,
 }
 
@@ -53,7 +53,7 @@ pub enum PortTarget {
 }
 
 impl Port {
-    /// What it says that does not go together, each with the key that says it.
+    /// Returns a diagnostic for each setting that conflicts with the port's mode or protocol.
     #[must_use]
     pub fn validate(&self) -> Vec<InvalidFieldError> {
         let (terms, is_http) = (self.mode.properties(), self.protocol != Protocol::Tcp);
@@ -65,44 +65,48 @@ impl Port {
             (
                 "trusted_proxies",
                 !self.trusted_proxies.is_empty() && !is_http,
-                "remove it, or set protocol to http or grpc: nobody reads headers there",
+                "remove it, or set protocol to http or grpc: headers are not parsed on a tcp port",
             ),
             (
                 "proxy_protocol_v2",
                 self.proxy_v2 && is_http,
-                "remove it, or set protocol to tcp: elsewhere the app reads x-forwarded-client-cert",
+                "remove it, or set protocol to tcp: on other ports the app receives x-forwarded-client-cert",
             ),
         ];
         let misplaced = misplaced.into_iter().filter(|(_, is_misplaced, _)| *is_misplaced);
-        let diagnostic = |(key, _, remedy)| InvalidFieldError::new(key, format!("{key} has no meaning on this port"), remedy);
+        let diagnostic =
+            |(key, _, remedy)| InvalidFieldError::new(key, format!("{key} has no meaning on this port"), remedy);
         misplaced.map(diagnostic).chain(self.health.check_protocol(self.protocol)).collect()
     }
 
-    /// What other ports of the workload have already.
+    /// Returns diagnostics for a name or number that one of `others` already uses.
     #[must_use]
     pub fn check_conflicts(&self, others: &[Self]) -> Vec<InvalidFieldError> {
         let name = others.iter().any(|other| other.name == self.name);
         let port = others.iter().any(|other| other.port == self.port);
-        let name = name.then(|| ("name", format!("port name {:?} is there twice", self.name.as_str()), "rename one"));
-        let port = port.then(|| ("port", format!("port {} is there twice", self.port), "give one another number"));
-        name.into_iter().chain(port).map(|(key, message, remedy)| InvalidFieldError::new(key, message, remedy)).collect()
+        let name = name.then(|| ("name", format!("duplicate port name {:?}", self.name.as_str()), "rename one"));
+        let port = port.then(|| ("port", format!("duplicate port {}", self.port), "change one of the numbers"));
+        name.into_iter()
+            .chain(port)
+            .map(|(key, message, remedy)| InvalidFieldError::new(key, message, remedy))
+            .collect()
     }
 }
 
-/// The name of a certificate in the supervisor's configuration.
+/// Validates the name of a certificate in the supervisor's configuration.
 ///
 /// # Errors
-/// What a name may have.
+/// Fails unless the name is 1 to 63 of `a-z`, `0-9`, `-` and `.`.
 pub fn parse_certificate_name(text: &str) -> Result<String, &'static str> {
     let is_valid = (1..=63).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.'));
-    if is_valid { Ok(text.to_owned()) } else { Err("1 to 63 of a-z, 0-9, '-' and '.'") }
+    if is_valid { Ok(text.to_owned()) } else { Err("expected 1 to 63 of a-z, 0-9, '-' and '.'") }
 }
 
-/// The name of a socket file: one path segment that cannot lead anywhere else.
+/// Validates a socket file name.
 ///
 /// # Errors
-/// What a name may have.
+/// Fails unless the name is a single path segment that cannot escape its directory.
 pub fn parse_socket_file(text: &str) -> Result<String, &'static str> {
     let is_valid = (1..=64).contains(&text.len())
         && !matches!(text, "." | "..")
@@ -110,6 +114,6 @@ pub fn parse_socket_file(text: &str) -> Result<String, &'static str> {
     if is_valid {
         Ok(text.to_owned())
     } else {
-        Err("1 to 64 of letters, digits, '-', '_' and '.', but neither '.' nor '..'")
+        Err("expected 1 to 64 of letters, digits, '-', '_' and '.', but neither '.' nor '..'")
     }
 }

@@ -1,8 +1,8 @@
-//! What is said of a port, by workloads and by compiled rules alike.
+//! Port modes and protocols, shared by workload definitions and compiled rules.
 
 use serde::{Deserialize, Serialize};
 
-/// How the supervisor terminates a port.
+/// The TLS termination mode of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
@@ -14,22 +14,24 @@ pub enum Mode {
     Tcp,
 }
 
-/// What a mode means. Whoever serves a port or checks a rule asks here and does not tell the modes apart itself.
+/// The properties of a [`Mode`]. Listeners and rule validation use these instead of matching on the
+/// mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ModeProperties {
-    /// Callers speak TLS, and it ends at the supervisor.
+    /// Whether the supervisor terminates TLS.
     pub tls: bool,
-    /// Callers are known by the certificate that they must show.
+    /// Whether callers must authenticate with a client certificate.
     pub client_certificate: bool,
-    /// Callers may show a bearer token, and the port another certificate than the workload's SVID.
+    /// Whether callers may present bearer tokens, and the port may serve a certificate other than
+    /// the workload's SVID.
     pub tokens: bool,
 }
 
 impl Mode {
-    /// Every mode by the word that files, messages and answers have for it.
+    /// Each mode with its name in files, control messages and admin responses.
     pub const NAMES: [(&str, Self); 3] = [("mtls", Self::Mtls), ("tls", Self::Tls), ("tcp", Self::Tcp)];
 
-    /// What it means.
+    /// Returns the TLS and authentication properties of this mode.
     #[must_use]
     pub const fn properties(self) -> ModeProperties {
         match self {
@@ -39,31 +41,32 @@ impl Mode {
         }
     }
 
-    /// Its word.
+    /// Returns the mode's name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         name_of(&Self::NAMES, self)
     }
 }
 
-/// What is spoken on a port.
+/// The application protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// Bytes nobody looks at.
+    /// An opaque byte stream.
     Tcp,
-    /// HTTP, decided per request; the app speaks HTTP/1.1.
+    /// HTTP, authorized per request. The app must accept HTTP/1.1.
     Http,
-    /// gRPC, decided per call; the app speaks HTTP/2 from its first byte on.
+    /// gRPC, authorized per call. The app must accept HTTP/2 with prior knowledge.
     Grpc,
 }
 
 impl Protocol {
-    /// Every protocol by the words that files, messages and answers have for it. `raw` is the control protocol's for `tcp`.
+    /// Each protocol with its names in files, control messages and admin responses. `raw` is the
+    /// control protocol's alias for `tcp`.
     pub const NAMES: [(&str, Self); 4] =
         [("tcp", Self::Tcp), ("raw", Self::Tcp), ("http", Self::Http), ("grpc", Self::Grpc)];
 
-    /// Its word; the first, where it has two.
+    /// Returns the protocol's primary name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         name_of(&Self::NAMES, self)
@@ -81,10 +84,10 @@ mod tests {
     #[test]
     fn serde_names_match_name_tables() {
         for (name, mode) in Mode::NAMES {
-            assert_eq!(serde_json::to_value(mode).expect("a word"), name);
+            assert_eq!(serde_json::to_value(mode).unwrap(), name);
         }
         for protocol in Protocol::NAMES.map(|(_, protocol)| protocol) {
-            assert_eq!(serde_json::to_value(protocol).expect("a word"), protocol.as_str());
+            assert_eq!(serde_json::to_value(protocol).unwrap(), protocol.as_str());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Proxies in front of a port that may say who is behind them.
+//! Reverse proxies that are trusted to set forwarding headers.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,28 +7,29 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use nova_proto::ids::SpiffeId;
 
-/// Of one port.
+/// Maximum number of trusted proxies per port.
 pub const MAX_TRUSTED_PROXIES: usize = 64;
-/// That one proxy may set.
+/// Maximum number of headers that one proxy may set.
 pub(super) const MAX_HEADERS: usize = 32;
-/// What every proxy sets by itself, whatever its client sent. Most pass on `Forwarded` and `X-Forwarded-Host` as they come.
+/// The headers that every proxy sets itself, regardless of client input. Most proxies pass
+/// `Forwarded` and `X-Forwarded-Host` through unchanged.
 const DEFAULT_HEADERS: [&str; 2] = ["x-forwarded-for", "x-forwarded-proto"];
 
-/// A proxy in front of a port, and what it may say of its callers.
+/// A reverse proxy in front of a port, and the headers that it is trusted to set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrustedProxy {
-    /// Who it is.
+    /// How the proxy is identified.
     pub from: ProxyPeer,
     /// The headers that it may set, in lower case.
     pub headers: BTreeSet<String>,
 }
 
-/// How a proxy is known.
+/// The identity of a trusted proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProxyPeer {
-    /// By the address that it calls from.
+    /// Its source address.
     Range(IpNet),
-    /// By its certificate, on ports that ask for one.
+    /// The SPIFFE ID in its client certificate, on mTLS ports.
     Identity(SpiffeId),
 }
 
@@ -42,10 +43,12 @@ impl fmt::Display for ProxyPeer {
 }
 
 impl TrustedProxy {
-    /// From what people and novalet write; without `headers`: `x-forwarded-for` and `x-forwarded-proto`.
+    /// Builds a trusted proxy from the settings in a file or control message. `headers` defaults to
+    /// `x-forwarded-for` and `x-forwarded-proto`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if `from` is invalid or matches every address, or if a header name is invalid or
+    /// reserved, or if there are too many headers.
     pub fn new<'h>(from: &str, headers: impl IntoIterator<Item = &'h str>) -> Result<Self, String> {
         let from = parse_peer(from)?;
         let mut names = headers.into_iter().map(parse_header_name).collect::<Result<BTreeSet<_>, _>>()?;
@@ -65,9 +68,9 @@ fn parse_peer(text: &str) -> Result<ProxyPeer, String> {
         return SpiffeId::new(text).map(ProxyPeer::Identity).map_err(|error| error.to_string());
     }
     let range = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    let range: IpNet = range.map_err(|_| format!("{text:?} is neither an address, nor a range, nor a SPIFFE ID"))?;
+    let range: IpNet = range.map_err(|_| format!("{text:?} is not an IP address, a CIDR range or a SPIFFE ID"))?;
     match range.prefix_len() {
-        0 => Err(format!("{text} is everybody, and everybody could say who they are")),
+        0 => Err(format!("{text} matches every address, so any client could spoof forwarding headers")),
         _ if range.trunc() != range => Err(format!("{text}: host bits are set, the network is {}", range.trunc())),
         _ => Ok(ProxyPeer::Range(range)),
     }
@@ -77,9 +80,9 @@ fn parse_header_name(text: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     let name = text.to_ascii_lowercase();
     if !(3..=64).contains(&name.len()) || !name.bytes().all(is_allowed) {
-        return Err(format!("{text:?} is not the name of a header"));
+        return Err(format!("{text:?} is not a valid header name"));
     }
-    if name.starts_with("x-nova-") { Err(format!("{name} is the supervisor's own")) } else { Ok(name) }
+    if name.starts_with("x-nova-") { Err(format!("{name} is reserved for the supervisor")) } else { Ok(name) }
 }
 
 #[cfg(test)]
@@ -89,21 +92,21 @@ mod tests {
     #[test]
     fn validates_peer_and_headers() {
         for (from, headers, expected) in [
-            ("0.0.0.0/0", vec![], "everybody"),
-            ("::/0", vec![], "everybody"),
+            ("0.0.0.0/0", vec![], "matches every address"),
+            ("::/0", vec![], "matches every address"),
             ("10.0.0.1/8", vec![], "the network is 10.0.0.0/8"),
-            ("lb.example.com", vec![], "neither an address"),
+            ("lb.example.com", vec![], "not an IP address"),
             ("spiffe://", vec![], "not valid"),
-            ("10.0.0.0/8", vec!["x-nova-decision-id"], "the supervisor's own"),
-            ("10.0.0.0/8", vec!["x forwarded"], "not the name of a header"),
+            ("10.0.0.0/8", vec!["x-nova-decision-id"], "reserved for the supervisor"),
+            ("10.0.0.0/8", vec!["x forwarded"], "not a valid header name"),
         ] {
             let message = TrustedProxy::new(from, headers).expect_err(from);
             assert!(message.contains(expected), "{from}: {message}");
         }
-        let with_defaults = TrustedProxy::new("10.0.0.7", []).expect("one address");
-        assert_eq!(with_defaults.from, ProxyPeer::Range("10.0.0.7/32".parse().expect("a range")));
+        let with_defaults = TrustedProxy::new("10.0.0.7", []).unwrap();
+        assert_eq!(with_defaults.from, ProxyPeer::Range("10.0.0.7/32".parse().unwrap()));
         assert!(with_defaults.headers.iter().eq(["x-forwarded-for", "x-forwarded-proto"]));
-        let custom = TrustedProxy::new("spiffe://a/t/t/w/lb", ["CF-Connecting-IP"]).expect("an identity");
+        let custom = TrustedProxy::new("spiffe://a/t/t/w/lb", ["CF-Connecting-IP"]).unwrap();
         assert!(custom.headers.contains("cf-connecting-ip"));
     }
 }

@@ -1,5 +1,5 @@
-//! Numbers that people write under a name. One table says of each its key, default and range, and whoever reads a file or a message
-//! goes by it.
+//! Table-driven numeric and boolean settings. One table gives each setting's key, default and
+//! range, for both files and control messages.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use nova_daemon::report::InvalidFieldError;
 use serde_json::Value;
 
-/// Makes a struct out of a table with a row for each setting: `field: type = default, "key" in range;`.
+/// Defines a settings struct from rows of the form `field: type = default, "key" in range;`.
 macro_rules! settings {
     ($(#[$doc:meta])* $name:ident {
         $($(#[$about:meta])* $field:ident: $kind:ty = $default:expr, $key:literal in $range:expr;)*
@@ -28,10 +28,10 @@ macro_rules! settings {
             /// The keys of all settings.
             pub const KEYS: &'static [&'static str] = &[$($key),*];
 
-            /// Takes what somebody wrote under `key`: a number, or `true` or `false`.
+            /// Sets `key` to a number or a boolean.
             ///
             /// # Errors
-            /// When it is not in range, or no setting has this key.
+            /// Fails if the key is unknown or the value is out of range.
             pub fn set(&mut self, key: &str, written: &serde_json::Value) -> Result<(), nova_daemon::report::InvalidFieldError> {
                 match key {
                     $($key => self.$field = $crate::settings::read($key, written, $range)?,)*
@@ -40,7 +40,7 @@ macro_rules! settings {
                 Ok(())
             }
 
-            /// What differs from the defaults, as somebody would write it.
+            /// Returns the settings that differ from their defaults, in configuration file form.
             #[must_use]
             pub fn written(&self) -> serde_json::Map<String, serde_json::Value> {
                 let (mut written, default) = (serde_json::Map::new(), Self::default());
@@ -54,19 +54,23 @@ macro_rules! settings {
 }
 pub(super) use settings;
 
-/// What a setting may be. Times are written in milliseconds.
+/// A type that a setting can have. Durations are written in milliseconds.
 pub(super) trait Setting: Sized {
-    /// From a number in range, or from `true` or `false`.
+    /// Converts from a JSON number or boolean. The caller checks the range.
     fn read(value: &Value) -> Option<Self>;
-    /// As it is read.
+    /// The inverse of `read`.
     fn write(&self) -> Value;
-    /// What to write instead of something else.
+    /// Returns the remedy for an invalid value.
     fn remedy(range: &RangeInclusive<u64>) -> String {
         format!("write a whole number from {} to {}", range.start(), range.end())
     }
 }
 
-pub(super) fn read<T: Setting>(key: &'static str, value: &Value, range: RangeInclusive<u64>) -> Result<T, InvalidFieldError> {
+pub(super) fn read<T: Setting>(
+    key: &'static str,
+    value: &Value,
+    range: RangeInclusive<u64>,
+) -> Result<T, InvalidFieldError> {
     let in_range = value.as_u64().is_none_or(|number| range.contains(&number));
     T::read(value).filter(|_| in_range).ok_or_else(|| {
         let display_value = value.as_str().map_or_else(|| value.to_string(), |text| text.chars().take(40).collect());

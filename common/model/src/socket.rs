@@ -1,14 +1,14 @@
-//! What a table says of delivery to Unix sockets on the node. What comes of it, `nova_proto::uds` says.
+//! Settings for delivery to a Unix socket on the node. `nova_proto::uds` resolves them to a path.
 
 use nova_proto::uds::Volume;
 
-/// Which socket a pod's app serves on, as its row and the policies of the table say it.
+/// The inputs that determine which socket a pod's app serves on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SocketSelection {
-    /// What the pod asks for itself: `<volume>/<file>`.
+    /// The socket that the pod itself requests, as `<volume>/<file>`.
     pub requested: Option<String>,
-    /// Its volumes.
+    /// The pod's volumes. Empty if unknown.
     pub volumes: Vec<Volume>,
-    /// The policy that counts for its workload: the name, and what it asks for.
+    /// The name and the requested socket of the policy that applies to the workload.
     pub policy: Option<(String, String)>,
 }

@@ -1,4 +1,4 @@
-//! A workload as rules see it.
+//! The attributes of a workload that are visible to rules.
 
 use std::collections::BTreeMap;
 
@@ -7,66 +7,69 @@ use nova_proto::ids::{InvalidIdError, SpiffeId, TenantId, WorkloadId};
 use super::Port;
 use crate::host::Host;
 
-/// What rules see of a pod. All pods of one workload are alike in it.
+/// The policy-relevant attributes of a pod, which are the same for all pods of one workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Workload {
-    /// The subject of the policy, and the name that callers use.
+    /// The policy subject, and the short name that callers use.
     pub id: WorkloadId,
-    /// Its tenant.
+    /// The tenant that owns the workload.
     pub tenant: TenantId,
-    /// Labels for selectors. The control protocol has none: whoever compiles the rules knows them.
+    /// Labels for selectors. The control protocol carries none, because only the rule compiler
+    /// needs them.
     pub labels: BTreeMap<String, String>,
-    /// Its identity.
+    /// The workload's identity, as built by [`spiffe_id`].
     pub spiffe_id: SpiffeId,
-    /// Ports it offers.
+    /// The ports that it exposes.
     pub ports: Vec<Port>,
 }
 
 impl Workload {
-    /// `<workload>.<tenant>.nova`.
+    /// Returns `<workload>.<tenant>.nova`.
     #[must_use]
     pub fn dns_name(&self) -> String {
         format!("{}.{}.nova", self.id, self.tenant)
     }
 
-    /// Every name it may be called by, the full one first. Rules, targets and explanations all take names from here.
+    /// Returns every name that callers may use, the fully qualified one first. This is the single
+    /// source of names for rules, targets and explanations.
     #[must_use]
     pub fn names(&self) -> [String; 2] {
         [self.dns_name(), self.id.to_string()]
     }
 
-    /// A port by name.
+    /// Looks up a port by name.
     #[must_use]
     pub fn port(&self, name: &str) -> Option<&Port> {
         self.ports.iter().find(|port| port.name.as_str() == name)
     }
 }
 
-/// The id of a workload. Callers use it as a name, so it must be one that means a workload and nothing else.
+/// Parses a workload ID, which callers also use as a host name.
 ///
 /// # Errors
-/// Why it is not one.
+/// Fails if the ID is malformed, looks like an IP address, or names the local machine or a metadata
+/// service.
 pub fn parse_workload_id(text: &str) -> Result<WorkloadId, String> {
     let id = WorkloadId::new(text).map_err(|error| error.to_string())?;
     match Host::parse(text) {
         Ok(host) if host.is_special_name() => {
-            Err(format!("{text:?} is the name of the machine itself or of a metadata service"))
+            Err(format!("{text:?} is the name of the local machine or of a metadata service"))
         }
         Ok(_) => Ok(id),
-        Err(_) => Err(format!("{text:?} reads like a number or an address, so nobody can call it by its name")),
+        Err(_) => Err(format!("{text:?} looks like a number or an IP address, so it cannot be used as a host name")),
     }
 }
 
-/// The identity of a workload in a trust domain. The supervisor takes no other, and rules know peers by it: two workloads of one
-/// identity would be one peer.
+/// Returns the SPIFFE ID of a workload. The supervisor accepts no other, because rules identify
+/// peers by it and could not distinguish two workloads with the same ID.
 ///
 /// # Errors
-/// When the trust domain is not one.
+/// Fails if `trust_domain` is invalid.
 pub fn spiffe_id(trust_domain: &str, tenant: &TenantId, workload: &WorkloadId) -> Result<SpiffeId, InvalidIdError> {
     SpiffeId::new(format!("spiffe://{trust_domain}/t/{tenant}/w/{workload}"))
 }
 
-/// The tenant that an identity of `workload` names; `None`: it is another's identity.
+/// Returns the tenant in `identity`, or `None` if it is not an identity of `workload`.
 #[must_use]
 pub fn tenant_of(identity: &SpiffeId, workload: &WorkloadId) -> Option<TenantId> {
     let tenant = TenantId::new(identity.as_str().split('/').nth(4)?).ok()?;

@@ -1,4 +1,4 @@
-//! What servers and loops share.
+//! State shared by the agent's servers and background tasks.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,13 +9,13 @@ use crate::capability::MissingCapability;
 use crate::load::{load, print_diagnostics};
 use crate::pods::{Node, Pods};
 
-/// The agent, as its servers and loops see it.
+/// The node agent's shared state.
 #[derive(Debug)]
 pub struct Agent {
     node: Arc<Node>,
     pods: Mutex<Pods>,
     diagnostics: Mutex<Vec<String>>,
-    /// What keeps workloads from this node now.
+    /// Missing capabilities that currently prevent this node from running workloads.
     missing_capabilities: watch::Sender<Vec<MissingCapability>>,
     graceful_shutdown: watch::Sender<bool>,
 }
@@ -43,7 +43,7 @@ impl Agent {
         self.diagnostics.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Notes what is wrong with the placements as they are now.
+    /// Replaces the diagnostics for the current placements.
     pub(crate) fn set_diagnostics(&self, diagnostics: Vec<String>) {
         *self.diagnostics.lock().unwrap_or_else(PoisonError::into_inner) = diagnostics;
     }
@@ -52,18 +52,18 @@ impl Agent {
         &self.missing_capabilities
     }
 
-    /// Drains everything; the agent ends when that is done.
+    /// Drains all pods. The agent exits once they have stopped.
     pub(crate) fn shut_down_gracefully(&self) {
         self.pods().stop_all(true);
         self.graceful_shutdown.send_replace(true);
     }
 
-    /// Whether everything drains because somebody asked for it.
+    /// Returns whether a graceful shutdown has been requested.
     pub(crate) fn is_shutting_down(&self) -> bool {
         *self.graceful_shutdown.borrow()
     }
 
-    /// Takes what the placements file says now; one with mistakes changes nothing.
+    /// Reloads the placements file and reconciles the pods. An invalid file changes nothing.
     pub(crate) fn reload(&self, path: &Path, node: Option<&str>, trust_domain: Option<&str>) {
         let diagnostics = match load(path, node, trust_domain) {
             Ok(placements) => {
@@ -72,7 +72,7 @@ impl Agent {
                 Vec::new()
             }
             Err(diagnostics) => {
-                print_diagnostics(&diagnostics, "nothing was changed");
+                print_diagnostics(&diagnostics, "keeping the current placements");
                 diagnostics
             }
         };

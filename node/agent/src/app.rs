@@ -1,4 +1,4 @@
-//! The agent as a whole: makes its folders, starts its servers, follows the placements file, and leaves nothing behind.
+//! Startup, main loop and shutdown of the node agent.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -27,45 +27,45 @@ use crate::net::flows::FlowManager;
 use crate::net::ipam::Ipam;
 use crate::net::routes::Routes;
 use crate::placement::Placement;
-use crate::pods::{self, Node, DesiredState};
+use crate::pods::{self, DesiredState, Node};
 use crate::supervisors::{self, DedicatedSupervisors, SupervisorLauncher, SupervisorRecord, Supervisors};
 use crate::syscalls::SyscallIntegration;
 use crate::table::EndpointTable;
 use crate::watch::FileWatch;
 use crate::{admin, apart, capability, controller, folders, server, sockets};
 
-/// What is written down of supervisors, and what an agent before us wrote.
+/// The store of supervisor records, and the records left in it by a previous agent.
 type SupervisorState = (RecordStore<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);
 
-/// How often the placements file is looked at.
+/// Interval at which the placements file is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Time that operators and supervisors get to read the last answer.
+/// Time allowed at shutdown for admin clients and supervisors to read the final response.
 const SHUTDOWN_LINGER: Duration = Duration::from_millis(500);
 
-/// Runs the agent until it is told to stop.
-///
-/// # Errors
-/// When it cannot start; what it started is gone again then.
+/// Runs the agent until it is stopped. If startup fails, anything already started is cleaned up.
 pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
     options.make_absolute()?;
     options.supervisors.resolve_trust_domain();
     DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)
         .map_err(anyhow::Error::msg)?;
     apart::check(&options).map_err(anyhow::Error::msg)?;
-    // Sockets that children make are for owner and group; the group is the supervisor's through the set-gid folder.
+    // Restrict sockets created by children to owner and group. The setgid directory assigns the
+    // supervisor's group.
     umask(Mode::from_bits_truncate(0o007));
-    // Before it is read: what changes from now on is read again.
+    // Start watching before the first read, so that no change is missed.
     let watch = options.placements.as_deref().map(FileWatch::new);
     let load_initial = |path: &Path| initial_placements(path, &options);
     let placements = options.placements.as_deref().map(load_initial).transpose()?;
     let _lock = create_dirs(&options)?;
-    let (children, previous) = ChildRegistry::open(&options.run_dir, &options.children).context("cannot read what is left")?;
+    let (children, previous) = ChildRegistry::open(&options.run_dir, &options.children)
+        .context("failed to read the previous agent's state")?;
     let placed_ips = placements.iter().flatten().map(|placement| placement.endpoint.ip);
     let supervisors: SupervisorState =
         RecordStore::open(&options.run_dir.join("state/supervisors"), options.children.keep)?;
     let networks = supervisors::adoptable_networks(&supervisors.1, options.switch.dedicated_ip);
     let retained_ips = placed_ips.chain(pods::adoptable_addresses(&previous)).chain(networks).collect();
-    let flows = FlowManager::open(&options.switch, options.supervisor_netns.as_deref(), &retained_ips).await?.map(Arc::new);
+    let flows =
+        FlowManager::open(&options.switch, options.supervisor_netns.as_deref(), &retained_ips).await?.map(Arc::new);
     let node = Arc::new(build_node(&options, children, supervisors, flows)?);
     let previous = node.adopt_all(previous).await;
     let result = serve(&options, node, previous, placements, watch).await;
@@ -76,7 +76,7 @@ pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
 fn initial_placements(path: &Path, options: &RunOptions) -> anyhow::Result<Vec<Placement>> {
     load(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref()).map_err(|diagnostics| {
         print_diagnostics(&diagnostics, "nothing was started");
-        anyhow::anyhow!("{} mistakes in {}", diagnostics.len(), path.display())
+        anyhow::anyhow!("found {} error(s) in {}", diagnostics.len(), path.display())
     })
 }
 
@@ -99,17 +99,18 @@ async fn serve(
     node.supervisors.stop_orphans().await;
     let agent = Arc::new(Agent::new(Arc::clone(&node)));
     agent.pods().resume(previous);
-    // At once, so that nothing starts as it was and is not placed any more. A controller says that later.
+    // Reconcile immediately, so that resumed pods that are no longer placed here do not start. A
+    // controller sends its placements later.
     if let Some(placements) = placements {
         agent.pods().reconcile(placements);
     }
     let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options);
     let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
-    tracing::info!(socket = %options.control_socket.display(), "ready: supervisors may connect");
+    tracing::info!(socket = %options.control_socket.display(), "ready for supervisor connections");
     main_loop(&agent, options, watch, &mut signals).await;
     background.shutdown().await;
     if options.children.keep && !agent.is_shutting_down() {
-        tracing::info!("guests and supervisors go on; the next agent with this run dir takes them over");
+        tracing::info!("leaving guests and supervisors running for the next agent with this run directory to adopt");
         return Ok(());
     }
     let tasks = agent.pods().stop_all(false);
@@ -119,7 +120,7 @@ async fn serve(
     tokio::time::sleep(SHUTDOWN_LINGER).await;
     node.supervisors.stop().await;
     if !options.children.keep {
-        // Those that an agent before us had kept have ended too.
+        // Supervisors adopted from a previous agent have been stopped too.
         let _ = fs::remove_dir_all(options.run_dir.join("state/supervisors"));
     }
     admin_server.abort();
@@ -127,7 +128,7 @@ async fn serve(
     Ok(())
 }
 
-/// Looks after the switch, after what the node can do, and after whoever places pods here.
+/// Spawns the OVS flow reconciler, the capability monitor and the controller client.
 fn spawn_background_tasks(agent: &Arc<Agent>, node: Arc<Node>, options: &RunOptions) -> JoinSet<Infallible> {
     let mut tasks: JoinSet<Infallible> = node.flows.iter().map(|flows| Arc::clone(flows).reconcile_forever()).collect();
     tasks.spawn(capability::monitor(node, agent.missing_capabilities().clone()));
@@ -137,7 +138,7 @@ fn spawn_background_tasks(agent: &Arc<Agent>, node: Arc<Node>, options: &RunOpti
     tasks
 }
 
-/// A socket and a task for the supervisor of each workload that has its own.
+/// Starts a socket and server task for each dedicated supervisor.
 fn serve_dedicated(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::Result<JoinSet<()>> {
     let mut servers = JoinSet::new();
     for instance in &options.dedicated {
@@ -147,7 +148,8 @@ fn serve_dedicated(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::
     Ok(servers)
 }
 
-/// Follows the file until somebody stops us: a signal at once, an operator when everything has drained.
+/// Reloads the placements file on change. Returns on a signal, or once all pods have drained after
+/// a stop request.
 async fn main_loop(
     agent: &Agent,
     options: &RunOptions,
@@ -181,7 +183,8 @@ fn build_node(
     supervisors: SupervisorState,
     flows: Option<Arc<FlowManager>>,
 ) -> anyhow::Result<Node> {
-    // While guests go on, their supervisor is told of no time without them.
+    // If guests survive a restart, keep the syscall supervisor's existing state so that it never
+    // sees them disappear.
     let open = if options.children.keep { SyscallIntegration::open } else { SyscallIntegration::new };
     let syscalls = options.syscalls.as_deref().map(|config| open(config, options.syscalls_optional));
     let syscalls = syscalls.transpose().map_err(anyhow::Error::msg)?;
@@ -196,7 +199,7 @@ fn build_node(
         },
         flows,
         ipam: Ipam::open(Duration::from_millis(options.ip_cooldown_ms), &options.run_dir.join("state/addresses"))
-            .context("cannot read which addresses rest")?,
+            .context("failed to read IP cooldown state")?,
         history: History::default(),
         ports: LinkPorts {
             host: options.host_port.clone(),
@@ -223,20 +226,21 @@ fn build_supervisors(
     flows: Option<&Arc<FlowManager>>,
 ) -> anyhow::Result<Supervisors> {
     let config = &options.supervisors;
-    let dedicated = config.dedicated_config.clone().zip(config.dedicated_dir.clone()).map(|(template, dir)| DedicatedSupervisors {
-        template,
-        dir,
-        users: config.dedicated_users,
-        first_port: config.dedicated_port,
-        switch: flows.cloned().zip(options.switch.dedicated_ip),
-        guest_root: options.guest_root.clone(),
-        sources: sources(options),
-        table: Arc::clone(table),
-        state: Mutex::default(),
-        lifecycle_lock: tokio::sync::RwLock::default(),
-    });
+    let dedicated =
+        config.dedicated_config.clone().zip(config.dedicated_dir.clone()).map(|(template, dir)| DedicatedSupervisors {
+            template,
+            dir,
+            users: config.dedicated_users,
+            first_port: config.dedicated_port,
+            switch: flows.cloned().zip(options.switch.dedicated_ip),
+            guest_root: options.guest_root.clone(),
+            sources: sources(options),
+            table: Arc::clone(table),
+            state: Mutex::default(),
+            lifecycle_lock: tokio::sync::RwLock::default(),
+        });
     let launcher = SupervisorLauncher {
-        self_exe: std::env::current_exe().context("cannot find our own program")?,
+        self_exe: std::env::current_exe().context("failed to locate the agent executable")?,
         program: config.program()?,
         namespace: options.supervisor_netns.clone(),
         run_dir: options.run_dir.clone(),
@@ -245,19 +249,26 @@ fn build_supervisors(
     Ok(Supervisors::new(launcher, config.supervisor.clone(), dedicated, previous))
 }
 
-/// Where the SVIDs and credentials of dedicated pods come from.
+/// Returns the sources of SVIDs and credentials for dedicated supervisors.
 fn sources(options: &RunOptions) -> SecretSources {
     SecretSources { spire: options.spire_socket.clone(), credentials: options.credentials_dir.clone() }
 }
 
 fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
-    let self_exe = std::env::current_exe().context("cannot find our own program")?;
-    let bin_dir =
-        || options.guest_bin_dir.clone().context("name the folder of nova-init and nova-relay with --guest-bin-dir");
+    let self_exe = std::env::current_exe().context("failed to locate the agent executable")?;
+    let bin_dir = || {
+        options
+            .guest_bin_dir
+            .clone()
+            .context("set --guest-bin-dir to the directory containing nova-init and nova-relay")
+    };
     Ok(match options.guests {
         GuestKind::None => GuestRuntime::None,
         GuestKind::Kata if options.syscalls.is_some() => {
-            bail!("--syscalls is for apps that this agent starts: with --guests kata the container runtime does that")
+            bail!(
+                "--syscalls only applies to apps started by this agent: with --guests kata the container \
+                 runtime starts them"
+            )
         }
         GuestKind::Kata => GuestRuntime::Kata(options.kata.build()?),
         GuestKind::Process => {
@@ -298,23 +309,26 @@ fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
     })
 }
 
-/// Makes run dir and guest root, and takes the run dir for us: the lock goes with the process.
+/// Creates the run directory and guest root, and locks the run directory. The lock is released when
+/// the process exits.
 fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let run = &options.run_dir;
     let create = |path: &Path, mode: u32, gid: Option<u32>| {
-        folders::create(path, mode, None, gid).with_context(|| format!("cannot make {}", path.display()))
+        folders::create(path, mode, None, gid).with_context(|| format!("failed to create {}", path.display()))
     };
     if fs::metadata(run).is_ok_and(|meta| meta.uid() != nix::unistd::geteuid().as_raw()) {
-        bail!("{} belongs to another user: choose a folder of your own with --run-dir", run.display());
+        bail!("{} is owned by another user: set --run-dir to a directory that you own", run.display());
     }
-    // VMMs with users of their own pass through it to what was given to them; all else in it is closed to them.
+    // VMMs running as their own users must traverse it to reach their files. Everything else in it
+    // is inaccessible to them.
     let mode = if options.children.vmm_users.is_some() { 0o711 } else { 0o700 };
     create(run, mode, None)?;
-    let lock = fs::File::create(run.join("lock")).context("cannot make the lock file")?;
+    let lock = fs::File::create(run.join("lock")).context("failed to create the lock file")?;
     if lock.try_lock().is_err() {
-        bail!("another nova-agent runs in {}: stop it with `nova-agent stop --run-dir {0}`", run.display());
+        bail!("another nova-agent is running in {}: stop it with `nova-agent stop --run-dir {0}`", run.display());
     }
-    // Supervisors of one workload and VMMs are in no common group: they may pass, and see only their own pods' folders.
+    // Dedicated supervisors and VMMs share no group, so let others traverse the root. Each can open
+    // only its own pod's directory.
     let has_other_users = !options.dedicated.is_empty()
         || options.supervisors.dedicated_users.is_some()
         || options.children.vmm_users.is_some();
@@ -325,19 +339,21 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
         // The default `[node] run_dir`, which supervisors that start unprivileged cannot create in the guest root.
         let path = options.guest_root.join(".supervisor");
         if !path.exists() {
-            folders::create(&path, 0o700, Some(uid), None).with_context(|| format!("cannot make {}", path.display()))?;
+            folders::create(&path, 0o700, Some(uid), None)
+                .with_context(|| format!("failed to create {}", path.display()))?;
         }
     }
     let pods = run.join("pods");
     if !options.children.keep {
-        // What an agent that was killed left behind.
+        // Remove leftovers from an agent that was killed.
         let _ = fs::remove_dir_all(&pods);
     }
     create(&pods, mode, None)?;
     Ok(lock)
 }
 
-/// Removes what this run made. Logs of the pods stay, so that a failed run can be understood, and so does what the next agent must know.
+/// Removes this run's sockets and temporary files. Keeps pod logs for debugging, and the state that
+/// the next agent needs.
 fn clean_up(options: &RunOptions) {
     for socket in options.dedicated.iter().map(|instance| &instance.socket).chain([&options.control_socket]) {
         let _ = fs::remove_file(socket);

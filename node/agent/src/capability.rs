@@ -1,5 +1,7 @@
-//! Whether this node can run workloads. It says so in its labels, and only as long as every part is there: a pod that comes to a node
-//! without one of them would run without a network, or without control of its syscalls.
+//! Monitors whether this node can run workloads.
+//!
+//! The node advertises its capability label only while every component is available. Otherwise a
+//! pod placed here would run without a network or without syscall supervision.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,35 +14,35 @@ use crate::pods::Node;
 use crate::supervisors::SupervisorStatus;
 use crate::table::EndpointTable;
 
-/// The label of a node that can. Whoever places pods looks for it.
+/// Node label that tells the scheduler this node can run workloads.
 pub const LABEL: &str = "nova.io/cap.nova-runtime";
-/// How often the parts are looked at.
+/// Interval between component checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A part that is missing.
+/// A required node component that is unavailable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingCapability {
-    /// What a pod fails of that comes nevertheless.
+    /// The failure reported for a pod that is placed here anyway.
     pub failure: FailureReason,
-    /// What is missing, and what to do.
+    /// Description of the problem and its remedy.
     pub message: String,
 }
 
 impl MissingCapability {
-    /// Of an agent that has not looked yet.
+    /// Returns the placeholder used until the first check completes.
     pub(crate) fn starting() -> Self {
         Self { failure: FailureReason::SupervisorUnavailable, message: "the agent has just started".to_owned() }
     }
 }
 
-/// Keeps `lacks` as they are now, for ever.
+/// Periodically checks the node and publishes the missing capabilities. Never returns.
 pub(crate) async fn monitor(node: Arc<Node>, missing: watch::Sender<Vec<MissingCapability>>) -> Infallible {
     loop {
         let current = check_node(&node).await;
         missing.send_if_modified(|previous| {
             let changed = *previous != current;
             if changed {
-                tracing::info!(lacks = ?current.iter().map(|capability| &capability.message).collect::<Vec<_>>(), "parts of the node");
+                tracing::info!(lacks = ?current.iter().map(|capability| &capability.message).collect::<Vec<_>>(), "node capabilities changed");
                 *previous = current;
             }
             changed
@@ -66,20 +68,22 @@ async fn check_node(node: &Node) -> Vec<MissingCapability> {
     missing
 }
 
-/// One that has applied a revision is past its start.
+/// Returns whether a shared supervisor is connected and has applied a revision, which means that it
+/// has finished starting.
 fn has_supervisor(table: &EndpointTable) -> bool {
     table.slots().iter().any(|(key, info)| key.dedicated.is_empty() && info.live && info.applied > 0)
 }
 
-/// `started` are the supervisors that this agent runs itself.
+/// Explains why no shared supervisor is available. `started` lists the supervisors managed by this
+/// agent.
 fn describe_missing_supervisor(started: &[SupervisorStatus]) -> String {
     match started.iter().find(|status| status.dedicated.is_empty()) {
         None => {
-            "no shared supervisor is connected and has taken its endpoints; start one, and let it connect here".into()
+            "no shared supervisor has connected and synced its endpoints; start one and point it at this agent".into()
         }
-        Some(SupervisorStatus { name, pid: 0, reason, .. }) => format!("supervisor {name} does not run: {reason}"),
+        Some(SupervisorStatus { name, pid: 0, reason, .. }) => format!("supervisor {name} is not running: {reason}"),
         Some(SupervisorStatus { name, .. }) => {
-            format!("supervisor {name} has not taken its endpoints yet; if it never does, look at its log in --run-dir")
+            format!("supervisor {name} has not synced its endpoints yet; if this persists, check its log in --run-dir")
         }
     }
 }
@@ -96,11 +100,11 @@ mod tests {
         let (dedicated, _updates) = table.join(Hello { dedicated_workload: "a".into(), ..Hello::default() });
         table.record_applied(dedicated, 1);
         let (shared, _updates) = table.join(Hello::default());
-        assert!(!has_supervisor(&table), "it has only just connected");
+        assert!(!has_supervisor(&table), "no revision applied yet");
         table.record_applied(shared, 1);
         assert!(has_supervisor(&table));
         table.leave(shared);
-        assert!(!has_supervisor(&table), "it is gone");
+        assert!(!has_supervisor(&table), "disconnected");
     }
 
     #[test]
@@ -112,8 +116,11 @@ mod tests {
             reason: "no such key".into(),
             ..SupervisorStatus::default()
         };
-        assert!(describe_missing_supervisor(&[status(0, "a")]).contains("start one"), "that one is another workload's");
-        assert!(describe_missing_supervisor(&[status(0, "")]).ends_with("does not run: no such key"));
-        assert!(describe_missing_supervisor(&[status(7, "")]).contains("not taken its endpoints yet"));
+        assert!(
+            describe_missing_supervisor(&[status(0, "a")]).contains("start one"),
+            "dedicated supervisors do not count"
+        );
+        assert!(describe_missing_supervisor(&[status(0, "")]).ends_with("is not running: no such key"));
+        assert!(describe_missing_supervisor(&[status(7, "")]).contains("not synced its endpoints yet"));
     }
 }

@@ -1,10 +1,10 @@
-//! Delivery to Unix sockets of containers: which one supervisors are told, and who hears why there is none. `nova_proto::uds` decides.
+//! Selects the container Unix socket that supervisors deliver to, and reports why a requested one
+//! is unusable. The rules are in `nova_proto::uds`.
 //!
-//! ```text
-//! container    a socket that can be had     backend `uds`: <root>/<pod uid>/<file>
-//!              none, or one that cannot     as without: through a relay in the pod to its ports, which whoever runs it may start
-//! any guest    what a policy asks for       as without: its sockets are in its own kernel
-//! ```
+//! - A container with a usable socket gets the `uds` backend at `<root>/<pod uid>/<file>`.
+//! - Any other container is reached on its ports, through a relay in the pod that is started
+//!   externally.
+//! - A guest ignores socket policies, since its sockets live in its own kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,34 +15,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::placement::Placement;
 
-/// What became of the socket that a pod, or the policy of its workload, asks for.
+/// The outcome of a socket request made by a pod or by its workload's policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketStatus {
-    /// `<volume>/<file>`.
+    /// The requested socket, as `<volume>/<file>`.
     pub asked: String,
-    /// The policy that asks for it; empty: the pod itself.
+    /// Name of the requesting policy, or empty if the pod made the request.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub policy: String,
-    /// The socket, if supervisors deliver to it.
+    /// Path of the socket, if supervisors deliver to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<PathBuf>,
-    /// Why they do not, as a word of the closed set.
+    /// Reason code, if the request was rejected.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// What to do about it.
+    /// Remedy for a rejected request.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub remedy: String,
 }
 
-/// The node's part of delivery to sockets.
+/// Resolves socket requests on this node and counts rejections.
 #[derive(Debug, Default)]
 pub struct SocketDelivery {
-    /// Folder of the pods' folders; none: nothing is delivered to sockets here.
+    /// Parent of the per-pod socket directories, or `None` if socket delivery is disabled.
     root: Option<PathBuf>,
     rejections: Mutex<Rejections>,
 }
 
-/// Every pod counts once for each reason, however often its endpoint is made anew.
+/// Rejection counters. A pod counts once per reason, however often its endpoint is rebuilt.
 #[derive(Debug, Default)]
 struct Rejections {
     counted: BTreeSet<(String, UdsRejectReason)>,
@@ -50,31 +50,33 @@ struct Rejections {
 }
 
 impl SocketStatus {
-    /// File name of the socket that supervisors deliver to.
+    /// Returns the file name of the socket that supervisors deliver to.
     #[must_use]
     pub fn file(&self) -> Option<String> {
         self.path.as_deref().and_then(Path::file_name).map(|name| name.to_string_lossy().into_owned())
     }
 
-    /// Why they do not deliver to it, for people.
+    /// Returns a human-readable explanation if the request was rejected.
     #[must_use]
     pub fn rejection_message(&self) -> Option<String> {
         let Self { asked: requested, path, reason, remedy, .. } = self;
-        path.is_none().then(|| format!("not called on its socket {requested}: {reason}; {remedy}"))
+        path.is_none().then(|| format!("not delivering to socket {requested}: {reason}; {remedy}"))
     }
 }
 
 impl SocketDelivery {
-    /// For sockets below `root`.
+    /// Creates a resolver for sockets under `root`.
     #[must_use]
     pub fn new(root: Option<PathBuf>) -> Self {
         Self { root, rejections: Mutex::default() }
     }
 
-    /// What becomes of the socket that is asked for, if one is. What cannot be had is counted, and the log tells of it, once.
+    /// Resolves the placement's socket request, if it has one. A rejection is counted and logged
+    /// once.
     pub(crate) fn resolve(&self, placement: &Placement) -> Option<SocketStatus> {
         let (policy, requested) = placement.requested_socket()?;
-        let status = SocketStatus { asked: requested, policy, path: None, reason: String::new(), remedy: String::new() };
+        let status =
+            SocketStatus { asked: requested, policy, path: None, reason: String::new(), remedy: String::new() };
         Some(match self.socket_path(placement, &status.asked) {
             Ok(path) => SocketStatus { path: Some(path), ..status },
             Err(reason) => {
@@ -96,43 +98,45 @@ impl SocketDelivery {
         let mut rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
         if rejections.counted.insert((pod_uid.to_owned(), reason)) {
             *rejections.counts.entry(reason).or_default() += 1;
-            tracing::warn!(pod = pod_uid, %reason, requested, "no delivery to its socket: {}", remedy(reason));
+            tracing::warn!(pod = pod_uid, %reason, requested, "rejected socket request: {}", remedy(reason));
         }
     }
 
-    /// A pod has gone. The next one of its name counts anew.
+    /// Forgets a removed pod, so that a later pod with the same UID is counted again.
     pub(crate) fn forget(&self, pod_uid: &str) {
         let mut rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
         rejections.counted.retain(|(uid, _)| uid != pod_uid);
     }
 
-    /// How many pods each reason has kept from their socket so far, also where it is none.
+    /// Returns the number of pods rejected so far for each reason, including zeros.
     #[must_use]
     pub fn rejection_counts(&self) -> BTreeMap<String, u64> {
         let rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = |reason: UdsRejectReason| (reason.to_string(), rejections.counts.get(&reason).copied().unwrap_or(0));
+        let count =
+            |reason: UdsRejectReason| (reason.to_string(), rejections.counts.get(&reason).copied().unwrap_or(0));
         UdsRejectReason::ALL.into_iter().map(count).collect()
     }
 }
 
-/// What somebody can do about it.
 fn remedy(reason: UdsRejectReason) -> &'static str {
     match reason {
-        UdsRejectReason::Disabled => "start the agent with --uds-root, where this node's CSI driver for sockets has its folders",
-        UdsRejectReason::MultipleVolumes => "keep one volume of the CSI driver in the pod",
-        UdsRejectReason::NoUid => "place the pod with its uid",
-        UdsRejectReason::BadRequest | UdsRejectReason::BadFile => "ask for <volume>/<file>, each one part of a path",
-        UdsRejectReason::VolumeNotDeclared => "place the pod with its volumes, and name one of them",
-        UdsRejectReason::NotCsi => "let the CSI driver for sockets make the volume",
+        UdsRejectReason::Disabled => {
+            "start the agent with --uds-root set to the root directory of the socket CSI driver"
+        }
+        UdsRejectReason::MultipleVolumes => "give the pod only one volume of the CSI driver",
+        UdsRejectReason::NoUid => "include the pod's uid in its placement",
+        UdsRejectReason::BadRequest | UdsRejectReason::BadFile => "use <volume>/<file>, each a single path component",
+        UdsRejectReason::VolumeNotDeclared => "list the pod's volumes in its placement, and name one of them",
+        UdsRejectReason::NotCsi => "provision the volume with the socket CSI driver",
         UdsRejectReason::PathTooLong => "give the socket a shorter name",
-        UdsRejectReason::RuntimeMismatch => "name the socket in the guest: target_unix on each port",
+        UdsRejectReason::RuntimeMismatch => "use a socket inside the guest: set target_unix on each port",
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::{parse, from_stored};
+    use crate::load::{from_stored, parse};
 
     const ROOT: &str = "/run/aether/uds";
     const UID: &str = "0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
@@ -144,7 +148,7 @@ mod tests {
             "{header}endpoints:\n  - workload_id: a\n    tenant: t\n    pod_uid: {UID}\n    workload_ip: 10.64.3.21\n    ports: \
              [{{name: https, port: 443, {target}, mode: mtls, protocol: http}}]\n    guest: {{runtime_class: {class}, command: [x]}}\n{extra}"
         );
-        parse("p.yaml", &text, None).expect("good").remove(0)
+        parse("p.yaml", &text, None).unwrap().remove(0)
     }
 
     fn delivered(file: &str) -> (Option<PathBuf>, String) {
@@ -165,7 +169,7 @@ mod tests {
         for (placement, expected) in steps.iter().zip(expected) {
             assert_eq!(outcome(&delivery, placement), expected);
         }
-        // Connections to the former socket must end, and they do so with the generation.
+        // A new generation is needed to close connections to the old socket.
         assert!(steps[0].needs_restart(&steps[1]) && steps[1].needs_restart(&steps[2]));
         assert_eq!(delivery.rejection_counts().values().sum::<u64>(), 0);
     }
@@ -184,11 +188,11 @@ mod tests {
     fn rejects_socket_policy_for_guest() {
         let delivery = SocketDelivery::new(Some(ROOT.into()));
         let guest = make_placement(POLICY, "nova-runtime", "target_port: 8080", "");
-        let status = delivery.resolve(&guest).expect("asked for");
+        let status = delivery.resolve(&guest).unwrap();
         assert_eq!((status.reason.as_str(), status.policy.as_str(), status.file()), ("runtime_mismatch", "all", None));
         assert!(status.remedy.contains("target_unix"), "{}", status.remedy);
         let without = make_placement("", "nova-runtime", "target_port: 8080", "");
-        assert!(!guest.needs_restart(&without), "no policy ends a guest");
+        assert!(!guest.needs_restart(&without), "a socket policy must not restart a guest");
     }
 
     #[test]
@@ -210,20 +214,20 @@ mod tests {
         let delivery = SocketDelivery::new(Some(ROOT.into()));
         let pod = make_placement(POLICY, "container", "target_port: 8080", VOLUMES);
         let mut record = pod.to_json();
-        let restored = from_stored(&record).expect("readable");
+        let restored = from_stored(&record).unwrap();
         assert_eq!((&restored, outcome(&delivery, &restored)), (&pod, Some(delivered("policy.sock"))));
-        record["endpoints"][0].as_object_mut().expect("a row").remove("volumes");
-        let older = from_stored(&record).expect("readable");
+        record["endpoints"][0].as_object_mut().unwrap().remove("volumes");
+        let older = from_stored(&record).unwrap();
         assert_eq!(outcome(&delivery, &older), Some((None, "volume_not_declared".to_owned())));
     }
 
     #[test]
     fn docs_have_valid_example_and_reasons() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/sockets.md");
-        let page = std::fs::read_to_string(page).expect("the page is there");
+        let page = std::fs::read_to_string(page).unwrap();
         let mut examples = page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let example = examples.find(|text| text.contains("runtime_class: container")).expect("an example");
-        let placement = parse("sockets.md", example, None).expect("good").remove(0);
+        let example = examples.find(|text| text.contains("runtime_class: container")).unwrap();
+        let placement = parse("sockets.md", example, None).unwrap().remove(0);
         assert_eq!(outcome(&SocketDelivery::new(Some(ROOT.into())), &placement), Some(delivered("app.sock")));
         // A placement always has a uid.
         for reason in UdsRejectReason::ALL.into_iter().filter(|reason| *reason != UdsRejectReason::NoUid) {

@@ -1,35 +1,34 @@
-//! Why a pod fails: a closed set, for whoever placed it. The words for people stand beside it.
+//! The closed set of pod failure reasons reported to the controller and to operators.
 
 use serde::{Deserialize, Serialize};
 
 use crate::guest::GuestError;
 
-/// What a pod fails of.
+/// The reason a pod failed. Reports pair it with a human-readable message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureReason {
-    /// The placement has mistakes; all of them are in the message.
+    /// The placement is invalid. The message lists all errors.
     InvalidSpec,
-    /// No profile of system calls is in force for its image, and it must have one.
+    /// The image requires a syscall profile, but none is active.
     SyscallProfileMissing,
-    /// Its guest did not start.
+    /// The guest failed to start.
     VmBootFailed,
-    /// Its guest ended by itself.
+    /// The guest exited on its own.
     GuestEnded,
-    /// No supervisor that it needs is connected and ready.
+    /// No suitable supervisor is connected and ready.
     SupervisorUnavailable,
-    /// A supervisor is there and cannot serve it; its reason is in the message.
+    /// A supervisor rejected the endpoint. The message contains its reason.
     SupervisorRefused,
-    /// Its SVID did not come.
+    /// The pod's SVID was not issued in time.
     SvidTimeout,
-    /// The policy does not know its workload.
+    /// The active policy does not cover the workload.
     PolicyMissing,
-    /// Its app does not answer.
+    /// The app failed its health check.
     HealthCheckFailed,
 }
 
 impl FailureReason {
-    /// All of them.
     pub const ALL: [Self; 9] = [
         Self::InvalidSpec,
         Self::SyscallProfileMissing,
@@ -42,7 +41,7 @@ impl FailureReason {
         Self::HealthCheckFailed,
     ];
 
-    /// The reason in a report, and in the operator's answers.
+    /// Returns the reason code used in reports and admin responses.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -58,7 +57,7 @@ impl FailureReason {
         }
     }
 
-    /// What kept a pod from booting.
+    /// Classifies an error from booting a guest.
     pub(crate) fn from_boot_error(error: &anyhow::Error) -> Self {
         match error.downcast_ref() {
             Some(GuestError::Placement(_)) => Self::InvalidSpec,
@@ -68,7 +67,7 @@ impl FailureReason {
     }
 }
 
-/// The node's syscall supervisor would not let the app run.
+/// The syscall supervisor has no profile that would let the app run.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct MissingProfileError(pub(crate) String);
@@ -80,10 +79,10 @@ mod tests {
     #[test]
     fn reason_codes_match_serde_and_docs() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");
-        let page = std::fs::read_to_string(page).expect("the page is there");
+        let page = std::fs::read_to_string(page).unwrap();
         for failure in FailureReason::ALL {
             let name = failure.as_str();
-            assert_eq!(serde_json::to_value(failure).expect("a text"), name);
+            assert_eq!(serde_json::to_value(failure).unwrap(), name);
             assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/novalet.md");
         }
     }

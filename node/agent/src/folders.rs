@@ -1,12 +1,14 @@
-//! Folders for others than us.
+//! Creation of directories for other users.
 
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
-/// Makes a folder with this mode and gives it to a user and a group, if there are any for it. What is missing above it lets everybody pass,
-/// whatever our umask says: supervisors and VMMs are in no group of ours, and go that way to what is theirs.
+/// Creates a directory with the given mode and optional owner and group.
+///
+/// Missing ancestors get mode 0755 regardless of the umask, because supervisors and VMMs share no
+/// group with the agent and must traverse them.
 pub(crate) fn create(path: &Path, mode: u32, uid: Option<u32>, gid: Option<u32>) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(|ancestor| !ancestor.exists()).collect();
     for ancestor in missing.into_iter().rev() {

@@ -1,10 +1,11 @@
-//! What stays as it is within one generation of a pod. Supervisors refuse a change of it, so it takes a newer one.
+//! Endpoint fields that are immutable within a generation. Supervisors reject changes to them, so a
+//! change requires a new generation.
 
 use nova_proto::control::{Endpoint, State};
 
-/// The first field that changes between two messages of one generation and must not.
+/// Returns the first immutable field that differs between two endpoints of the same generation.
 pub(crate) fn changed_immutable_field(before: &Endpoint, after: &Endpoint) -> Option<&'static str> {
-    // A guest may come after its endpoint, as long as nobody is served.
+    // The guest may be attached while the endpoint is still pending.
     let past_pending = before.state() != State::Pending;
     let changed = [
         ("workload_id", before.workload_id != after.workload_id),

@@ -1,4 +1,4 @@
-//! What happened to the pods, in order: for people, for the demo, and for tests of the order itself.
+//! A bounded log of pod lifecycle events, used by operators, the demo and ordering tests.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -6,83 +6,81 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// Events kept.
+/// Capacity of the event log.
 const MAX_EVENTS: usize = 1000;
 
-/// A step in the life of a pod.
+/// A step in the pod lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Its address is another pod's, or rests.
+    /// The pod's IP is held by another pod or is in cooldown.
     WaitingForIp,
-    /// Its folders are there.
+    /// The pod's directories were created.
     FoldersMade,
-    /// Its guest runs.
+    /// The guest was started.
     GuestStarted,
-    /// An agent before us has started its guest, which goes on.
+    /// A guest started by a previous agent process was adopted.
     Adopted,
-    /// The supervisor was told `PENDING`.
+    /// `PENDING` was sent to the supervisors.
     Pending,
-    /// Its local route was added, where novalet adds them.
+    /// The local route was added. Only occurs when the agent manages routes.
     RouteAdded,
-    /// The switch lets it call out, and replies in.
+    /// OVS flows now allow outbound connections and their replies.
     FlowsAdded,
-    /// A supervisor answered `HEALTHY`.
+    /// A supervisor reported `HEALTHY`.
     Healthy,
-    /// The switch lets everybody in.
+    /// OVS flows now allow inbound connections.
     FlowsOpened,
-    /// The supervisor was told `READY`.
+    /// `READY` was sent to the supervisors.
     Ready,
-    /// A supervisor answered `SERVING`: the pod counts as running.
+    /// A supervisor reported `SERVING`, so the pod counts as running.
     Running,
-    /// The placement was changed in place.
+    /// The placement was updated without a restart.
     Updated,
-    /// The supervisor was told `DRAINING`.
+    /// `DRAINING` was sent to the supervisors.
     Draining,
-    /// The switch lets nobody new in.
+    /// OVS flows now block new inbound connections.
     FlowsLimited,
-    /// Every slot answered `DRAINED`.
+    /// Every slot reported `DRAINED`.
     Drained,
-    /// The drain time and its margin passed.
+    /// The drain timeout and its margin elapsed.
     DrainTimedOut,
-    /// The supervisor was told to forget the endpoint.
+    /// The endpoint was removed from the supervisors.
     Removed,
-    /// The switch has no flow of it.
+    /// The pod's OVS flows were removed.
     FlowsRemoved,
-    /// Its local route is gone.
+    /// The local route was removed.
     RouteRemoved,
-    /// The guest and what served it are gone.
+    /// The guest and its helper processes exited.
     GuestStopped,
-    /// The address rests.
+    /// The pod's IP entered cooldown.
     IpCooling,
-    /// Something went wrong; see the detail.
+    /// A step failed. [`Event::detail`] holds the cause.
     Failed,
 }
 
-/// One event.
+/// A pod lifecycle event.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Event {
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub at_ms: u64,
-    /// The pod.
     pub pod_uid: String,
-    /// Its generation then.
+    /// Pod generation at the time of the event.
     pub generation: u64,
-    /// What happened.
     pub step: Step,
-    /// For people.
+    /// Human-readable detail.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
 
-/// The last events.
+/// A ring buffer of the most recent events.
 #[derive(Debug, Default)]
 pub struct History {
     events: Mutex<VecDeque<Event>>,
 }
 
 impl History {
-    /// Adds an event, and logs it.
+    /// Records and logs an event.
     pub fn record(&self, pod_uid: &str, generation: u64, step: Step, detail: impl Into<String>) {
         let detail = detail.into();
         tracing::info!(pod = pod_uid, generation, step = ?step, detail, "pod");
@@ -94,14 +92,14 @@ impl History {
         events.push_back(event);
     }
 
-    /// All kept events, oldest first.
+    /// Returns the retained events, oldest first.
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
         self.events.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 }
 
-/// Milliseconds since 1970.
+/// Returns the current Unix time in milliseconds.
 #[must_use]
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

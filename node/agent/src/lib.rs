@@ -1,29 +1,31 @@
-//! nova-agent: a reference node agent that plays novalet for real.
+//! `nova-agent`, the node agent: runs the workloads placed on a node and publishes their endpoints
+//! to its supervisors.
 //!
 //! ```text
-//! placements.yaml --load--> pods --tell--> table --SyncEndpoints--> supervisor
-//!                             |              ^                          |
-//!                             v              +------- acks -------------+
-//!                           guests: microVM (QEMU + vhost-device-vsock), processes behind the emulated muxer, or Kata's sandboxes
-//! controller --Assignments--> in the file's place; <--NodeReport-- what became of the pods
-//! operator --novalet.sock--> status, drain, restart, sandbox, wait, stop
+//! placements file or controller --> pods --> endpoint table <--SyncEndpoints--> supervisors
+//!                                    |
+//!                                    v
+//!                    guests: QEMU microVMs, processes or Kata sandboxes
 //! ```
 //!
-//! | module | what it is |
+//! A controller sends `Assignments` in place of the file and receives a `NodeReport` with the state
+//! of the pods. Operators use the admin socket to query status and to drain, restart or stop.
+//!
+//! | Module | Purpose |
 //! |---|---|
-//! | [`table`], [`server`] | what supervisors are told and answer; the gRPC side of it |
-//! | [`dedicated`] | what the supervisor of one workload gets besides: its SVIDs and credentials |
-//! | [`pods`], [`net::ipam`], [`history`] | one task per pod, addresses with a cooldown, what happened in which order |
-//! | [`net::routes`], [`net::flows`] | how packets get to the addresses: routes of the kernel, flows of Open vSwitch |
-//! | [`guest`], [`nova_images`], [`mux`] | guests, their image and muxer |
-//! | [`launch`], [`children`] | processes: their namespaces, users and filters; which of them outlive the agent, and how it finds them again |
-//! | [`supervisors`] | supervisors that the agent starts itself |
-//! | [`delivery`] | which Unix socket of a container supervisors are told, or why none |
-//! | [`syscalls`] | which apps may start under the node's syscall supervisor, and what that one is told |
-//! | [`load`], [`placement`], [`watch`] | the placements file |
-//! | [`controller`], [`capability`], [`failure`] | placements from elsewhere, and what whoever places them is told |
-//! | [`conform`] | plays the supervisor for somebody else's agent |
-//! | [`admin`], [`cli`], [`app`] | how people and programs use it |
+//! | `table`, `server` | Endpoint table, supervisor acknowledgements and the gRPC server |
+//! | `dedicated` | SVIDs and credentials for dedicated supervisors |
+//! | `pods`, `ipam`, `history` | Per-pod tasks, address allocation with cooldown, event log |
+//! | `routes`, `flows` | Kernel routes and Open vSwitch flows for workload addresses |
+//! | `guest`, `image`, `mux` | Guests, the guest image and the emulated vsock muxer |
+//! | `launch`, `children` | Sandboxing of child processes, and adopting them after a restart |
+//! | `supervisors` | Supervisors managed by the agent |
+//! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
+//! | `syscalls` | Admission and configuration for syscall supervision |
+//! | `load`, `placement`, `watch` | The placements file |
+//! | `controller`, `capability`, `failure` | Controller protocol and status reporting |
+//! | `conform` | Conformance checker for node agents |
+//! | `admin`, `cli`, `app` | Admin socket, command line and startup |
 
 pub mod admin;
 mod agent;

@@ -1,4 +1,4 @@
-//! Reads the placements file. All or nothing: a file with mistakes gives all of them, and changes nothing.
+//! Loads the placements file. An invalid file is rejected as a whole, with all of its errors.
 
 use std::fs::OpenOptions;
 use std::io::{self, Read, Write};
@@ -12,32 +12,34 @@ use serde_json::Value;
 
 use crate::placement::Placement;
 
-/// File name of the hybrid socket when a placement names none.
+/// Default file name of the hybrid vsock socket.
 const DEFAULT_SOCKET_FILE: &str = "v.sock";
-/// The parser refuses a text that is not even this long.
+/// Read limit in bytes. The parser's own limit is lower, so truncated input is rejected.
 const MAX_FILE_SIZE: u64 = 16 * 1024 * 1024;
 
-/// Reads the placements for `node`: those that name it, or no node. Where the file names no trust domain, `trust_domain` counts, or that
-/// of the dev identity source.
+/// Loads the placements assigned to `node` or to no node in particular.
+///
+/// If the file specifies no trust domain, `trust_domain` is used, falling back to that of the dev
+/// identity source.
 ///
 /// # Errors
-/// Every mistake as `file:line:column: what (remedy: what to do)`.
+/// Returns every diagnostic as `file:line:column: message (remedy: ...)`.
 pub fn load(path: &Path, node: Option<&str>, trust_domain: Option<&str>) -> Result<Vec<Placement>, Vec<String>> {
     let file = path.display().to_string();
     let bytes = read(path).map_err(|error| {
-        vec![format!("{file}: cannot read it: {error} (remedy: name a readable file with --placements)")]
+        vec![format!("{file}: failed to read: {error} (remedy: pass a readable file to --placements)")]
     })?;
     let text = nova_daemon::report::decode_utf8(&file, &bytes).map_err(|report| vec![report.to_string()])?;
     parse_placements(&file, text, node, trust_domain).map_err(to_strings)
 }
 
-/// Tells whoever started us what is wrong with the file.
+/// Prints the file's diagnostics to stderr.
 pub(crate) fn print_diagnostics(diagnostics: &[String], consequence: &str) {
-    // Who started us may not listen any more.
-    let _ = writeln!(io::stderr(), "{}\n{} mistakes, {consequence}", diagnostics.join("\n"), diagnostics.len());
+    // stderr may be closed.
+    let _ = writeln!(io::stderr(), "{}\n{} error(s), {consequence}", diagnostics.join("\n"), diagnostics.len());
 }
 
-/// A pipe or a device in its place would keep the agent from everything else.
+/// Reads a regular file. A FIFO or device is rejected because it could block the agent.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let file = OpenOptions::new().read(true).custom_flags(O_NONBLOCK).open(path)?;
@@ -48,10 +50,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// [`load`] for a text that is already here, with the trust domain of the dev identity source.
-///
-/// # Errors
-/// As [`load`].
+/// Like [`load`], but parses `text` and defaults to the dev trust domain.
 pub fn parse(file: &str, text: &str, node: Option<&str>) -> Result<Vec<Placement>, Vec<String>> {
     parse_placements(file, text, node, None).map_err(to_strings)
 }
@@ -60,7 +59,7 @@ fn to_strings(diagnostics: Vec<Diagnostic>) -> Vec<String> {
     diagnostics.into_iter().map(|diagnostic| diagnostic.to_string()).collect()
 }
 
-/// As [`load`] for a text, with the place of each mistake for programs.
+/// Parses `text`, returning structured diagnostics with source locations.
 pub(crate) fn parse_placements(
     file: &str,
     text: &str,
@@ -83,21 +82,21 @@ pub(crate) fn parse_placements(
     if diagnostics.is_empty() { Ok(placements) } else { Err(diagnostics) }
 }
 
-/// Reads what [`Placement::written`] has made.
+/// Parses a placement from the JSON form stored in the agent's state.
 pub(crate) fn from_stored(stored: &Value) -> Result<Placement, String> {
     let mut placements = parse("state", &stored.to_string(), None).map_err(|diagnostics| diagnostics.join("; "))?;
-    placements.pop().ok_or_else(|| "it has no pod".to_owned())
+    placements.pop().ok_or_else(|| "record contains no pod".to_owned())
 }
 
 fn convert_row(file: &str, row: &nova_model::Placement) -> Result<Placement, Diagnostic> {
     if row.endpoint.other_ip.is_some() {
-        let message = "nova-agent gives its guests one address each";
+        let message = "nova-agent supports only one address per guest";
         return Err(row_diagnostic(file, row, message, "remove additional_ips"));
     }
     let guest = row.launch.clone().unwrap_or_default();
     if guest.is_container && row.endpoint.image.is_some() {
-        let message = "image asks for a profile of system calls, and nobody decides those of a container here";
-        return Err(row_diagnostic(file, row, message, "remove image, or write runtime_class: nova-runtime under guest"));
+        let message = "image requires a syscall profile, which is not enforced for containers";
+        return Err(row_diagnostic(file, row, message, "remove image, or set runtime_class: nova-runtime under guest"));
     }
     let (socket_file, half_close) = match &row.backend {
         None => (DEFAULT_SOCKET_FILE.to_owned(), false),
@@ -116,8 +115,8 @@ fn convert_row(file: &str, row: &nova_model::Placement) -> Result<Placement, Dia
 }
 
 fn unsupported_backend(file: &str, row: &nova_model::Placement) -> Diagnostic {
-    let message = "nova-agent starts its guests behind a hybrid socket and cannot serve another backend";
-    row_diagnostic(file, row, message, "remove backend, or write hybrid: {file: v.sock}")
+    let message = "nova-agent supports only the hybrid vsock backend";
+    row_diagnostic(file, row, message, "remove backend, or set hybrid: {file: v.sock}")
 }
 
 fn row_diagnostic(file: &str, row: &nova_model::Placement, message: &str, remedy: &str) -> Diagnostic {
@@ -173,7 +172,7 @@ endpoints:
     guest: {image: lab, command: [/nova/nova-lab, 'a \"word\": 1'], memory_mib: 512, env: {NUMBER: 1, GREETING: 'ü: {'}}
 ";
         for text in [all, VALID, &VALID.replace("    guest: {command: [/nova/nova-lab, app]}\n", "")] {
-            let placement = parse("p.yaml", text, None).expect("good").remove(0);
+            let placement = parse("p.yaml", text, None).unwrap().remove(0);
             assert_eq!(from_stored(&placement.to_json()), Ok(placement));
         }
     }
@@ -181,7 +180,7 @@ endpoints:
     #[test]
     fn reports_location_and_remedy() {
         let invalid = VALID.replace("tenant: t", "tenant: T").replace("port: 443", "port: 70000");
-        let diagnostics = parse("p.yaml", &invalid, None).expect_err("two mistakes");
+        let diagnostics = parse("p.yaml", &invalid, None).expect_err("input has two errors");
         assert_eq!(diagnostics.len(), 2, "{diagnostics:#?}");
         assert!(diagnostics[0].starts_with("p.yaml:3:") && diagnostics[1].starts_with("p.yaml:6:"), "{diagnostics:#?}");
         assert!(diagnostics.iter().all(|diagnostic| diagnostic.contains("remedy: ")));
@@ -190,7 +189,7 @@ endpoints:
     #[test]
     fn rejects_unsupported_backend() {
         let invalid = VALID.replace("    guest:", "    backend: {vsock_cid: 42}\n    guest:");
-        let diagnostics = parse("p.yaml", &invalid, None).expect_err("a mistake");
+        let diagnostics = parse("p.yaml", &invalid, None).expect_err("backend is unsupported");
         assert!(
             diagnostics[0].starts_with("p.yaml:2:") && diagnostics[0].contains("hybrid: {file: v.sock}"),
             "{diagnostics:#?}"
@@ -200,16 +199,16 @@ endpoints:
     #[test]
     fn filters_placements_by_node() {
         let parse_one = VALID.replace("    tenant: t", "    tenant: t\n    node: node-2");
-        assert_eq!(parse("p", &parse_one, Some("node-1")).expect("good").len(), 0);
-        assert_eq!(parse("p", &parse_one, Some("node-2")).expect("good").len(), 1);
-        let local = parse("p", VALID, Some("node-1")).expect("good");
+        assert_eq!(parse("p", &parse_one, Some("node-1")).unwrap().len(), 0);
+        assert_eq!(parse("p", &parse_one, Some("node-2")).unwrap().len(), 1);
+        let local = parse("p", VALID, Some("node-1")).unwrap();
         assert_eq!(local[0].endpoint.workload.dns_name(), "service-a.t.nova");
         assert_eq!(local[0].ingress_targets(), [nova_model::PortTarget::Tcp(8080)]);
     }
 
     #[test]
     fn only_boot_time_changes_need_restart() {
-        let parse_one = |text: &str| parse("p", text, None).expect("good").remove(0);
+        let parse_one = |text: &str| parse("p", text, None).unwrap().remove(0);
         let current = parse_one(VALID);
         assert!(!current.needs_restart(&parse_one(&VALID.replace("port: 443", "port: 444"))));
         assert!(!current.needs_restart(&parse_one(&format!("{VALID}    state: pending\n"))));

@@ -1,4 +1,4 @@
-//! `nova-agent`: see the library.
+//! Entry point of `nova-agent`, the node agent.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::path::Path;
@@ -22,7 +22,7 @@ fn main() -> ExitCode {
     match dispatch(Cli::parse().command) {
         Ok(code) => code,
         Err(error) => {
-            // Its reader may have seen enough, as that of an answer.
+            // stderr may be a closed pipe.
             let _ = writeln!(stderr(), "nova-agent: {error:#}");
             ExitCode::FAILURE
         }
@@ -35,7 +35,8 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Vacate { user } => kill_user_processes(user)?,
         Command::Run(options) => {
             init_logging();
-            // Keys and credentials of dedicated pods pass through buffers of HTTP and gRPC, which nobody else wipes.
+            // Keys and credentials of dedicated pods pass through HTTP and gRPC buffers that are
+            // not otherwise zeroed.
             enable_wipe_on_free();
             runtime()?.block_on(app::run(*options))?;
         }
@@ -47,23 +48,29 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Check { placements } => return check(&placements),
         Command::Status { json, agent } => print_status(&agent.run_dir, json)?,
         Command::Wait { phase, pod, timeout, agent } => {
-            let phase = serde_json::from_value(phase.clone().into()).with_context(|| format!("no phase {phase}"))?;
+            let phase =
+                serde_json::from_value(phase.clone().into()).with_context(|| format!("unknown phase {phase}"))?;
             let timeout_ms = timeout.saturating_mul(1000);
             send_request(&agent.run_dir, &AdminRequest::Wait { phase, pod_uid: pod, timeout_ms })?;
         }
-        Command::Drain { pod_uid, agent } => send_and_print(&agent.run_dir, &AdminRequest::Drain { pod_uid }, "drained")?,
-        Command::Restart { pod_uid, agent } => send_and_print(&agent.run_dir, &AdminRequest::Restart { pod_uid }, "restarted")?,
+        Command::Drain { pod_uid, agent } => {
+            send_and_print(&agent.run_dir, &AdminRequest::Drain { pod_uid }, "drained")?
+        }
+        Command::Restart { pod_uid, agent } => {
+            send_and_print(&agent.run_dir, &AdminRequest::Restart { pod_uid }, "restarted")?
+        }
         Command::Sandbox { pod_uid, sandbox, agent } => {
-            send_and_print(&agent.run_dir, &AdminRequest::Sandbox { pod_uid, sandbox }, "may start its containers")?;
+            send_and_print(&agent.run_dir, &AdminRequest::Sandbox { pod_uid, sandbox }, "is ready for its containers")?;
         }
         Command::Stop { agent } => send_and_print(&agent.run_dir, &AdminRequest::Stop, "stopped")?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// One thread: the children's lives are tied to the thread that starts them, and this one lives as long as we do.
+/// Builds a single-threaded runtime. `PR_SET_PDEATHSIG` fires when the spawning thread exits, so
+/// children must be spawned from the main thread.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")
+    tokio::runtime::Builder::new_current_thread().enable_all().build().context("failed to start the Tokio runtime")
 }
 
 fn init_logging() {
@@ -76,7 +83,7 @@ fn init_logging() {
 fn check(placements: &Path) -> anyhow::Result<ExitCode> {
     match load::load(placements, None, None) {
         Ok(loaded) => {
-            print(&format!("{} placements, no mistakes\n", loaded.len()))?;
+            print(&format!("{} placements, no errors\n", loaded.len()))?;
             Ok(ExitCode::SUCCESS)
         }
         Err(diagnostics) => {

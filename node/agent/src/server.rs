@@ -1,4 +1,4 @@
-//! `SyncEndpoints` on a Unix socket: novalet's half of the control protocol.
+//! The agent's side of the control protocol: the `SyncEndpoints` gRPC service on a Unix socket.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,26 +18,27 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::refusals::{self, LogThrottle};
 use crate::sockets;
-use crate::table::{SessionId, EndpointTable};
+use crate::table::{EndpointTable, SessionId};
 
-/// A supervisor that does not introduce itself in this time is let go.
+/// Time allowed for a supervisor to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Updates handed to the transport and not yet sent; the long queue is the session's.
+/// Number of updates buffered for the transport. The session has its own, larger queue.
 const TRANSPORT_QUEUE_LEN: usize = 16;
-/// How often a silent supervisor is asked whether it lives.
+/// HTTP/2 keep-alive ping interval.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The service, for any kind of connection.
+/// The gRPC service, independent of the transport.
 pub(crate) type ControlServer = SupervisorControlServer<ControlService>;
 
-/// Serves `table` on `listener` to shared supervisors that run as one of `uids`, until it is dropped.
+/// Serves `table` to shared supervisors running as one of `uids`, until the future is dropped.
 pub async fn serve(listener: UnixListener, uids: Vec<u32>, table: Arc<EndpointTable>) {
     let server = control_server(table, String::new());
-    let remedy = "name this uid with --supervisor-uid if it is right";
+    let remedy = "if this UID is expected, pass it to --supervisor-uid";
     sockets::serve(listener, uids, remedy, move |stream| serve_connection(stream, server.clone())).await;
 }
 
-/// Serves `table` to the supervisors of one workload, or to shared ones when `dedicated` is empty.
+/// Creates the service for one workload's supervisors, or for shared supervisors if `dedicated` is
+/// empty.
 pub(crate) fn control_server(table: Arc<EndpointTable>, dedicated: String) -> ControlServer {
     SupervisorControlServer::new(ControlService { table, dedicated, log_throttle: Arc::default() })
 }
@@ -56,7 +57,7 @@ async fn serve_connection(stream: UnixStream, server: ControlServer) {
     }
 }
 
-/// The table, and whose supervisors may see it.
+/// Serves the endpoint table to one class of supervisors.
 pub(crate) struct ControlService {
     table: Arc<EndpointTable>,
     dedicated: String,
@@ -74,9 +75,11 @@ impl SupervisorControl for ControlService {
         let (update_tx, updates) = mpsc::channel(TRANSPORT_QUEUE_LEN);
         let (table, dedicated, log_throttle) =
             (Arc::clone(&self.table), self.dedicated.clone(), Arc::clone(&self.log_throttle));
-        // The answer's head must not wait for the hello: a client may send it only after it has seen the head.
+        // Send the response headers without waiting for the hello, since a client may wait for them
+        // before sending it.
         tokio::spawn(async move {
-            if let Err(status) = run_session(&table, &dedicated, &log_throttle, request.into_inner(), &update_tx).await {
+            if let Err(status) = run_session(&table, &dedicated, &log_throttle, request.into_inner(), &update_tx).await
+            {
                 let _ = update_tx.send(Err(status)).await;
             }
         });
@@ -92,17 +95,17 @@ async fn run_session(
     update_tx: &mpsc::Sender<Result<EndpointUpdate, Status>>,
 ) -> Result<(), Status> {
     let hello = read_hello(&mut acks).await?;
-    // The socket proves whose supervisor this is, not its word.
+    // The socket determines which workload a supervisor serves. Its hello is not trusted.
     if hello.dedicated_workload != dedicated {
         if log_throttle.should_log() {
             let requested = refusals::truncate_for_log(&hello.dedicated_workload);
-            tracing::warn!(requested, served = dedicated, "refused a supervisor on another one's socket");
+            tracing::warn!(requested, served = dedicated, "rejected a supervisor on another workload's socket");
         }
-        return Err(Status::permission_denied("this socket is not for supervisors of that workload"));
+        return Err(Status::permission_denied("this socket does not serve supervisors of that workload"));
     }
-    // Each slot is remembered, so a supervisor that makes them up would fill our memory.
+    // Slots are stored permanently, so arbitrary values would let a supervisor exhaust memory.
     if hello.slot > 1 {
-        return Err(Status::invalid_argument("the slot is 0 or 1"));
+        return Err(Status::invalid_argument("slot must be 0 or 1"));
     }
     tracing::info!(instance = hello.instance, slot = hello.slot, "supervisor connected");
     let (id, mut updates) = table.join(hello);
@@ -123,7 +126,7 @@ async fn pump(
         tokio::select! {
             update = updates.recv() => {
                 let Some(update) = update else {
-                    return Err(Status::aborted("session ended: another one took the slot, or this one did not read"));
+                    return Err(Status::aborted("session ended: the slot was taken over or the supervisor stopped reading"));
                 };
                 if update_tx.send(Ok(update)).await.is_err() {
                     return Ok(());
@@ -142,8 +145,8 @@ fn handle_ack(table: &EndpointTable, id: SessionId, ack: SupervisorAck) -> Resul
     match ack.kind {
         Some(Kind::Status(status)) => table.acknowledge(id, status),
         Some(Kind::Applied(applied)) => table.record_applied(id, applied.revision),
-        Some(Kind::Hello(_)) => return Err(Status::invalid_argument("a session has one hello")),
-        None => return Err(Status::invalid_argument("an ack of a kind that this novalet does not know")),
+        Some(Kind::Hello(_)) => return Err(Status::invalid_argument("duplicate hello")),
+        None => return Err(Status::invalid_argument("unknown ack kind")),
     }
     Ok(())
 }
@@ -151,7 +154,7 @@ fn handle_ack(table: &EndpointTable, id: SessionId, ack: SupervisorAck) -> Resul
 async fn read_hello(acks: &mut Streaming<SupervisorAck>) -> Result<Hello, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, acks.message())
         .await
-        .map_err(|_| Status::deadline_exceeded("no hello"))??;
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for hello"))??;
     match first.and_then(|ack| ack.kind) {
         Some(Kind::Hello(hello)) => Ok(hello),
         _ => Err(Status::failed_precondition("the first ack must be a hello")),

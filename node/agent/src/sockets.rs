@@ -1,4 +1,4 @@
-//! Unix sockets that only the right people can reach: a private folder, a mode, and a check of who is calling.
+//! Unix listeners protected by directory permissions, socket mode and `SO_PEERCRED` checks.
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -8,44 +8,44 @@ use std::{fs, io};
 use nova_daemon::unix::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
-/// Pause when accepting fails, which is when descriptors run out.
+/// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Open connections of one socket; further ones wait until one ends. A supervisor needs two, and 16 for questions about credentials.
+/// Connection limit per socket. Further connections wait in the backlog. A supervisor needs two,
+/// plus 16 for credential requests.
 const MAX_CONNECTIONS: usize = 64;
 
-/// Why a socket cannot be served at a place.
+/// An error creating a listener.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    /// Anybody could swap the socket.
-    #[error("{0} can be written by others: chmod go-w it, or choose a folder of your own for the socket")]
+    /// Other users could replace the socket.
+    #[error("{0} is writable by other users: chmod go-w it, or choose a private directory for the socket")]
     InsecureDir(PathBuf),
-    /// Another program listens there.
-    #[error("{0} is in use: stop the program that listens there, or choose another path")]
+    /// Another process is listening on the path.
+    #[error("{0} is in use: stop the process listening on it, or choose another path")]
     InUse(PathBuf),
-    /// Something else is at that path.
+    /// The path exists and is not a socket.
     #[error("{0} exists and is not a socket: remove it, or choose another path")]
     NotASocket(PathBuf),
-    /// The system refused.
+    /// A file system operation failed.
     #[error("cannot {operation} {path}")]
     Io {
-        /// What was tried.
+        /// The failed operation, as a verb phrase.
         operation: &'static str,
-        /// Where.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// Listens at `path` with `mode`; the group is `gid` when given. A left-over socket is replaced, anything else is refused.
+/// Binds a listener at `path` with `mode` and, if given, group `gid`. A stale socket is replaced.
 ///
 /// # Errors
-/// When the folder is writable by others, when somebody listens there, or when the system refuses.
+/// Fails if the directory is world-writable, the socket is in use, or the path is another kind of
+/// file.
 pub fn listen(path: &Path, mode: u32, gid: Option<u32>) -> Result<UnixListener, SocketError> {
     check_dir(parent_dir(path), |meta| meta.mode() & 0o002 == 0)?;
     remove_stale(path)?;
-    let listener = UnixListener::bind(path).map_err(io_error("listen at", path))?;
+    let listener = UnixListener::bind(path).map_err(io_error("listen on", path))?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(io_error("set the mode of", path))?;
     if let Some(gid) = gid {
         std::os::unix::fs::chown(path, None, Some(gid)).map_err(io_error("set the group of", path))?;
@@ -53,20 +53,23 @@ pub fn listen(path: &Path, mode: u32, gid: Option<u32>) -> Result<UnixListener, 
     Ok(listener)
 }
 
-/// Listens at `path` for one user alone.
+/// Binds a listener at `path` that only `uid` can access. Requires root unless `uid` is the agent's
+/// own.
 ///
 /// # Errors
-/// As [`listen`], also when anybody but us can change what `path` leads to; and only root can give a socket to somebody else.
+/// As [`listen`], and also if another user could modify any component of `path`.
 pub fn listen_for_user(path: &Path, uid: u32, gid: u32) -> Result<UnixListener, SocketError> {
-    // Whoever could put a link in the socket's place would be given the file that it leads to.
+    // An attacker that swapped the socket for a symlink would become the owner of its target.
     let path = &secure_path(path)?;
     let listener = listen(path, 0o600, Some(gid))?;
     std::os::unix::fs::chown(path, Some(uid), None).map_err(io_error("set the owner of", path))?;
     Ok(listener)
 }
 
-/// Accepts peers that run as one of `uids`, each as a task, until it is dropped. `remedy` is for a peer that should be one of them.
-/// One socket cannot take the descriptors that all others need.
+/// Accepts peers running as one of `uids` and spawns a task for each, until the future is dropped.
+/// `remedy` is logged when a peer is rejected.
+///
+/// Connections are capped so that one socket cannot exhaust the agent's file descriptors.
 pub async fn serve<T: Future<Output = ()> + Send + 'static>(
     listener: UnixListener,
     uids: Vec<u32>,
@@ -85,7 +88,7 @@ pub async fn serve<T: Future<Output = ()> + Send + 'static>(
             }
             Ok(stream) => {
                 let uid = stream.peer_cred().map(|peer| peer.uid()).ok();
-                tracing::warn!(?uid, "refused a supervisor: {remedy}");
+                tracing::warn!(?uid, "rejected a supervisor: {remedy}");
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a supervisor");
@@ -95,7 +98,7 @@ pub async fn serve<T: Future<Output = ()> + Send + 'static>(
     }
 }
 
-/// Whether the peer of `stream` runs as one of `uids`.
+/// Returns whether the peer of `stream` runs as one of `uids`.
 #[must_use]
 pub fn peer_is_one_of(stream: &UnixStream, uids: &[u32]) -> bool {
     stream.peer_cred().is_ok_and(|peer| uids.contains(&peer.uid()))
@@ -110,13 +113,14 @@ fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// The same path without links, when nobody but us can change any part of it.
+/// Canonicalizes `path` and verifies that only root or the agent's user can modify any of its
+/// components.
 fn secure_path(path: &Path) -> Result<PathBuf, SocketError> {
     let trusted_uids = [0, nix::unistd::geteuid().as_raw()];
-    let dir = fs::canonicalize(parent_dir(path)).map_err(io_error("find the folder of", path))?;
+    let dir = fs::canonicalize(parent_dir(path)).map_err(io_error("resolve the directory of", path))?;
     check_dir(&dir, |meta| meta.mode() & 0o022 == 0)?;
     for ancestor in dir.ancestors() {
-        // In a folder such as /tmp nobody can move what is another's.
+        // In a sticky directory such as /tmp, users cannot rename each other's entries.
         check_dir(ancestor, |meta| {
             trusted_uids.contains(&meta.uid()) && (meta.mode() & 0o022 == 0 || meta.mode() & 0o1000 != 0)
         })?;
@@ -150,8 +154,8 @@ mod tests {
     use super::*;
 
     fn temp_dir(mode: u32) -> tempfile::TempDir {
-        let dir = tempfile::tempdir().expect("a folder");
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).expect("its mode");
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
         dir
     }
 
@@ -167,15 +171,15 @@ mod tests {
         let dir = temp_dir(0o770);
         let path = dir.path().join("s");
         assert!(matches!(listen_for_user(&path, uid, gid), Err(SocketError::InsecureDir(_))));
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("its mode");
-        let _listener = listen_for_user(&path, uid, gid).expect("listens");
-        assert_eq!(fs::metadata(&path).expect("there").mode() & 0o777, 0o600);
-        // Who can write above could put another folder in the place of the right one.
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let _listener = listen_for_user(&path, uid, gid).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        // Write access to an ancestor would allow replacing the directory.
         let subdir = dir.path().join("below");
-        fs::create_dir(&subdir).expect("made");
-        fs::set_permissions(&subdir, fs::Permissions::from_mode(0o755)).expect("its mode");
-        let _listener = listen_for_user(&subdir.join("s"), uid, gid).expect("listens");
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o775)).expect("its mode");
+        fs::create_dir(&subdir).unwrap();
+        fs::set_permissions(&subdir, fs::Permissions::from_mode(0o755)).unwrap();
+        let _listener = listen_for_user(&subdir.join("s"), uid, gid).unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o775)).unwrap();
         assert!(matches!(listen_for_user(&subdir.join("t"), uid, gid), Err(SocketError::InsecureDir(_))));
     }
 
@@ -183,13 +187,13 @@ mod tests {
     async fn replaces_only_stale_sockets() {
         let dir = temp_dir(0o750);
         let path = dir.path().join("s");
-        fs::write(&path, "keep").expect("a file");
+        fs::write(&path, "keep").unwrap();
         assert!(matches!(listen(&path, 0o660, None), Err(SocketError::NotASocket(_))));
-        fs::remove_file(&path).expect("removed");
-        let first = listen(&path, 0o660, None).expect("listens");
+        fs::remove_file(&path).unwrap();
+        let first = listen(&path, 0o660, None).unwrap();
         assert!(matches!(listen(&path, 0o660, None), Err(SocketError::InUse(_))));
         drop(first);
-        // A program that another test has just started may still hold the dead one.
+        // A child process just forked by another test may still hold the old listener.
         let retry = async {
             loop {
                 match listen(&path, 0o660, None) {
@@ -198,26 +202,26 @@ mod tests {
                 }
             }
         };
-        let second = tokio::time::timeout(Duration::from_secs(60), retry).await.expect("nobody listens any more");
-        let _second = second.expect("listens again");
-        assert_eq!(fs::metadata(&path).expect("there").mode() & 0o777, 0o660);
+        let second = tokio::time::timeout(Duration::from_secs(60), retry).await.unwrap();
+        let _second = second.unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o660);
     }
 
     #[tokio::test]
     async fn limits_concurrent_connections() {
         let dir = temp_dir(0o750);
         let path = dir.path().join("s");
-        let listener = listen(&path, 0o600, None).expect("listens");
+        let listener = listen(&path, 0o600, None).unwrap();
         let mut peers = Vec::new();
         for _ in 0..MAX_CONNECTIONS + 8 {
-            peers.push(UnixStream::connect(&path).await.expect("the kernel's queue has room"));
+            peers.push(UnixStream::connect(&path).await.unwrap());
         }
         let (open, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let (accepted_tx, mut accepted) = mpsc::unbounded_channel();
         let peak_ref = Arc::clone(&peak);
         let handler = move |mut stream: UnixStream| {
             peak_ref.fetch_max(open.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-            accepted_tx.send(()).expect("the test looks");
+            accepted_tx.send(()).unwrap();
             let open = Arc::clone(&open);
             async move {
                 let _eof = tokio::io::AsyncReadExt::read_u8(&mut stream).await;
@@ -227,11 +231,11 @@ mod tests {
         let uid = nix::unistd::geteuid().as_raw();
         let server = tokio::spawn(serve(listener, vec![uid], "", handler));
         for _ in 0..MAX_CONNECTIONS {
-            accepted.recv().await.expect("there is room");
+            accepted.recv().await.unwrap();
         }
         drop(peers);
         for _ in 0..8 {
-            accepted.recv().await.expect("there is room again");
+            accepted.recv().await.unwrap();
         }
         assert_eq!(peak.load(Ordering::SeqCst), MAX_CONNECTIONS);
         server.abort();
@@ -240,8 +244,8 @@ mod tests {
     #[tokio::test]
     async fn matches_peer_by_uid() {
         let dir = temp_dir(0o750);
-        let _listener = listen(&dir.path().join("s"), 0o600, None).expect("listens");
-        let client = UnixStream::connect(dir.path().join("s")).await.expect("connects");
+        let _listener = listen(&dir.path().join("s"), 0o600, None).unwrap();
+        let client = UnixStream::connect(dir.path().join("s")).await.unwrap();
         let uid = nix::unistd::geteuid().as_raw();
         assert!(peer_is_one_of(&client, &[uid]));
         assert!(!peer_is_one_of(&client, &[uid + 1]));

@@ -1,10 +1,10 @@
-//! Notices that a file was changed, once it has stopped changing.
+//! Debounced file change detection.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Watches one file by looking at it.
+/// Watches one file by polling its metadata.
 #[derive(Debug)]
 pub struct FileWatch {
     path: PathBuf,
@@ -17,20 +17,22 @@ struct FileStamp {
     inode: u64,
     size: u64,
     modified: (i64, i64),
-    /// Also when only the rights change: what was not readable is then.
+    /// ctime, which also covers a permission change that makes the file readable.
     changed: (i64, i64),
 }
 
 impl FileWatch {
-    /// Counts the file as it is now as loaded.
+    /// Starts watching `path`, treating its current contents as loaded.
     #[must_use]
     pub fn new(path: &Path) -> Self {
         let current = stamp(path);
         Self { path: path.to_path_buf(), loaded: current, last: current }
     }
 
-    /// Whether the file should be loaded again: it differs from what was loaded, and two looks in a row saw the same, so
-    /// that a half-written file is not taken for the whole one. A missing file changes nothing.
+    /// Returns whether the file should be reloaded.
+    ///
+    /// A change must be stable across two consecutive polls, so that a partially written file is
+    /// not loaded. A missing file is ignored.
     pub fn poll(&mut self) -> bool {
         let current = stamp(&self.path);
         let settled = current.is_some() && current == self.last && current != self.loaded;
@@ -58,16 +60,16 @@ mod tests {
 
     #[test]
     fn ignores_missing_or_changing_file() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("placements.yaml");
-        fs::write(&path, "one").expect("written");
+        fs::write(&path, "one").unwrap();
         let mut watch = FileWatch::new(&path);
         assert!(!watch.poll());
-        fs::remove_file(&path).expect("removed");
+        fs::remove_file(&path).unwrap();
         assert!(!watch.poll() && !watch.poll());
-        fs::write(&path, "").expect("written");
-        assert!(!watch.poll(), "first sight");
-        fs::write(&path, "two two").expect("written");
+        fs::write(&path, "").unwrap();
+        assert!(!watch.poll(), "first poll after the change");
+        fs::write(&path, "two two").unwrap();
         assert!(!watch.poll(), "changed again");
         assert!(watch.poll(), "settled");
         assert!(!watch.poll(), "loaded once");

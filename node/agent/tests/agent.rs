@@ -1,4 +1,5 @@
-//! The agent as a process: follows its file, walks pods through their lives in the right order, leaves nothing behind.
+//! End-to-end tests of the node agent process: watching the placements file, pod lifecycle ordering
+//! and cleanup.
 
 use std::io::Read;
 use std::os::fd::OwnedFd;
@@ -25,12 +26,12 @@ fn phase(status: &NodeStatus, pod: &str) -> Option<PodPhase> {
 fn reports_all_errors_at_startup() {
     let invalid = placement("a", "10.64.3.21", "").replace("tenant: t", "tenant: T").replace("port: 443", "port: 0");
     let mut agent = Agent::start(&invalid, &[]);
-    let exit_status = until("it ends", || agent.child.try_wait().expect("a child"));
+    let exit_status = until("the agent to exit", || agent.child.try_wait().unwrap());
     let mut text = String::new();
-    agent.child.stderr.take().expect("a pipe").read_to_string(&mut text).expect("text");
+    agent.child.stderr.take().unwrap().read_to_string(&mut text).unwrap();
     assert!(!exit_status.success());
     for expected in ["placements.yaml:3:", "placements.yaml:7:", "remedy: ", "nothing was started"] {
-        assert!(text.contains(expected), "{expected} is missing in\n{text}");
+        assert!(text.contains(expected), "{expected} is missing from\n{text}");
     }
     assert!(!agent.path("control.sock").exists() && !agent.path("guests").exists());
 }
@@ -39,35 +40,45 @@ fn reports_all_errors_at_startup() {
 async fn ignores_invalid_edit() {
     let valid = placement("a", "10.64.3.21", "");
     let agent = Agent::start(&valid, &[]);
-    agent.eventually("told pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
+    agent.eventually("pod a to be pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
     let before = agent.status().revision;
-    agent.write_placements(&format!("{}{}", valid.replace("tenant: t", "tenant: T"), placement("b", "10.64.3.300", "")));
-    let status = agent.eventually("mistakes seen", |status| !status.mistakes.is_empty()).await;
+    agent.write_placements(&format!(
+        "{}{}",
+        valid.replace("tenant: t", "tenant: T"),
+        placement("b", "10.64.3.300", "")
+    ));
+    let status = agent.eventually("diagnostics to be reported", |status| !status.mistakes.is_empty()).await;
     assert_eq!(status.mistakes.len(), 2, "{:#?}", status.mistakes);
     assert_eq!((status.revision, status.pods.len()), (before, 1));
     agent.write_placements(&format!("{valid}{}", placement("b", "10.64.3.30", "")));
     agent
-        .eventually("b is told", |status| status.mistakes.is_empty() && phase(status, "b") == Some(PodPhase::Pending))
+        .eventually("pod b to be pending", |status| {
+            status.mistakes.is_empty() && phase(status, "b") == Some(PodPhase::Pending)
+        })
         .await;
 }
 
 #[tokio::test]
 async fn advances_pod_from_pending_to_running() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
-    agent.eventually("told pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
+    agent.eventually("pod a to be pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
     let dir = agent.path("guests/a");
-    assert_eq!(std::fs::metadata(&dir).expect("the pod's folder").mode() & 0o7777, 0o2770);
+    assert_eq!(std::fs::metadata(&dir).unwrap().mode() & 0o7777, 0o2770);
     let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
-    let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("a snapshot") };
-    let pending = snapshot.endpoints.first().expect("the endpoint").clone();
+    let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
+    let pending = snapshot.endpoints.first().unwrap().clone();
     assert_eq!((pending.state(), pending.generation, pending.boot_token.len()), (State::Pending, 1, 16));
     supervisor.ack(&pending, Phase::SvidReady).await;
     supervisor.ack(&pending, Phase::Healthy).await;
     let ready = supervisor.next_upsert().await;
     assert_eq!((ready.state(), ready.boot_token == pending.boot_token), (State::Ready, true));
-    assert_eq!(phase(&agent.status(), "a"), Some(PodPhase::Ready), "READY is an order, not a proof");
+    assert_eq!(
+        phase(&agent.status(), "a"),
+        Some(PodPhase::Ready),
+        "the pod should not be running until the supervisor reports SERVING"
+    );
     supervisor.ack(&ready, Phase::Serving).await;
-    let status = agent.eventually("running", |status| phase(status, "a") == Some(PodPhase::Running)).await;
+    let status = agent.eventually("pod a to be running", |status| phase(status, "a") == Some(PodPhase::Running)).await;
     use Step::{FoldersMade, GuestStarted, Healthy, Pending, Ready, Running};
     assert_eq!(steps(&status, "a"), [FoldersMade, GuestStarted, Pending, Healthy, Ready, Running]);
 }
@@ -82,7 +93,7 @@ async fn tears_down_removed_pod_in_order() {
     assert_eq!((draining.state(), draining.generation), (State::Draining, endpoint.generation));
     supervisor.ack(&draining, Phase::DrainingNow).await;
     let status =
-        agent.eventually("b waits for the address", |status| phase(status, "b") == Some(PodPhase::WaitingForIp)).await;
+        agent.eventually("pod b to wait for its IP", |status| phase(status, "b") == Some(PodPhase::WaitingForIp)).await;
     assert_eq!(phase(&status, "a"), Some(PodPhase::Draining));
     supervisor.ack(&draining, Phase::Drained).await;
     assert!(matches!(supervisor.next().await.op, Some(Op::Remove(key)) if key.pod_uid == "a"));
@@ -92,11 +103,13 @@ async fn tears_down_removed_pod_in_order() {
     let steps_of_a = steps(&status, "a");
     use Step::{Drained, Draining, GuestStopped, IpCooling, Removed};
     assert!(steps_of_a.ends_with(&[Draining, Drained, Removed, GuestStopped, IpCooling]), "{steps_of_a:?}");
-    let time_of = |pod: &str, step| {
-        status.history.iter().find(|event| event.pod_uid == pod && event.step == step).expect("happened").at_ms
-    };
-    // The rest begins before its own event is noted, and that can take a while.
-    assert!(time_of("b", Step::GuestStarted) - time_of("a", GuestStopped) >= 290, "the address rested");
+    let time_of =
+        |pod: &str, step| status.history.iter().find(|event| event.pod_uid == pod && event.step == step).unwrap().at_ms;
+    // Measure from `GuestStopped`, because the cooldown starts before its own event is recorded.
+    assert!(
+        time_of("b", Step::GuestStarted) - time_of("a", GuestStopped) >= 290,
+        "the IP was reused before its cooldown ended"
+    );
     assert!(!agent.path("guests/a").exists());
 }
 
@@ -105,10 +118,10 @@ async fn stops_pod_after_drain_timeout() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
     let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     supervisor.first_endpoint().await;
-    let reply = agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).expect("drained");
-    assert_eq!(reply.pod.expect("the pod").phase, PodPhase::Stopped);
+    let reply = agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).unwrap();
+    assert_eq!(reply.pod.unwrap().phase, PodPhase::Stopped);
     assert!(steps(&agent.status(), "a").contains(&Step::DrainTimedOut));
-    assert!(agent.admin_request(&AdminRequest::Drain { pod_uid: "nobody".into() }).is_err());
+    assert!(agent.admin_request(&AdminRequest::Drain { pod_uid: "unknown".into() }).is_err());
 }
 
 #[tokio::test]
@@ -125,7 +138,7 @@ async fn restart_bumps_generation_and_token() {
     let second = supervisor.next_upsert().await;
     assert_eq!((second.state(), second.generation), (State::Pending, first.generation + 1));
     assert_ne!(second.boot_token, first.boot_token);
-    let pod = restart.await.expect("asked").expect("restarted").pod.expect("the pod");
+    let pod = restart.await.unwrap().unwrap().pod.unwrap();
     assert_eq!((pod.generation, pod.phase), (2, PodPhase::Pending));
 }
 
@@ -154,11 +167,11 @@ async fn honors_state_in_placement() {
     supervisor.ack(&pending, Phase::Healthy).await;
     agent.write_placements(&placement("a", "10.64.3.21", "    state: draining\n"));
     let draining = supervisor.next_upsert().await;
-    assert_eq!(draining.state(), State::Draining, "it never was READY");
+    assert_eq!(draining.state(), State::Draining, "the pod should skip READY");
     supervisor.ack(&draining, Phase::Drained).await;
-    agent.eventually("stopped", |status| phase(status, "a") == Some(PodPhase::Stopped)).await;
+    agent.eventually("pod a to stop", |status| phase(status, "a") == Some(PodPhase::Stopped)).await;
     agent.write_placements(&placement("a", "10.64.3.21", ""));
-    agent.eventually("anew", |status| status.pods.iter().any(|pod| pod.status.generation == 2)).await;
+    agent.eventually("pod a to restart", |status| status.pods.iter().any(|pod| pod.status.generation == 2)).await;
 }
 
 #[tokio::test]
@@ -170,7 +183,11 @@ async fn restarts_ready_pod_set_to_pending() {
     assert_eq!(supervisor.next_upsert().await.state(), State::Ready);
     agent.write_placements(&placement("a", "10.64.3.21", "    state: pending\n"));
     let draining = supervisor.next_upsert().await;
-    assert_eq!((draining.state(), draining.generation), (State::Draining, 1), "no supervisor takes it back");
+    assert_eq!(
+        (draining.state(), draining.generation),
+        (State::Draining, 1),
+        "an endpoint cannot return to PENDING within a generation"
+    );
     supervisor.ack(&draining, Phase::Drained).await;
     let restarted = supervisor.next_upsert().await;
     assert_eq!((restarted.state(), restarted.generation), (State::Pending, 2));
@@ -196,31 +213,31 @@ async fn identity_change_bumps_generation() {
 fn cli_tolerates_broken_pipe() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
     agent.status();
-    let broken_pipe = || OwnedFd::from(UnixStream::pair().expect("a pair").0);
+    let broken_pipe = || OwnedFd::from(UnixStream::pair().unwrap().0);
     let program = || std::process::Command::new(env!("CARGO_BIN_EXE_nova-agent"));
     for command in [&["status"][..], &["status", "--json"], &["drain", "a"]] {
         let mut program = program();
         program.args(command).arg("--run-dir").arg(agent.path("run")).stdout(broken_pipe());
-        let output = program.output().expect("runs");
+        let output = program.output().unwrap();
         assert!(output.status.success() && output.stderr.is_empty(), "{command:?}: {output:?}");
     }
     agent.write_placements("  - {}\n");
     let output = program().arg("check").arg(agent.path("placements.yaml")).stderr(broken_pipe()).output();
-    assert_eq!(output.expect("runs").status.code(), Some(1), "mistakes, and no panic");
+    assert_eq!(output.unwrap().status.code(), Some(1), "expected a validation failure rather than a panic");
 }
 
 #[tokio::test]
 async fn cleans_up_on_stop_and_sigterm() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
-    agent.eventually("told pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
-    agent.admin_request(&AdminRequest::Stop).expect("stopped");
-    assert!(until("it ends", || agent.child.try_wait().expect("a child")).success());
+    agent.eventually("pod a to be pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
+    agent.admin_request(&AdminRequest::Stop).unwrap();
+    assert!(until("the agent to exit", || agent.child.try_wait().unwrap()).success());
     assert!(!agent.path("control.sock").exists() && !agent.path("run/novalet.sock").exists());
 
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
-    agent.eventually("told pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
+    agent.eventually("pod a to be pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
     signal(&agent, nix::sys::signal::Signal::SIGTERM);
-    assert!(until("it ends", || agent.child.try_wait().expect("a child")).success());
+    assert!(until("the agent to exit", || agent.child.try_wait().unwrap()).success());
     assert!(!agent.path("control.sock").exists() && !agent.path("guests/a").exists());
 }
 
@@ -228,30 +245,30 @@ async fn cleans_up_on_stop_and_sigterm() {
 fn ip_cooldown_survives_crash() {
     let long_cooldown = ["--ip-cooldown-ms", "3600000"];
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &long_cooldown);
-    agent.until("a has it", |status| phase(status, "a") == Some(PodPhase::Pending));
+    agent.until("pod a to get the IP", |status| phase(status, "a") == Some(PodPhase::Pending));
     agent.kill();
     agent.write_placements(&placement("b", "10.64.3.21", ""));
     agent.respawn(&[], &long_cooldown);
-    agent.until("b has to wait", |status| phase(status, "b") == Some(PodPhase::WaitingForIp));
+    agent.until("pod b to wait for the IP", |status| phase(status, "b") == Some(PodPhase::WaitingForIp));
     agent.write_placements(&placement("a", "10.64.3.21", ""));
-    agent.until("a need not", |status| phase(status, "a") == Some(PodPhase::Pending));
+    agent.until("pod a to reclaim its IP without a cooldown", |status| phase(status, "a") == Some(PodPhase::Pending));
 }
 
 #[test]
 fn creates_traversable_parent_dirs() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let placements = format!("endpoints:\n{}", placement("a", "10.64.3.21", ""));
-    std::fs::write(path("placements.yaml"), placements).expect("written");
+    std::fs::write(path("placements.yaml"), placements).unwrap();
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_nova-agent"));
     command.args(["run", "--guests", "none", "--placements"]).arg(path("placements.yaml"));
-    // As after a boot, when /run is empty.
+    // The parent directories do not exist yet, as in `/run` after a boot.
     command.arg("--guest-root").arg(path("run/nova/guests")).arg("--control-socket").arg(path("run/nova/novalet.sock"));
-    let child = command.arg("--run-dir").arg(path("agent")).stdin(std::process::Stdio::null()).spawn().expect("starts");
+    let child = command.arg("--run-dir").arg(path("agent")).stdin(std::process::Stdio::null()).spawn().unwrap();
     let agent = Agent { dir, child };
-    until("it is ready", || agent.path("run/nova/novalet.sock").exists().then_some(()));
+    until("the control socket to appear", || agent.path("run/nova/novalet.sock").exists().then_some(()));
     for parent in ["run", "run/nova"] {
-        let mode = std::fs::metadata(agent.path(parent)).expect("it is there").mode();
+        let mode = std::fs::metadata(agent.path(parent)).unwrap().mode();
         assert_eq!(mode & 0o777, 0o755, "{parent}");
     }
 }
@@ -263,12 +280,12 @@ fn rejects_second_agent_in_run_dir() {
     let mut second = std::process::Command::new(env!("CARGO_BIN_EXE_nova-agent"));
     second.arg("run").arg("--placements").arg(agent.path("placements.yaml"));
     second.arg("--control-socket").arg(agent.path("c2.sock")).arg("--guest-root").arg(agent.path("guests"));
-    let output = second.arg("--run-dir").arg(agent.path("run")).args(["--guests", "none"]).output().expect("runs");
+    let output = second.arg("--run-dir").arg(agent.path("run")).args(["--guests", "none"]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("nova-agent stop"), "{output:?}");
     assert_eq!(phase(&agent.status(), "a"), phase(&agent.status(), "a"));
 }
 
 fn signal(agent: &Agent, signal: nix::sys::signal::Signal) {
-    let pid = i32::try_from(agent.child.id()).expect("a pid");
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal).expect("sent");
+    let pid = i32::try_from(agent.child.id()).unwrap();
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal).unwrap();
 }

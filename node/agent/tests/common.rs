@@ -1,5 +1,5 @@
-//! What the tests of the agent share: a running `nova-agent`, and a supervisor that says what the test tells it to.
-#![allow(unreachable_pub, reason = "a module of several test programs")]
+//! Shared test fixtures: a running `nova-agent` and a scriptable mock supervisor.
+#![allow(unreachable_pub, reason = "module shared by several test binaries")]
 
 use std::fs;
 use std::io::Write;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_agent::admin::client::{ClientError, send_request};
-use nova_agent::admin::{AdminResponse, AdminRequest, NodeStatus};
+use nova_agent::admin::{AdminRequest, AdminResponse, NodeStatus};
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
@@ -18,32 +18,32 @@ use nova_proto::control::{Endpoint, EndpointStatus, EndpointUpdate, Hello, Phase
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Longest wait for anything.
+/// Upper bound for every wait.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Looks until `what` gives something.
+/// Polls until `probe` returns a value. Panics after [`TEST_TIMEOUT`].
 pub fn until<T>(name: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(Instant::now() < deadline, "in time: {name}");
+        assert!(Instant::now() < deadline, "timed out waiting for {name}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Writes a program. A shell does it: what we open, a program that another test is starting has open too, and nobody can run a file while
-/// somebody has it open for writing.
+/// Writes an executable from a child process. A write descriptor in this process could leak into
+/// another test's fork and make `execve` fail with `ETXTBSY`.
 pub fn write_program(path: &Path, text: &str) {
     let mut writer = Command::new("sh");
     writer.args(["-c", "cat >\"$0\" && chmod 755 \"$0\""]).arg(path).stdin(Stdio::piped());
-    let mut writer = writer.spawn().expect("sh runs");
-    writer.stdin.take().expect("a pipe").write_all(text.as_bytes()).expect("it reads");
-    assert!(writer.wait().expect("it ends").success(), "{}", path.display());
+    let mut writer = writer.spawn().unwrap();
+    writer.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
+    assert!(writer.wait().unwrap().success(), "{}", path.display());
 }
 
-/// One placement of the file.
+/// Renders one entry of the placements file, followed by the `extra` lines.
 pub fn placement(pod: &str, ip: &str, extra: &str) -> String {
     format!(
         "  - workload_id: {pod}\n    tenant: t\n    pod_uid: {pod}\n    workload_ip: {ip}\n    drain_timeout_ms: 300\n    \
@@ -52,33 +52,35 @@ pub fn placement(pod: &str, ip: &str, extra: &str) -> String {
     )
 }
 
-/// A running agent in a folder of its own. Dropping it kills it.
+/// An agent process in its own temporary directory. Killed on drop.
 pub struct Agent {
     pub dir: tempfile::TempDir,
     pub child: Child,
 }
 
 impl Agent {
-    /// Starts with `placements` (the list's items) and `more` arguments, without guests unless those say otherwise.
+    /// Starts an agent with the `placements` entries and `extra` arguments. No guests are launched
+    /// unless `extra` contains `--guests`.
     pub fn start(placements: &str, extra: &[&str]) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         Self::start_with(dir, &[], placements, extra)
     }
 
-    /// As [`Self::start`], in `folder` and through `wrapper` (a program that runs its arguments).
+    /// Like [`Self::start`], but in `dir` and through `wrapper`, a command that executes its
+    /// arguments.
     pub fn start_with(dir: tempfile::TempDir, wrapper: &[&str], placements: &str, extra: &[&str]) -> Self {
-        std::fs::write(dir.path().join("placements.yaml"), format!("endpoints:\n{placements}")).expect("written");
+        std::fs::write(dir.path().join("placements.yaml"), format!("endpoints:\n{placements}")).unwrap();
         let child = Self::spawn(dir.path(), wrapper, extra);
         Self { dir, child }
     }
 
-    /// Kills the agent, as a crash does.
+    /// Kills the agent with SIGKILL to simulate a crash.
     pub fn kill(&mut self) {
-        self.child.kill().expect("killed");
-        self.child.wait().expect("reaped");
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
     }
 
-    /// Starts the next agent where one was killed or has ended.
+    /// Starts a new agent in the same directory after the previous one has exited.
     pub fn respawn(&mut self, wrapper: &[&str], extra: &[&str]) {
         self.child = Self::spawn(self.dir.path(), wrapper, extra);
     }
@@ -96,10 +98,10 @@ impl Agent {
                 argv.extend(default_arg.map(String::from));
             }
         }
-        let (program, args) = argv.split_first().expect("a program");
+        let (program, args) = argv.split_first().unwrap();
         let mut command = Command::new(program);
         command.args(args).env("NOVA_TEST_MARK", dir).stdin(Stdio::null()).stderr(Stdio::piped());
-        command.spawn().expect("starts")
+        command.spawn().unwrap()
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -107,24 +109,25 @@ impl Agent {
     }
 
     pub fn write_placements(&self, placements: &str) {
-        // As an editor does it: the new file takes the old one's place.
+        // Replace the file atomically, as editors do.
         let temp_path = self.path("placements.new");
-        std::fs::write(&temp_path, format!("endpoints:\n{placements}")).expect("written");
-        std::fs::rename(temp_path, self.path("placements.yaml")).expect("renamed");
+        std::fs::write(&temp_path, format!("endpoints:\n{placements}")).unwrap();
+        std::fs::rename(temp_path, self.path("placements.yaml")).unwrap();
     }
 
     pub fn admin_request(&self, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
-        until("the agent answers", || match send_request(&self.path("run"), request) {
+        until("the admin socket", || match send_request(&self.path("run"), request) {
             Err(ClientError::NotRunning { .. }) => None,
             result => Some(result),
         })
     }
 
     pub fn status(&self) -> NodeStatus {
-        self.admin_request(&AdminRequest::Status).expect("answers").status.expect("a status")
+        self.admin_request(&AdminRequest::Status).unwrap().status.unwrap()
     }
 
-    /// As [`Self::until`], for tests whose supervisor must go on talking meanwhile.
+    /// Like [`Self::until`], but async, so that a mock supervisor on the same runtime keeps
+    /// running.
     pub async fn eventually(&self, name: &str, predicate: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
@@ -132,12 +135,12 @@ impl Agent {
             if predicate(&status) {
                 return status;
             }
-            assert!(Instant::now() < deadline, "{name}; last seen: {status:#?}");
+            assert!(Instant::now() < deadline, "timed out waiting for {name}; last status: {status:#?}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Looks until the status is as `wanted`.
+    /// Polls the status until it satisfies `predicate`.
     pub fn until(&self, name: &str, predicate: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
@@ -145,7 +148,7 @@ impl Agent {
             if predicate(&status) {
                 return status;
             }
-            assert!(Instant::now() < deadline, "{name}; last seen: {status:#?}");
+            assert!(Instant::now() < deadline, "timed out waiting for {name}; last status: {status:#?}");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -155,17 +158,18 @@ impl Drop for Agent {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        // A test that fails must not leave what outlives the agent.
+        // Guests and supervisors can outlive the agent, so a failed test would leak them.
         for pid in leftover_pids(self.dir.path()) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
 }
 
-/// Processes that have the folder on their command line: guests, muxers, supervisors and launchers all do.
+/// Returns the PIDs of processes with `dir` on their command line, which covers guests, muxers,
+/// supervisors and launchers.
 pub fn leftover_pids(dir: &Path) -> Vec<i32> {
     let name = dir.display().to_string().into_bytes();
-    let processes = fs::read_dir("/proc").expect("proc").flatten();
+    let processes = fs::read_dir("/proc").unwrap().flatten();
     let matching = processes.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let cmdline = fs::read(entry.path().join("cmdline")).ok()?;
@@ -174,7 +178,7 @@ pub fn leftover_pids(dir: &Path) -> Vec<i32> {
     matching.collect()
 }
 
-/// A supervisor whose answers the test decides.
+/// A `SyncEndpoints` client whose acknowledgements are scripted by the test.
 pub struct MockSupervisor {
     acks: mpsc::Sender<SupervisorAck>,
     updates: tonic::Streaming<EndpointUpdate>,
@@ -183,43 +187,43 @@ pub struct MockSupervisor {
 impl MockSupervisor {
     pub async fn connect(socket: &Path, slot: u32) -> Self {
         let hello = Hello { instance: format!("test-{slot}"), slot, ..Hello::default() };
-        Self::connect_with(socket, Kind::Hello(hello)).await.expect("accepted")
+        Self::connect_with(socket, Kind::Hello(hello)).await.unwrap()
     }
 
     pub async fn connect_with(socket: &Path, first: Kind) -> Result<Self, tonic::Status> {
         let deadline = Instant::now() + TEST_TIMEOUT;
         let channel = loop {
-            let endpoint = tonic::transport::Endpoint::try_from(format!("unix://{}", socket.display())).expect("a uri");
+            let endpoint = tonic::transport::Endpoint::try_from(format!("unix://{}", socket.display())).unwrap();
             match endpoint.connect().await {
                 Ok(channel) => break channel,
-                Err(error) => assert!(Instant::now() < deadline, "connects in time: {error}"),
+                Err(error) => assert!(Instant::now() < deadline, "timed out connecting to the control socket: {error}"),
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         };
         let (acks, stream) = mpsc::channel(64);
-        acks.send(SupervisorAck { kind: Some(first) }).await.expect("queued");
+        acks.send(SupervisorAck { kind: Some(first) }).await.unwrap();
         let updates = SupervisorControlClient::new(channel).sync_endpoints(ReceiverStream::new(stream)).await?;
         Ok(Self { acks, updates: updates.into_inner() })
     }
 
     pub async fn try_next(&mut self) -> Result<EndpointUpdate, tonic::Status> {
-        let update = tokio::time::timeout(TEST_TIMEOUT, self.updates.message()).await.expect("an update in time");
-        update.map(|update| update.expect("an update, not the end"))
+        let update = tokio::time::timeout(TEST_TIMEOUT, self.updates.message()).await.unwrap();
+        update.map(|update| update.unwrap())
     }
 
     pub async fn next(&mut self) -> EndpointUpdate {
-        self.try_next().await.expect("an update")
+        self.try_next().await.unwrap()
     }
 
-    /// The next update, which must be an upsert.
+    /// Returns the next update, which must be an upsert.
     pub async fn next_upsert(&mut self) -> Endpoint {
         match self.next().await.op {
             Some(Op::Upsert(endpoint)) => endpoint,
-            other => panic!("an upsert, not {other:?}"),
+            other => panic!("expected an upsert, got {other:?}"),
         }
     }
 
-    /// The first endpoint that it hears of, in the snapshot or after it.
+    /// Returns the first endpoint received, in the snapshot or in a later upsert.
     pub async fn first_endpoint(&mut self) -> Endpoint {
         match self.next().await.op {
             Some(Op::Snapshot(mut snapshot)) if !snapshot.endpoints.is_empty() => snapshot.endpoints.remove(0),
@@ -238,6 +242,6 @@ impl MockSupervisor {
     }
 
     pub async fn send(&self, kind: Kind) {
-        self.acks.send(SupervisorAck { kind: Some(kind) }).await.expect("sent");
+        self.acks.send(SupervisorAck { kind: Some(kind) }).await.unwrap();
     }
 }

@@ -1,9 +1,10 @@
-//! The conformance command: the reference agent keeps every rule, and agents that are broken on purpose are found out.
+//! Tests for `conform`: the node agent passes every rule, and deliberately broken agents are
+//! detected.
 
 use std::process::{Child, Command, Stdio};
 
-use nova_agent::admin::{AdminRequest, NodeStatus as NodeStatus};
-use nova_agent::conform::{self, ConformOptions, Outcome, Scenario, Rule};
+use nova_agent::admin::{AdminRequest, NodeStatus};
+use nova_agent::conform::{self, ConformOptions, Outcome, Rule, Scenario};
 use nova_agent::pods::Phase;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::endpoint_update::Op;
@@ -17,7 +18,7 @@ use tonic::{Request as Call, Response, Status, Streaming};
 
 use crate::common::{Agent, placement};
 
-/// A program that ends with the test.
+/// A child process that is killed on drop.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
@@ -36,29 +37,31 @@ fn is_running(status: &NodeStatus, pod: &str, generation: u64) -> bool {
 
 #[test]
 fn node_agent_passes_all_rules() {
-    // Its removal waits for DRAINED, however late that is here.
+    // A long drain timeout makes removal wait for `DRAINED`, even on a slow machine.
     let a = placement("a", "10.64.3.21", "").replace("drain_timeout_ms: 300", "drain_timeout_ms: 600000");
     let agent = Agent::start(&a, &[]);
     agent.status();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nova-agent"));
     command.args(["conform", "--json", "--complete", "--seconds", "240", "--control-socket"]);
-    // How long an address rests is measured where it is read, which may be late here; a unit test has a clock of its own.
+    // The checker measures the IP cooldown on receipt, which is unreliable under load. A unit test
+    // covers it with a fake clock.
     command.arg(agent.path("control.sock")).args(["--cooldown-ms", "0"]);
-    let mut conform = KillOnDrop(command.stdout(Stdio::piped()).spawn().expect("starts"));
-    // The fourth connection is the last thing that it plays: slots 0 and 1, slot 0 again, and once more after its end.
-    agent.until("everything is played", |status| {
+    let mut conform = KillOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
+    // The scenarios end with the fourth connection: slot 0, slot 1, a takeover of slot 0, and a
+    // reconnect after it closes.
+    agent.until("all scenarios have run", |status| {
         let is_last = status.slots.iter().any(|slot| slot.live && slot.instance == "conform-4");
         is_last && status.slots.iter().all(|slot| slot.live) && is_running(status, "a", 1)
     });
-    agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).expect("restarted");
-    agent.until("it runs again", |status| is_running(status, "a", 2));
+    agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).unwrap();
+    agent.until("pod has restarted", |status| is_running(status, "a", 2));
     agent.write_placements(&placement("b", "10.64.3.21", ""));
-    let report: Value = serde_json::from_reader(conform.0.stdout.take().expect("a pipe")).expect("one JSON object");
-    assert!(conform.0.wait().expect("it ends").success(), "{report:#}");
+    let report: Value = serde_json::from_reader(conform.0.stdout.take().unwrap()).unwrap();
+    assert!(conform.0.wait().unwrap().success(), "{report:#}");
     assert_eq!(report["rules"].as_array().map(Vec::len), Some(Rule::ALL.len()));
 }
 
-/// Says the same to every supervisor, whatever that answers.
+/// An agent that sends the same updates to every supervisor and ignores acknowledgements.
 struct ScriptedAgent(Vec<EndpointUpdate>);
 
 #[tonic::async_trait]
@@ -71,10 +74,10 @@ impl SupervisorControl for ScriptedAgent {
     ) -> Result<Response<Self::SyncEndpointsStream>, Status> {
         let (sender, updates) = mpsc::channel(self.0.len().max(1));
         for update in &self.0 {
-            sender.send(Ok(update.clone())).await.expect("there is room");
+            sender.send(Ok(update.clone())).await.unwrap();
         }
         tokio::spawn(async move {
-            // Both directions stay open.
+            // Keep both directions of the stream open.
             let _acks = request.into_inner();
             sender.closed().await;
         });
@@ -97,11 +100,11 @@ fn pod(generation: u64, state: State) -> Endpoint {
     }
 }
 
-/// The rules that an agent breaks which says `ops` and nothing else.
+/// Returns the rules violated by an agent that sends only `ops`.
 async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("control.sock");
-    let incoming = UnixListenerStream::new(UnixListener::bind(&socket).expect("binds"));
+    let incoming = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
     let update = |(revision, op)| EndpointUpdate { op: Some(op), revision, epoch: 1, live_slots: 1 };
     let agent = SupervisorControlServer::new(ScriptedAgent((1..).zip(ops).map(update).collect()));
     let server =
@@ -117,7 +120,7 @@ async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
         complete: false,
         json: false,
     };
-    let report = conform::check_agent(&options).await.expect("it answers");
+    let report = conform::check_agent(&options).await.unwrap();
     server.abort();
     assert!(!report.ok, "{report:?}");
     report.rules.iter().filter(|verdict| verdict.outcome == Outcome::Broken).map(|verdict| verdict.rule).collect()
@@ -142,7 +145,7 @@ async fn detects_nonconforming_agent() {
 #[test]
 fn prints_remedy_when_agent_is_unreachable() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nova-agent"));
-    let output = command.args(["conform", "--control-socket", "/nowhere/control.sock"]).output().expect("runs");
+    let output = command.args(["conform", "--control-socket", "/nowhere/control.sock"]).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && stderr.contains("--control-socket"), "{stderr}");
 }

@@ -1,4 +1,4 @@
-//! Pods that serve on a Unix socket: as containers, what supervisors are told of them; in a guest, that they are called there.
+//! Tests for pods that serve on a Unix socket, either as containers or inside a guest.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ use crate::stand::TestNode;
 
 const POLICY: &str = "socket_policies: [{name: all, workload_id: a, uds_socket: uds/app.sock}]\n";
 
-/// Greets as the apps of other tests do, and echoes.
+/// An echo server that sends the same greeting as the other test apps.
 const APP: &str = "\
 import os, socketserver
 class Echo(socketserver.BaseRequestHandler):
@@ -43,15 +43,19 @@ async fn keeps_socket_until_policy_is_removed() {
     agent.respawn(&[], &args);
     let mut supervisor = MockSupervisor::connect(&control, 0).await;
     let restored = supervisor.first_endpoint().await;
-    assert_eq!((restored.generation, &restored.backend), (first.generation, &first.backend), "nobody had to say it again");
+    assert_eq!(
+        (restored.generation, &restored.backend),
+        (first.generation, &first.backend),
+        "backend should survive an agent restart"
+    );
 
     agent.write_placements(&container_placement());
     let draining = supervisor.next_upsert().await;
     assert_eq!((draining.state(), &draining.backend), (State::Draining, &first.backend));
     supervisor.ack(&draining, Phase::Drained).await;
     let next = supervisor.next_upsert().await;
-    assert!(next.generation > first.generation, "connections to the socket end");
-    assert!(matches!(next.backend, Some(Backend::Hybrid(_))), "as without a socket: {next:?}");
+    assert!(next.generation > first.generation, "a new generation should close connections to the socket");
+    assert!(matches!(next.backend, Some(Backend::Hybrid(_))), "expected the vsock backend: {next:?}");
 }
 
 #[tokio::test]
@@ -61,7 +65,7 @@ async fn reports_disabled_socket_delivery() {
     let endpoint = supervisor.first_endpoint().await;
     assert!(matches!(endpoint.backend, Some(Backend::Hybrid(_))), "{endpoint:?}");
     let status = agent.status();
-    let socket = status.pods[0].status.socket.as_ref().expect("asked for");
+    let socket = status.pods[0].status.socket.as_ref().unwrap();
     assert_eq!((socket.reason.as_str(), socket.policy.as_str()), ("disabled", "all"));
     assert!(socket.remedy.contains("--uds-root"), "{}", socket.remedy);
     assert_eq!((status.sockets_refused["disabled"], status.sockets_refused["not_csi"]), (1, 0));

@@ -1,4 +1,4 @@
-//! Placements that a controller makes, and what it hears of them.
+//! Tests for controller-driven placement and the status reports sent back.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -20,11 +20,11 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::common::{Agent, TEST_TIMEOUT, MockSupervisor};
+use crate::common::{Agent, MockSupervisor, TEST_TIMEOUT};
 
 type Updates = mpsc::Receiver<Result<Assignments, Status>>;
 
-/// The service of the controller: one stream at a time, whose two ends the test holds.
+/// A `NodeControl` service that serves one stream at a time. The test holds both of its ends.
 struct ControlService {
     updates: Arc<Mutex<Option<Updates>>>,
     reports: mpsc::Sender<NodeReport>,
@@ -35,8 +35,8 @@ impl NodeControl for ControlService {
     type SyncStream = ReceiverStream<Result<Assignments, Status>>;
 
     async fn sync(&self, request: Request<Streaming<NodeReport>>) -> Result<Response<Self::SyncStream>, Status> {
-        let updates = self.updates.lock().expect("no panic").take();
-        let updates = updates.ok_or_else(|| Status::unavailable("the test has no stream for it now"))?;
+        let updates = self.updates.lock().unwrap().take();
+        let updates = updates.ok_or_else(|| Status::unavailable("test is not accepting a stream"))?;
         let (mut incoming, reports) = (request.into_inner(), self.reports.clone());
         tokio::spawn(async move {
             while let Ok(Some(report)) = incoming.message().await {
@@ -47,10 +47,10 @@ impl NodeControl for ControlService {
     }
 }
 
-/// A controller with one node.
+/// A fake controller with one node agent.
 struct FakeController {
     agent: Agent,
-    /// For the next stream.
+    /// Updates for the next `Sync` stream.
     next_stream: Arc<Mutex<Option<Updates>>>,
     updates: mpsc::Sender<Result<Assignments, Status>>,
     reports: mpsc::Receiver<NodeReport>,
@@ -58,19 +58,20 @@ struct FakeController {
 }
 
 impl FakeController {
-    /// Its node announces itself after `patience_ms` even if it cannot run anything.
+    /// Starts the controller and its agent. The node registers after `timeout_ms` even if it cannot
+    /// run pods.
     fn start(timeout_ms: &str) -> Self {
         Self::start_with(timeout_ms, &[])
     }
 
-    /// As [`Self::start`], with `more` options of the agent.
+    /// Like [`Self::start`], with extra agent arguments.
     fn start_with(timeout_ms: &str, extra_args: &[&str]) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let (updates, outgoing) = mpsc::channel(16);
         let (reports, incoming) = mpsc::channel(1024);
         let next_stream = Arc::new(Mutex::new(Some(outgoing)));
         let service = ControlService { updates: Arc::clone(&next_stream), reports };
-        let socket = UnixListener::bind(dir.path().join("controller.sock")).expect("binds");
+        let socket = UnixListener::bind(dir.path().join("controller.sock")).unwrap();
         let listener = UnixListenerStream::new(socket);
         tokio::spawn(async move {
             let server = NodeControlServer::new(service);
@@ -80,51 +81,53 @@ impl FakeController {
         Self { agent: Agent { dir, child }, next_stream, updates, reports: incoming, revision: 0 }
     }
 
-    /// Kills the agent and starts the next one, which gets no stream before [`Self::speak`].
+    /// Kills and restarts the agent. Its stream is rejected until [`Self::accept_stream`] is
+    /// called.
     fn restart_agent(&mut self, timeout_ms: &str) {
         self.agent.kill();
         self.agent.child = spawn_agent(self.agent.dir.path(), timeout_ms, &[]);
     }
 
-    /// Takes the next call.
+    /// Accepts the agent's next `Sync` call.
     fn accept_stream(&mut self) {
         let (updates, outgoing) = mpsc::channel(16);
-        *self.next_stream.lock().expect("no panic") = Some(outgoing);
+        *self.next_stream.lock().unwrap() = Some(outgoing);
         (self.updates, self.revision) = (updates, 0);
     }
 
     async fn send(&mut self, op: Op) {
         self.revision += 1;
-        self.updates.send(Ok(Assignments { op: Some(op), revision: self.revision })).await.expect("the agent listens");
+        self.updates.send(Ok(Assignments { op: Some(op), revision: self.revision })).await.unwrap();
     }
 
     async fn assign(&mut self, pods: Vec<PodAssignment>) {
         self.send(Op::Snapshot(Snapshot { pods, ..Snapshot::default() })).await;
     }
 
-    /// The next report that `wanted` takes; `name` says what was expected.
+    /// Returns the first report that `filter` accepts. `name` describes it in the timeout message.
     async fn wait_for_report<T>(&mut self, name: &str, mut filter: impl FnMut(Kind) -> Option<T>) -> T {
         let found = async {
             loop {
-                let report = self.reports.recv().await.expect("the agent talks");
+                let report = self.reports.recv().await.unwrap();
                 if let Some(found) = report.kind.and_then(&mut filter) {
                     return found;
                 }
             }
         };
-        timeout(TEST_TIMEOUT, found).await.unwrap_or_else(|_| panic!("in time: {name}"))
+        timeout(TEST_TIMEOUT, found).await.unwrap_or_else(|_| panic!("timed out waiting for {name}"))
     }
 
     async fn wait_for_node(&mut self, can_run: bool) -> Node {
         let matches = |node: &Node| node.labels.contains_key(LABEL) == can_run;
-        self.wait_for_report("the node's labels", |kind| match kind {
+        self.wait_for_report("node labels", |kind| match kind {
             Kind::Node(node) if matches(&node) => Some(node),
             _ => None,
         })
         .await
     }
 
-    /// Every state of `pod` up to `last`, and the report with it.
+    /// Waits for `pod` to reach `target`. Returns every state reported on the way, and the final
+    /// report.
     async fn wait_for_state(&mut self, pod: &str, target: PodState) -> (Vec<PodState>, PodStatus) {
         let mut states = Vec::new();
         let report = self.wait_for_report(target.as_str_name(), |kind| match kind {
@@ -138,7 +141,7 @@ impl FakeController {
         (states, report)
     }
 
-    /// A supervisor that has taken its first snapshot.
+    /// Connects a fake supervisor and acknowledges its first snapshot.
     async fn connect_supervisor(&self) -> MockSupervisor {
         let mut supervisor = MockSupervisor::connect(&self.agent.path("control.sock"), 0).await;
         let revision = supervisor.next().await.revision;
@@ -147,7 +150,7 @@ impl FakeController {
     }
 }
 
-/// In `more`, `DIR` is the folder.
+/// Spawns the agent. `DIR` in `extra_args` is replaced with `dir`.
 fn spawn_agent(dir: &Path, timeout_ms: &str, extra_args: &[&str]) -> Child {
     let path = |name: &str| dir.join(name);
     let mut command = Command::new(env!("CARGO_BIN_EXE_nova-agent"));
@@ -156,7 +159,7 @@ fn spawn_agent(dir: &Path, timeout_ms: &str, extra_args: &[&str]) -> Child {
     command.arg("--controller").arg(path("controller.sock")).arg("--control-socket").arg(path("control.sock"));
     command.arg("--guest-root").arg(path("guests")).arg("--run-dir").arg(path("run"));
     command.args(extra_args.iter().map(|option| option.replace("DIR", &dir.display().to_string())));
-    command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts")
+    command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
 fn pod(name: &str, ip: &str) -> PodAssignment {
@@ -218,8 +221,8 @@ async fn restart_stops_only_unassigned_pods() {
     controller.restart_agent("600000");
     let mut supervisor = MockSupervisor::connect(&controller.agent.path("control.sock"), 0).await;
     let first = supervisor.next().await;
-    let Some(Told::Snapshot(snapshot)) = first.op else { panic!("a snapshot") };
-    assert_eq!(snapshot.endpoints, before, "nobody has said that they go");
+    let Some(Told::Snapshot(snapshot)) = first.op else { panic!("expected a snapshot") };
+    assert_eq!(snapshot.endpoints, before, "pods should be kept until the controller sends a snapshot");
     supervisor.send(Said::Applied(Applied { revision: first.revision })).await;
     controller.accept_stream();
     controller.assign(vec![pod("b", "10.64.3.22")]).await;
@@ -229,7 +232,7 @@ async fn restart_stops_only_unassigned_pods() {
     assert!(matches!(supervisor.next().await.op, Some(Told::Remove(key)) if key.pod_uid == "a"));
     controller.wait_for_state("a", PodState::Stopped).await;
     let status = controller.agent.status();
-    assert_eq!((status.pods.len(), status.pods[0].status.generation), (1, 1), "b has gone on");
+    assert_eq!((status.pods.len(), status.pods[0].status.generation), (1, 1), "pod b should not have restarted");
 }
 
 #[tokio::test]
@@ -242,7 +245,7 @@ async fn fails_new_pods_without_supervisor() {
     controller.assign(vec![pod("a", "10.64.3.21")]).await;
     let (_, report) = controller.wait_for_state("a", PodState::Failed).await;
     assert_eq!((report.reason.as_str(), report.generation), ("supervisor_unavailable", 0), "{report:?}");
-    assert!(!controller.agent.path("guests/a").exists(), "it was started");
+    assert!(!controller.agent.path("guests/a").exists(), "guest should not have been started");
     let mut supervisor = controller.connect_supervisor().await;
     controller.wait_for_node(true).await;
     assert_eq!(supervisor.next_upsert().await.pod_uid, "a");
@@ -251,13 +254,13 @@ async fn fails_new_pods_without_supervisor() {
 
 #[tokio::test]
 async fn accepts_dedicated_pod_when_configured() {
-    // That its supervisor ends at once is another matter.
+    // The dedicated supervisor exits immediately, which does not matter for this test.
     let args = ["--dedicated-config", "/dev/null", "--dedicated-dir", "DIR/own", "--supervisor-program", "/bin/false"];
     let mut controller = FakeController::start_with("600000", &args);
     let _shared = controller.connect_supervisor().await;
     controller.wait_for_node(true).await;
     let mut dedicated = pod("a", "10.64.3.21");
-    dedicated.spec.as_mut().expect("a spec").isolation = "dedicated".into();
+    dedicated.spec.as_mut().unwrap().isolation = "dedicated".into();
     controller.assign(vec![dedicated]).await;
     let (states, _) = controller.wait_for_state("a", PodState::Creating).await;
     assert_eq!(states, [PodState::Creating]);
@@ -268,7 +271,7 @@ async fn reports_all_spec_errors_without_secrets() {
     let mut controller = FakeController::start("1");
     controller.wait_for_node(false).await;
     let mut invalid = pod("a", "10.64.3.21");
-    let spec = invalid.spec.as_mut().expect("a spec");
+    let spec = invalid.spec.as_mut().unwrap();
     spec.env.insert("DB_PASSWORD".into(), "hunter2".into());
     spec.ports[0].target_port = 0;
     controller.assign(vec![invalid, pod("b", "10.64.3.22")]).await;
@@ -278,5 +281,5 @@ async fn reports_all_spec_errors_without_secrets() {
     assert!(message.contains("ports[0].target_port: ") && message.contains("DB_PASSWORD"), "{message}");
     assert!(message.contains("remedy: ") && !message.contains("hunter2"), "{message}");
     let (_, other) = controller.wait_for_state("b", PodState::Failed).await;
-    assert_eq!(other.reason, "supervisor_unavailable", "its own spec is good");
+    assert_eq!(other.reason, "supervisor_unavailable", "pod b has a valid spec");
 }

@@ -1,4 +1,5 @@
-//! What the supervisor of one workload gets from the node agent, and that it gets nothing else.
+//! Tests that the node agent gives a dedicated supervisor only its own workload's endpoints, SVIDs
+//! and credentials.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -23,10 +24,13 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::common::{Agent, TEST_TIMEOUT, MockSupervisor, placement, until};
+use crate::common::{Agent, MockSupervisor, TEST_TIMEOUT, placement, until};
 use crate::spire::FakeSpireAgent;
 
-/// An agent that serves the supervisor of `service-a`, which has one pod; `service-b` has one of its own, and `c` shares.
+/// A delegation server for the dedicated supervisor of `service-a`.
+///
+/// The endpoint table holds one pod each of `service-a` (dedicated), `service-b` (dedicated) and
+/// `c` (shared).
 struct Fixture {
     dir: tempfile::TempDir,
     table: Arc<EndpointTable>,
@@ -35,15 +39,15 @@ struct Fixture {
 
 impl Fixture {
     fn for_uid(uid: u32) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let table = Arc::new(EndpointTable::new(1));
         for (workload, isolation) in [("service-a", "dedicated"), ("service-b", "dedicated"), ("c", "shared")] {
             table.upsert(endpoint(workload, isolation));
         }
         let spire = FakeSpireAgent::start(&dir.path().join("spire.sock"));
         let socket = dir.path().join("a.sock");
-        let listener = sockets::listen(&socket, 0o600, None).expect("listens");
-        let instance = DedicatedInstance { workload: "service-a".parse().expect("an id"), uid, gid: 0, socket };
+        let listener = sockets::listen(&socket, 0o600, None).unwrap();
+        let instance = DedicatedInstance { workload: "service-a".parse().unwrap(), uid, gid: 0, socket };
         let sources = SecretSources {
             spire: Some(dir.path().join("spire.sock")),
             credentials: Some(dir.path().join("credentials")),
@@ -61,30 +65,30 @@ impl Fixture {
     }
 
     async fn identity_client(&self) -> DelegatedIdentityClient<Channel> {
-        DelegatedIdentityClient::connect(format!("unix://{}", self.socket().display())).await.expect("connected")
+        DelegatedIdentityClient::connect(format!("unix://{}", self.socket().display())).await.unwrap()
     }
 
     fn write_credential(&self, path: &str, value: &str) {
         let file = self.dir.path().join("credentials").join(path);
-        std::fs::create_dir_all(file.parent().expect("a folder")).expect("made");
-        std::fs::write(file, value).expect("written");
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, value).unwrap();
     }
 
-    /// Status and body of a request to the vault.
+    /// Sends a request to the Vault API and returns the response status and body.
     async fn vault_request(&self, method: &str, path: &str) -> (String, Value) {
         send_vault_request(&self.socket(), method, path).await
     }
 }
 
 async fn send_vault_request(socket: &Path, method: &str, path: &str) -> (String, Value) {
-    let mut stream = UnixStream::connect(socket).await.expect("connected");
+    let mut stream = UnixStream::connect(socket).await.unwrap();
     let request = format!("{method} {path} HTTP/1.1\r\nHost: vault\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.expect("sent");
+    stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
-    timeout(TEST_TIMEOUT, stream.read_to_string(&mut response)).await.expect("in time").expect("an answer");
-    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
-    let status = head.split(' ').nth(1).expect("a status").to_owned();
-    (status, serde_json::from_str(body).expect("JSON"))
+    timeout(TEST_TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    let status = head.split(' ').nth(1).unwrap().to_owned();
+    (status, serde_json::from_str(body).unwrap())
 }
 
 fn current_uid() -> u32 {
@@ -112,7 +116,7 @@ fn svid_request(selectors: Vec<Selector>) -> SubscribeToX509sviDsRequest {
 }
 
 async fn next_message<T>(stream: &mut Streaming<T>) -> Result<Option<T>, Status> {
-    timeout(TEST_TIMEOUT, stream.message()).await.expect("in time")
+    timeout(TEST_TIMEOUT, stream.message()).await.unwrap()
 }
 
 fn own_selectors() -> Vec<Selector> {
@@ -123,8 +127,8 @@ fn own_selectors() -> Vec<Selector> {
 async fn forwards_only_own_svid_requests() {
     let fixture = Fixture::start();
     let mut client = fixture.identity_client().await;
-    let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.expect("its own").into_inner();
-    let first = next_message(&mut stream).await.expect("no error").expect("a message");
+    let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.unwrap().into_inner();
+    let first = next_message(&mut stream).await.unwrap().unwrap();
     assert_eq!(first.x509_svids[0].x509_svid_key, b"key of nova:pod_uid:pod-service-a");
     let forbidden = [
         svid_request(vec![selector("nova", "pod_uid:pod-service-b")]),
@@ -139,15 +143,15 @@ async fn forwards_only_own_svid_requests() {
         SubscribeToX509sviDsRequest { selectors: own_selectors(), pid: 1 },
     ];
     for request in forbidden {
-        let error = client.subscribe_to_x509svi_ds(request.clone()).await.expect_err("not its own");
+        let error = client.subscribe_to_x509svi_ds(request.clone()).await.unwrap_err();
         assert_eq!(error.code(), Code::PermissionDenied, "{request:?}");
         let audience = vec!["vault".to_owned()];
         let jwt_request = FetchJwtsviDsRequest { audience, selectors: request.selectors, pid: request.pid };
-        let error = client.fetch_jwtsvi_ds(jwt_request).await.expect_err("not its own");
+        let error = client.fetch_jwtsvi_ds(jwt_request).await.unwrap_err();
         assert_eq!(error.code(), Code::PermissionDenied);
     }
     let jwt_request = FetchJwtsviDsRequest { audience: vec!["vault".to_owned()], selectors: own_selectors(), pid: 0 };
-    let tokens = client.fetch_jwtsvi_ds(jwt_request).await.expect("its own").into_inner();
+    let tokens = client.fetch_jwtsvi_ds(jwt_request).await.unwrap().into_inner();
     assert_eq!(tokens.svids[0].token, "token of nova:pod_uid:pod-service-a");
     assert_eq!(fixture.spire.requests(), ["nova:pod_uid:pod-service-a", "nova:pod_uid:pod-service-a"]);
 }
@@ -156,17 +160,17 @@ async fn forwards_only_own_svid_requests() {
 async fn ends_stream_on_spire_error_or_pod_change() {
     let fixture = Fixture::start();
     let mut client = fixture.identity_client().await;
-    let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.expect("its own").into_inner();
-    next_message(&mut stream).await.expect("no error").expect("a message");
+    let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.unwrap().into_inner();
+    next_message(&mut stream).await.unwrap().unwrap();
     fixture.spire.fail(Status::unavailable("the agent restarts")).await;
-    let error = next_message(&mut stream).await.expect_err("an error");
+    let error = next_message(&mut stream).await.unwrap_err();
     assert_eq!((error.code(), error.message()), (Code::Unavailable, "the agent restarts"));
 
-    let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.expect("its own").into_inner();
-    next_message(&mut stream).await.expect("no error").expect("a message");
+    let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.unwrap().into_inner();
+    next_message(&mut stream).await.unwrap().unwrap();
     fixture.table.upsert(endpoint("service-a", "shared"));
-    assert!(next_message(&mut stream).await.expect("no error").is_none(), "the end");
-    let error = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.expect_err("not its own");
+    assert!(next_message(&mut stream).await.unwrap().is_none(), "stream should end");
+    let error = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied);
 }
 
@@ -174,13 +178,11 @@ async fn ends_stream_on_spire_error_or_pod_change() {
 async fn forwards_trust_bundles() {
     let fixture = Fixture::start();
     let mut client = fixture.identity_client().await;
-    let mut bundles =
-        client.subscribe_to_x509_bundles(SubscribeToX509BundlesRequest {}).await.expect("for everybody").into_inner();
-    let first = next_message(&mut bundles).await.expect("no error").expect("a message");
+    let mut bundles = client.subscribe_to_x509_bundles(SubscribeToX509BundlesRequest {}).await.unwrap().into_inner();
+    let first = next_message(&mut bundles).await.unwrap().unwrap();
     assert_eq!(first.ca_certificates["spiffe://nova.test"], b"roots");
-    let mut bundles =
-        client.subscribe_to_jwt_bundles(SubscribeToJwtBundlesRequest {}).await.expect("for everybody").into_inner();
-    let first = next_message(&mut bundles).await.expect("no error").expect("a message");
+    let mut bundles = client.subscribe_to_jwt_bundles(SubscribeToJwtBundlesRequest {}).await.unwrap().into_inner();
+    let first = next_message(&mut bundles).await.unwrap().unwrap();
     assert_eq!(first.bundles["spiffe://nova.test"], b"keys");
 }
 
@@ -188,12 +190,12 @@ async fn forwards_trust_bundles() {
 async fn disconnects_other_users() {
     let fixture = Fixture::for_uid(current_uid() + 1);
     fixture.write_credential("t/service-a/db", "secret");
-    let mut stream = UnixStream::connect(fixture.socket()).await.expect("the socket is there");
+    let mut stream = UnixStream::connect(fixture.socket()).await.unwrap();
     let request = "GET /v1/secret/data/nova/t/service-a/db HTTP/1.1\r\nHost: vault\r\n\r\n";
-    // It may be gone before it has read anything.
+    // The server may close the connection before reading anything.
     let _ = stream.write_all(request.as_bytes()).await;
     let mut response = Vec::new();
-    let _ = timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.expect("it hangs up");
+    let _ = timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.unwrap();
     assert_eq!(response, b"");
     let connection = DelegatedIdentityClient::connect(format!("unix://{}", fixture.socket().display())).await;
     if let Ok(mut client) = connection {
@@ -226,72 +228,76 @@ async fn serves_only_listed_credentials() {
         assert!(!response.to_string().contains("secret of"), "{response}");
     }
     assert_eq!(fixture.vault_request("DELETE", "/v1/secret/data/nova/t/service-a/db").await.0, "403");
-    assert_eq!(fixture.vault_request("GET", "/v1/secret/data/nova/t/service-a/lost").await.0, "404", "listed, and has no file");
+    assert_eq!(
+        fixture.vault_request("GET", "/v1/secret/data/nova/t/service-a/lost").await.0,
+        "404",
+        "listed credential has no file"
+    );
 }
 
-/// Whether a process has the bytes anywhere in its memory.
+/// Returns whether the writable memory of process `pid` contains `needle`.
 fn memory_contains(pid: u32, needle: &[u8]) -> bool {
-    let memory = File::open(format!("/proc/{pid}/mem")).expect("its parent may read it");
-    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).expect("its parent may read them");
+    let memory = File::open(format!("/proc/{pid}/mem")).unwrap();
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
     let mut regions = maps.lines().filter_map(|line| {
         let (range, perms) = line.split_once(' ')?;
         let (start, end) = range.split_once('-').filter(|_| perms.starts_with("rw"))?;
         Some((u64::from_str_radix(start, 16).ok()?, u64::from_str_radix(end, 16).ok()?))
     });
     regions.any(|(start, end)| {
-        let mut region = vec![0; usize::try_from(end - start).expect("it fits")];
-        // Some pages are the kernel's, and cannot be read.
+        let mut region = vec![0; usize::try_from(end - start).unwrap()];
+        // Some mappings belong to the kernel and cannot be read.
         memory.read_exact_at(&mut region, start).is_ok() && region.windows(needle.len()).any(|window| window == needle)
     })
 }
 
 #[tokio::test]
 async fn wipes_served_credential_from_memory() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let (socket, credentials) = (dir.path().join("own.sock"), dir.path().join("credentials"));
-    std::fs::create_dir_all(credentials.join("t/own")).expect("made");
-    // The first bytes of a file are read by way of the stack.
+    std::fs::create_dir_all(credentials.join("t/own")).unwrap();
+    // The file is padded below because its first bytes are read through a stack buffer.
     let secret = "kept-out-of-memory-7d1c".repeat(10);
-    std::fs::write(credentials.join("t/own/db"), format!("{}{secret}", "-".repeat(100))).expect("written");
+    std::fs::write(credentials.join("t/own/db"), format!("{}{secret}", "-".repeat(100))).unwrap();
     let instance = format!("own={}:{}:{}", current_uid(), nix::unistd::getegid(), socket.display());
     let placements = placement("own", "10.64.3.21", "    isolation: dedicated\n    credentials: [db]\n");
     let credentials = credentials.display().to_string();
     let args = ["--dedicated", instance.as_str(), "--credentials-dir", credentials.as_str()];
     let agent = Agent::start_with(dir, &[], &placements, &args);
     let hello = Kind::Hello(Hello { dedicated_workload: "own".into(), ..Hello::default() });
-    let mut dedicated = MockSupervisor::connect_with(&socket, hello).await.expect("its socket");
+    let mut dedicated = MockSupervisor::connect_with(&socket, hello).await.unwrap();
     dedicated.first_endpoint().await;
     let (status, body) = send_vault_request(&socket, "GET", "/v1/secret/data/nova/t/own/db").await;
     assert!(status == "200" && body.to_string().contains(&secret), "{status}");
-    // Its own socket is what the search must find.
+    // Positive control: the scan must find the socket path.
     let pid = agent.child.id();
     assert!(memory_contains(pid, socket.display().to_string().as_bytes()));
-    until("the credential is gone", || (!memory_contains(pid, secret.as_bytes())).then_some(()));
+    until("credential is wiped", || (!memory_contains(pid, secret.as_bytes())).then_some(()));
 }
 
 #[tokio::test]
 async fn scopes_endpoints_to_dedicated_socket() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("own.sock");
     let instance = format!("own={}:{}:{}", current_uid(), nix::unistd::getegid(), socket.display());
     let placements =
         placement("own", "10.64.3.21", "    isolation: dedicated\n") + &placement("other", "10.64.3.22", "");
     let agent = Agent::start_with(dir, &[], &placements, &["--dedicated", &instance]);
     let hello = |workload: &str| Kind::Hello(Hello { dedicated_workload: workload.into(), ..Hello::default() });
-    let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.expect("its socket");
+    let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
     assert_eq!(dedicated.first_endpoint().await.pod_uid, "own");
-    let metadata = std::fs::metadata(&socket).expect("there");
+    let metadata = std::fs::metadata(&socket).unwrap();
     assert_eq!((metadata.uid(), metadata.mode() & 0o777), (current_uid(), 0o600));
     for (socket, claim) in [(&socket, "other"), (&socket, ""), (&agent.path("control.sock"), "own")] {
-        let mut session = MockSupervisor::connect_with(socket, hello(claim)).await.expect("a head");
-        assert_eq!(session.try_next().await.expect_err("refused").code(), Code::PermissionDenied, "{claim:?}");
+        let mut session = MockSupervisor::connect_with(socket, hello(claim)).await.unwrap();
+        assert_eq!(session.try_next().await.unwrap_err().code(), Code::PermissionDenied, "{claim:?}");
     }
     let mut shared = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     loop {
         let pods = match shared.next().await.op {
             Some(Op::Snapshot(snapshot)) => snapshot.endpoints,
             Some(Op::Upsert(endpoint)) => vec![endpoint],
-            other => panic!("endpoints, not {other:?}"),
+            other => panic!("expected a snapshot or upsert, got {other:?}"),
         };
         assert!(pods.iter().all(|pod| pod.pod_uid == "other"), "{pods:?}");
         if !pods.is_empty() {
@@ -302,7 +308,7 @@ async fn scopes_endpoints_to_dedicated_socket() {
 
 #[tokio::test]
 async fn recreates_pod_when_it_becomes_dedicated() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("own.sock");
     let instance = format!("own={}:{}:{}", current_uid(), nix::unistd::getegid(), socket.display());
     let placements = placement("own", "10.64.3.21", "");
@@ -310,16 +316,16 @@ async fn recreates_pod_when_it_becomes_dedicated() {
     let mut shared = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     let before = shared.first_endpoint().await;
     let stale_file = agent.path("guests/own/left");
-    std::fs::write(&stale_file, "").expect("a supervisor may write there");
+    std::fs::write(&stale_file, "").unwrap();
     agent.write_placements(&format!("{placements}    isolation: dedicated\n"));
     let draining = shared.next_upsert().await;
     assert_eq!((draining.state(), draining.generation), (State::Draining, before.generation));
     shared.ack(&draining, Phase::Drained).await;
     assert!(matches!(shared.next().await.op, Some(Op::Remove(key)) if key.pod_uid == "own"));
     let hello = Kind::Hello(Hello { dedicated_workload: "own".into(), ..Hello::default() });
-    let mut dedicated = MockSupervisor::connect_with(&socket, hello).await.expect("its socket");
+    let mut dedicated = MockSupervisor::connect_with(&socket, hello).await.unwrap();
     let after = dedicated.first_endpoint().await;
     assert!(after.generation > before.generation);
-    assert_ne!(after.boot_token, before.boot_token, "the shared supervisor knows that one");
+    assert_ne!(after.boot_token, before.boot_token, "boot token known to the shared supervisor was reused");
     assert!(!stale_file.exists());
 }

@@ -1,4 +1,5 @@
-//! Flows of Open vSwitch over a restart of the agent. Two scripts stand for the switch and for the way to the VPC.
+//! Tests for Open vSwitch flows across an agent restart. Shell scripts stand in for `ovs-ofctl` and
+//! `ip`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +12,7 @@ use crate::common::{Agent, MockSupervisor, placement};
 
 const AGENT_ARGS: [&str; 7] =
     ["--keep", "--ovs-bridge", "br-wl", "--ovs-gateway-mac", "02:00:00:00:00:01", "--ovs-resolver", "10.64.99.53"];
-/// The switch takes everything, and has no flows to tell of.
+/// An `ovs-ofctl` that accepts every command and reports no flows.
 const FAKE_OVS_OFCTL: &str = "#!/bin/sh\ncat > /dev/null\n";
 const FAKE_IP: &str = r#"#!/bin/sh
 case "$*" in
@@ -26,11 +27,11 @@ fn has_step(status: &NodeStatus, pod: &str, step: Step) -> bool {
 
 #[tokio::test]
 async fn removes_flows_added_by_previous_agent() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     for (program, script) in [("ovs-ofctl", FAKE_OVS_OFCTL), ("ip", FAKE_IP)] {
         let path = dir.path().join(program);
-        fs::write(&path, script).expect("written");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("its mode");
+        fs::write(&path, script).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
     let path = format!("PATH={}:{}", dir.path().display(), std::env::var("PATH").unwrap_or_default());
     let wrapper = ["env", path.as_str()];
@@ -38,7 +39,7 @@ async fn removes_flows_added_by_previous_agent() {
     let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     let endpoint = supervisor.first_endpoint().await;
     supervisor.ack(&endpoint, Phase::SvidReady).await;
-    agent.eventually("replies come in", |status| has_step(status, "a", Step::FlowsAdded)).await;
+    agent.eventually("flows are added", |status| has_step(status, "a", Step::FlowsAdded)).await;
 
     agent.kill();
     agent.write_placements(&placement("b", "10.64.3.22", ""));
@@ -46,7 +47,7 @@ async fn removes_flows_added_by_previous_agent() {
     let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     let endpoint = supervisor.first_endpoint().await;
     assert_eq!((endpoint.pod_uid.as_str(), endpoint.state()), ("a", State::Draining));
-    agent.eventually("nobody new comes in", |status| has_step(status, "a", Step::FlowsLimited)).await;
+    agent.eventually("flows are limited", |status| has_step(status, "a", Step::FlowsLimited)).await;
     supervisor.ack(&endpoint, Phase::Drained).await;
-    agent.eventually("nothing is left", |status| has_step(status, "a", Step::FlowsRemoved)).await;
+    agent.eventually("flows are removed", |status| has_step(status, "a", Step::FlowsRemoved)).await;
 }

@@ -1,4 +1,4 @@
-//! A dedicated workload gets a supervisor of its own from the agent.
+//! Tests for dedicated supervisors that the agent starts itself.
 
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -23,12 +23,12 @@ fn runs_separate_supervisor_for_dedicated_pod() {
     let status = node.wait_until_running();
     let (shared, dedicated) = (TestNode::supervisor_pid(&status, "shared-0"), TestNode::supervisor_pid(&status, "own"));
     let (mut conn, _other) = (node.connect(22), node.connect(21));
-    // Each has the listener of its pod and a connection to it.
+    // Each supervisor holds its pod's listener and one connection.
     assert!(node.count_sockets(shared, 21) >= 2 && node.count_sockets(dedicated, 22) >= 2);
     assert_eq!((node.count_sockets(shared, 22), node.count_sockets(dedicated, 21)), (0, 0));
-    let proc_status = std::fs::read_to_string(format!("/proc/{dedicated}/status")).expect("it runs");
+    let proc_status = std::fs::read_to_string(format!("/proc/{dedicated}/status")).unwrap();
     assert!(proc_status.contains(&format!("Uid:\t{first_uid}\t{first_uid}")), "{proc_status}");
-    assert_eq!(std::fs::metadata(node.agent.path("instances/own/own")).expect("its folder").uid(), first_uid);
+    assert_eq!(std::fs::metadata(node.agent.path("instances/own/own")).unwrap().uid(), first_uid);
     for (pod, port, exists) in
         [("own", 15_100, true), ("own", 15_001, false), ("shared", 15_001, true), ("shared", 15_100, false)]
     {
@@ -38,18 +38,20 @@ fn runs_separate_supervisor_for_dedicated_pod() {
     node.agent.kill();
     node.restart_agent();
     assert_eq!(TestNode::supervisor_pid(&node.wait_until_running(), "own"), dedicated);
-    conn.echo("nothing happened");
+    conn.echo("after agent restart");
 
     node.set_pods(&[SHARED]);
-    node.agent.until("it goes with its pod", |status| status.pods.len() == 1 && status.supervisors.len() == 1);
+    node.agent
+        .until("supervisor is removed with its pod", |status| status.pods.len() == 1 && status.supervisors.len() == 1);
     let dir = node.agent.path("instances/own");
-    until("its process has ended", || leftover_pids(&dir).is_empty().then_some(()));
+    until("supervisor has exited", || leftover_pids(&dir).is_empty().then_some(()));
 
-    // As another user, who must be able to go on with its log and its store.
+    // The supervisor returns under a new UID, and must still be able to use its audit log and
+    // bundle store.
     node.set_pods(&[SHARED, DEDICATED]);
-    node.agent.until("it is back", |status| status.pods.len() == 2);
+    node.agent.until("pod is placed again", |status| status.pods.len() == 2);
     node.wait_until_running();
-    assert_eq!(std::fs::metadata(node.agent.path("instances/own/own/audit.jsonl")).expect("its log").uid(), first_uid + 1);
+    assert_eq!(std::fs::metadata(node.agent.path("instances/own/own/audit.jsonl")).unwrap().uid(), first_uid + 1);
     node.stop();
 }
 
@@ -62,13 +64,15 @@ fn kills_leftover_processes_before_uid_reuse() {
     let mut node = TestNode::start(&[DEDICATED], &[&DEDICATED_ARGS[..], &["--dedicated-users", &users]].concat());
     node.wait_until_running();
     node.agent.kill();
-    until("its supervisor has ended", || leftover_pids(node.agent.dir.path()).is_empty().then_some(()));
-    let mut leftover = Command::new("cat").stdin(Stdio::piped()).uid(uid).gid(uid).spawn().expect("starts");
+    until("supervisor has exited", || leftover_pids(node.agent.dir.path()).is_empty().then_some(()));
+    let mut leftover = Command::new("cat").stdin(Stdio::piped()).uid(uid).gid(uid).spawn().unwrap();
     node.set_pods(&[NEXT]);
     node.restart_agent();
-    node.agent.until("the next one is there", |status| status.supervisors.iter().any(|supervisor| supervisor.name == "next"));
-    assert!(leftover.try_wait().expect("a child").is_some(), "it would be given the keys of the next one");
-    let owner = |path: &str| std::fs::metadata(node.agent.path(path)).expect("it is there").uid();
+    node.agent.until("next supervisor has started", |status| {
+        status.supervisors.iter().any(|supervisor| supervisor.name == "next")
+    });
+    assert!(leftover.try_wait().unwrap().is_some(), "leftover process could obtain the next workload's keys");
+    let owner = |path: &str| std::fs::metadata(node.agent.path(path)).unwrap().uid();
     assert_eq!((owner("instances/next/own"), owner("instances/own/own")), (uid, 0));
     node.stop();
 }
@@ -80,13 +84,13 @@ fn keeps_serving_until_adoption_succeeds() {
     let dedicated = TestNode::supervisor_pid(&node.wait_until_running(), "own");
     let (template, moved) = (node.agent.path("supervisor.toml"), node.agent.path("away.toml"));
     node.agent.kill();
-    std::fs::rename(&template, &moved).expect("moved");
+    std::fs::rename(&template, &moved).unwrap();
     node.restart_agent();
-    node.agent.until("it says what is missing", |status| {
+    node.agent.until("status reports the missing config", |status| {
         status.pods.iter().any(|pod| pod.status.reason.contains("--dedicated-config"))
     });
-    node.connect(22).echo("it serves");
-    std::fs::rename(&moved, &template).expect("moved back");
+    node.connect(22).echo("still serving");
+    std::fs::rename(&moved, &template).unwrap();
     assert_eq!(TestNode::supervisor_pid(&node.wait_until_running(), "own"), dedicated);
     node.stop();
 }

@@ -1,4 +1,5 @@
-//! Pods of Kata Containers: the shim is played, and the guest is a real nova-init behind the emulated muxer.
+//! Tests for Kata Containers pods, using a fake shim and a real `nova-init` behind the emulated
+//! muxer.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -20,10 +21,10 @@ use serde_json::json;
 
 use crate::common::{Agent, MockSupervisor, placement};
 
-/// The shim of a sandbox whose machine is behind `muxer`.
+/// Spawns a fake Kata shim for a sandbox whose VM is reachable through `muxer`.
 fn spawn_fake_shim(dir: &Path, muxer: &Path) {
-    fs::create_dir_all(dir).expect("a folder");
-    let listener = UnixListener::bind(dir.join("shim-monitor.sock")).expect("bound");
+    fs::create_dir_all(dir).unwrap();
+    let listener = UnixListener::bind(dir.join("shim-monitor.sock")).unwrap();
     let url = format!("hvsock://{}:1024", muxer.display());
     let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{url}", url.len());
     std::thread::spawn(move || {
@@ -32,13 +33,13 @@ fn spawn_fake_shim(dir: &Path, muxer: &Path) {
             while !request.ends_with(b"\r\n\r\n") && stream.read_exact(&mut byte).is_ok() {
                 request.extend(byte);
             }
-            // Whoever has asked may not wait any more.
+            // The client may already have disconnected.
             let _result = stream.write_all(response.as_bytes());
         }
     });
 }
 
-/// A guest whose nova-init waits for its configuration. It ends with the test, and takes its relay along.
+/// A guest whose `nova-init` waits for its configuration. Dropping it stops the init and its relay.
 struct Guest(Child);
 
 impl Guest {
@@ -46,31 +47,31 @@ impl Guest {
         let inbox = format!("unix:{}", dir.join("guest_15079").display());
         let mut init = Command::new("unshare");
         init.arg("-Urn").arg(bin_dir().join("nova-init")).args(["--config", &inbox]);
-        Self(init.spawn().expect("it starts"))
+        Self(init.spawn().unwrap())
     }
 }
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        let _ = kill(Pid::from_raw(i32::try_from(self.0.id()).expect("a pid")), Signal::SIGTERM);
+        let _ = kill(Pid::from_raw(i32::try_from(self.0.id()).unwrap()), Signal::SIGTERM);
         let _ = self.0.wait();
     }
 }
 
-/// Where cargo has put the programs that belong to this test.
+/// Returns Cargo's output directory for the current profile.
 fn bin_dir() -> PathBuf {
-    let test = std::env::current_exe().expect("the test binary");
-    test.parent().and_then(Path::parent).expect("target/<profile>/deps").to_owned()
+    let test = std::env::current_exe().unwrap();
+    test.parent().and_then(Path::parent).unwrap().to_owned()
 }
 
 #[tokio::test]
 #[ignore = "userns: needs user namespaces"]
 async fn starts_containers_only_in_fresh_guest() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let root = dir.path().to_owned();
     let path = |name: &str| root.join(name);
     for name in ["vm", "guest"] {
-        fs::create_dir(path(name)).expect("a folder");
+        fs::create_dir(path(name)).unwrap();
     }
     for sandbox in ["shims/one", "shims/two"] {
         spawn_fake_shim(&path(sandbox), &path("vm/clh.sock"));
@@ -79,12 +80,12 @@ async fn starts_containers_only_in_fresh_guest() {
         "link": {"unix": {"dir": path("guest")}}, "relay": bin_dir().join("nova-relay"), "relay_uid": null,
         "ready_timeout_s": 60,
     });
-    fs::write(path("settings.json"), settings.to_string()).expect("written");
+    fs::write(path("settings.json"), settings.to_string()).unwrap();
     let [shims, settings] = ["shims", "settings.json"].map(|name| path(name).display().to_string());
     let args = ["--guests", "kata", "--kata-shims", shims.as_str(), "--kata-settings", settings.as_str()];
     let agent = Agent::start_with(dir, &[], &placement("a", "10.64.3.21", ""), &args);
     let in_phase = |phase: PodPhase| move |status: &NodeStatus| status.pods.iter().any(|pod| pod.status.phase == phase);
-    agent.eventually("it waits for its sandbox", in_phase(PodPhase::Starting)).await;
+    agent.eventually("pod is waiting for its sandbox", in_phase(PodPhase::Starting)).await;
     let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     assert!(matches!(supervisor.next().await.op, Some(Op::Snapshot(snapshot)) if snapshot.endpoints.is_empty()));
 
@@ -98,44 +99,45 @@ async fn starts_containers_only_in_fresh_guest() {
     let attach = attach_sandbox("one");
     let pending = supervisor.next_upsert().await;
     assert_eq!((pending.state(), pending.generation), (State::Pending, 1));
-    let pod = attach.await.expect("asked").expect("containers may start").pod.expect("the pod");
+    let pod = attach.await.unwrap().unwrap().pod.unwrap();
     assert_eq!(pod.phase, PodPhase::Pending);
-    assert!(path("guest/guest_15080").exists(), "its relay listens");
-    assert_eq!(fs::read_link(path("vm/clh.sock_15001")).expect("a link"), path("guests/a/v.sock_15001"));
+    assert!(path("guest/guest_15080").exists(), "relay should be listening");
+    assert_eq!(fs::read_link(path("vm/clh.sock_15001")).unwrap(), path("guests/a/v.sock_15001"));
 
-    // The same machine once more: it runs by another configuration than the one that it is given now.
+    // Reuse the same VM, which is still running with the first configuration.
     let attach = attach_sandbox("two");
     let draining = supervisor.next_upsert().await;
     assert_eq!(draining.state(), State::Draining);
     supervisor.ack(&draining, Phase::Drained).await;
     assert_eq!(supervisor.next_upsert().await.generation, 2);
-    let error = attach.await.expect("asked").expect_err("no container may start there").to_string();
+    let error = attach.await.unwrap().unwrap_err().to_string();
     assert!(error.contains("destroy its VM"), "{error}");
     assert!(matches!(supervisor.next().await.op, Some(Op::Remove(_))));
-    let status = agent.eventually("it has failed", in_phase(PodPhase::Failed)).await;
+    let status = agent.eventually("pod has failed", in_phase(PodPhase::Failed)).await;
     assert_eq!(status.pods[0].status.failure, Some(FailureReason::VmBootFailed));
 }
 
 #[tokio::test]
 async fn attaches_sandbox_after_ip_cooldown() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let root = dir.path().to_owned();
     let addresses = root.join("run/state/addresses");
-    fs::create_dir_all(&addresses).expect("a folder");
-    // As an agent leaves it that was killed.
-    fs::write(addresses.join("10.64.3.21.json"), r#"{"pod": "b", "rests_until_ms": null}"#).expect("written");
-    fs::create_dir(root.join("vm")).expect("a folder");
+    fs::create_dir_all(&addresses).unwrap();
+    // State left behind by a killed agent.
+    fs::write(addresses.join("10.64.3.21.json"), r#"{"pod": "b", "rests_until_ms": null}"#).unwrap();
+    fs::create_dir(root.join("vm")).unwrap();
     spawn_fake_shim(&root.join("shims/one"), &root.join("vm/clh.sock"));
     let shims = root.join("shims").display().to_string();
     let args = ["--guests", "kata", "--kata-shims", shims.as_str(), "--ip-cooldown-ms", "5000"];
     let placements = placement("a", "10.64.3.21", "");
     let agent = Agent::start_with(dir, &[], &placements, &args);
-    let has_any_step =
-        |steps: &'static [Step]| move |status: &NodeStatus| status.history.iter().any(|event| steps.contains(&event.step));
-    agent.eventually("the pod is there", |status| !status.pods.is_empty()).await;
+    let has_any_step = |steps: &'static [Step]| {
+        move |status: &NodeStatus| status.history.iter().any(|event| steps.contains(&event.step))
+    };
+    agent.eventually("pod exists", |status| !status.pods.is_empty()).await;
     let request = AdminRequest::Sandbox { pod_uid: "a".into(), sandbox: "one".into() };
     let _attach = tokio::task::spawn_blocking(move || send_request(&root.join("run"), &request));
-    agent.eventually("it waits for its address", has_any_step(&[Step::WaitingForIp, Step::Pending])).await;
+    agent.eventually("pod is waiting for its IP", has_any_step(&[Step::WaitingForIp, Step::Pending])).await;
     agent.write_placements(&placements.replace("port: 443", "port: 8443"));
-    agent.eventually("its guest is told to supervisors", has_any_step(&[Step::Pending])).await;
+    agent.eventually("endpoint is published", has_any_step(&[Step::Pending])).await;
 }

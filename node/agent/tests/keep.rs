@@ -1,4 +1,4 @@
-//! With `--keep`, guests and supervisors outlive the agent.
+//! Tests for `--keep`, which lets guests and supervisors outlive the agent.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ use nova_proto::control::{Endpoint, Phase, State};
 use crate::common::{Agent, MockSupervisor, leftover_pids, placement, until, write_program};
 use crate::stand::TestNode;
 
-/// Rootless, as the demo does it.
+/// Wrapper command that runs the agent as root in a new user namespace, as the demo does.
 const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
 
 fn pids(status: &NodeStatus) -> Vec<(String, u32)> {
@@ -31,13 +31,13 @@ fn connections_survive_agent_sigkill() {
     let mut node = TestNode::start(&[("a", 21, "")], &["--keep"]);
     let before = node.wait_until_running();
     let mut conn = node.connect(21);
-    conn.echo("with an agent");
+    conn.echo("before the agent is killed");
     node.agent.kill();
-    conn.echo("without one");
-    node.connect(21).echo("so does a new one");
+    conn.echo("existing connection without an agent");
+    node.connect(21).echo("new connection without an agent");
     node.restart_agent();
     let after = node.wait_until_running();
-    conn.echo("with the next one");
+    conn.echo("after the agent restarts");
     assert_eq!(pids(&after), pids(&before));
     assert_eq!(after.pods[0].status.generation, before.pods[0].status.generation);
     assert!(has_step(&after, Step::Adopted) && !has_step(&after, Step::GuestStarted), "{:#?}", after.history);
@@ -50,13 +50,15 @@ fn restarts_crashed_supervisor() {
     let mut node = TestNode::start(&[("a", 21, "")], &["--keep"]);
     let before = node.wait_until_running();
     let old_pid = TestNode::supervisor_pid(&before, "shared-0");
-    kill(Pid::from_raw(i32::try_from(old_pid).expect("a pid")), Signal::SIGKILL).expect("killed");
-    node.agent.until("another process", |status| ![0, old_pid].contains(&TestNode::supervisor_pid(status, "shared-0")));
+    kill(Pid::from_raw(i32::try_from(old_pid).unwrap()), Signal::SIGKILL).unwrap();
+    node.agent.until("supervisor is restarted", |status| {
+        ![0, old_pid].contains(&TestNode::supervisor_pid(status, "shared-0"))
+    });
     let after = node.wait_until_running();
     assert!(after.supervisors[0].restarts > 0);
     assert_eq!(after.pods[0].status.generation, 1);
     assert_eq!(after.pods[0].status.pids, before.pods[0].status.pids);
-    node.connect(21).echo("it serves");
+    node.connect(21).echo("still serving");
     node.stop();
 }
 
@@ -66,30 +68,30 @@ fn supervisor_dies_with_agent_without_keep() {
     let mut node = TestNode::start(&[("a", 21, "")], &[]);
     node.wait_until_running();
     node.agent.kill();
-    until("nothing is left", || leftover_pids(node.agent.dir.path()).is_empty().then_some(()));
+    until("all processes have exited", || leftover_pids(node.agent.dir.path()).is_empty().then_some(()));
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn recreates_pod_with_corrupt_state_record() {
     let mut node = TestNode::start(&[("a", 21, "")], &["--keep"]);
-    // First the supervisor goes on, and knows which generation there was.
+    // In the first round the supervisor survives, so it remembers the previous generation.
     for corrupted in [&["pods/a"][..], &["pods/a", "supervisors/shared-0"]] {
         let before = node.wait_until_running();
         node.agent.kill();
         for record in corrupted {
             let path = node.agent.path(&format!("run/state/{record}.json"));
-            let text = fs::read(&path).expect("it is there");
-            fs::write(&path, &text[..40]).expect("cut");
+            let text = fs::read(&path).unwrap();
+            fs::write(&path, &text[..40]).unwrap();
         }
         node.restart_agent();
         let after = node.wait_until_running();
-        assert!(after.pods[0].status.generation > 1, "a supervisor may know that one");
+        assert!(after.pods[0].status.generation > 1, "generation known to a supervisor was reused");
         assert!(before.pods[0].status.pids.iter().all(|(_, pid)| !is_alive(*pid)), "{:?}", before.pods[0].status.pids);
         let supervisors = [&before, &after].map(|status| TestNode::supervisor_pid(status, "shared-0"));
         assert_eq!(is_alive(supervisors[0]), corrupted.len() == 1);
-        assert_eq!(after.supervisors[0].restarts, 0, "nobody else has its log");
-        node.connect(21).echo("it serves");
+        assert_eq!(after.supervisors[0].restarts, 0, "audit log should not be locked by the old supervisor");
+        node.connect(21).echo("still serving");
     }
     node.stop();
 }
@@ -104,8 +106,8 @@ fn toggling_keep_restarts_all_processes() {
         node.set_keep(keep);
         node.restart_agent();
         node.wait_until_running();
-        until("what was there has ended", || before.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
-        node.connect(21).echo("it serves");
+        until("previous processes have exited", || before.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
+        node.connect(21).echo("still serving");
     }
     node.stop();
 }
@@ -122,7 +124,7 @@ async fn connect_and_snapshot(agent: &Agent) -> (MockSupervisor, Vec<Endpoint>) 
 async fn restores_snapshot_after_restart() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &["--keep"]);
     agent
-        .eventually("told pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending))
+        .eventually("pod is pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending))
         .await;
     let (mut supervisor, endpoints) = connect_and_snapshot(&agent).await;
     supervisor.ack(&endpoints[0], Phase::Healthy).await;
@@ -130,19 +132,25 @@ async fn restores_snapshot_after_restart() {
     agent.kill();
     agent.respawn(&[], &["--keep"]);
     let (supervisor, endpoints) = connect_and_snapshot(&agent).await;
-    assert_eq!(endpoints, std::slice::from_ref(&ready), "in the very first snapshot: what is not in it ends");
+    assert_eq!(
+        endpoints,
+        std::slice::from_ref(&ready),
+        "endpoint must be in the first snapshot, or supervisors drop it"
+    );
     supervisor.ack(&ready, Phase::Serving).await;
-    agent.eventually("running", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Running)).await;
+    agent
+        .eventually("pod is running", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Running))
+        .await;
 }
 
 #[tokio::test]
 async fn drains_pods_changed_while_agent_was_down() {
-    // Nothing but DRAINED ends it in time.
+    // With this timeout, only `DRAINED` can end the drain before the test times out.
     let slow_draining =
         |pod: &str, ip: &str| placement(pod, ip, "").replace("drain_timeout_ms: 300", "drain_timeout_ms: 600000");
     let mut agent = Agent::start(&(slow_draining("a", "10.64.3.21") + &slow_draining("b", "10.64.3.22")), &["--keep"]);
     let all_pending = |status: &NodeStatus| status.pods.iter().all(|pod| pod.status.phase == PodPhase::Pending);
-    agent.eventually("both are told", |status| status.pods.len() == 2 && all_pending(status)).await;
+    agent.eventually("both pods are pending", |status| status.pods.len() == 2 && all_pending(status)).await;
     agent.kill();
     agent.write_placements(&slow_draining("a", "10.64.3.23"));
     agent.respawn(&[], &["--keep"]);
@@ -152,7 +160,8 @@ async fn drains_pods_changed_while_agent_was_down() {
     for endpoint in &endpoints {
         supervisor.ack(endpoint, Phase::Drained).await;
     }
-    let status = agent.eventually("only a is left, anew", |status| status.pods.len() == 1 && all_pending(status)).await;
+    let status =
+        agent.eventually("only pod a remains, recreated", |status| status.pods.len() == 1 && all_pending(status)).await;
     let a = &status.pods[0].status;
     assert_eq!((a.workload_ip.as_str(), a.generation), ("10.64.3.23", 2));
     let is_cooldown = |event: &Event| event.step == Step::IpCooling && event.detail == "10.64.3.21";
@@ -163,16 +172,16 @@ async fn drains_pods_changed_while_agent_was_down() {
 fn drained_pod_stays_stopped_after_restart() {
     let a = placement("a", "10.64.3.21", "");
     let mut agent = Agent::start(&a, &["--keep"]);
-    agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).expect("drained");
+    agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).unwrap();
     agent.kill();
     agent.write_placements(&(a + &placement("b", "10.64.3.22", "")));
     agent.respawn(&[], &["--keep"]);
-    let status = agent.until("b starts", |status| {
+    let status = agent.until("pod b starts", |status| {
         status.pods.iter().any(|pod| pod.status.pod_uid == "b" && pod.status.phase == PodPhase::Pending)
     });
     let a = &status.pods[0].status;
     assert_eq!((a.pod_uid.as_str(), a.phase, a.generation), ("a", PodPhase::Stopped, 1));
-    let started = agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).expect("started").pod.expect("the pod");
+    let started = agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).unwrap().pod.unwrap();
     assert_eq!(started.generation, 2);
 }
 
@@ -180,15 +189,15 @@ fn drained_pod_stays_stopped_after_restart() {
 fn never_reuses_generation() {
     let is_pending = |status: &NodeStatus| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending);
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
-    let generation = |agent: &Agent| agent.until("told pending", is_pending).pods[0].status.generation;
+    let generation = |agent: &Agent| agent.until("pod is pending", is_pending).pods[0].status.generation;
     assert_eq!(generation(&agent), 1);
     agent.kill();
-    let record = fs::read_to_string(agent.path("run/state/pods/a.json")).expect("what is left");
-    assert!(record.contains(r#""token":null"#), "nobody needs it any more: {record}");
+    let record = fs::read_to_string(agent.path("run/state/pods/a.json")).unwrap();
+    assert!(record.contains(r#""token":null"#), "boot token should not be persisted without --keep: {record}");
     agent.respawn(&[], &["--keep"]);
-    assert_eq!(generation(&agent), 2, "its guest is not taken for one that goes on");
-    agent.admin_request(&AdminRequest::Stop).expect("stopped");
-    until("the agent ends", || agent.child.try_wait().expect("a child"));
+    assert_eq!(generation(&agent), 2, "guest should not be adopted");
+    agent.admin_request(&AdminRequest::Stop).unwrap();
+    until("agent exits", || agent.child.try_wait().unwrap());
     agent.respawn(&[], &[]);
     assert_eq!(generation(&agent), 3);
 }
@@ -197,18 +206,18 @@ fn never_reuses_generation() {
 fn restarts_guest_when_host_port_changes() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &["--keep"]);
     let is_pending = |status: &NodeStatus| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending);
-    agent.until("told pending", is_pending);
+    agent.until("pod is pending", is_pending);
     agent.kill();
     agent.respawn(&[], &["--keep", "--host-port", "15003"]);
-    let status = agent.until("told pending again", is_pending);
+    let status = agent.until("pod is pending again", is_pending);
     assert_eq!(status.pods[0].status.generation, 2, "{:?}", status.history);
 }
 
-/// An agent with process guests whose init does nothing for long.
+/// Starts an agent with two process guests that only sleep. Also returns its arguments.
 fn start_with_guests() -> (Agent, Vec<String>) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let bin = dir.path().join("bin");
-    fs::create_dir(&bin).expect("a folder");
+    fs::create_dir(&bin).unwrap();
     for program in ["nova-init", "nova-relay"] {
         write_program(&bin.join(program), "#!/bin/sh\nsleep 1000\n");
     }
@@ -228,26 +237,26 @@ fn reconciles_dead_and_removed_guests() {
     let before = agent.until("both are pending", |status| status.pods.len() == 2 && all_pending(status));
     let [a, b] = [0, 1].map(|pod: usize| before.pods[pod].status.pids.clone());
     agent.kill();
-    kill(Pid::from_raw(i32::try_from(a[0].1).expect("a pid")), Signal::SIGKILL).expect("killed");
-    until("a has ended", || (!is_alive(a[0].1)).then_some(()));
+    kill(Pid::from_raw(i32::try_from(a[0].1).unwrap()), Signal::SIGKILL).unwrap();
+    until("guest a has exited", || (!is_alive(a[0].1)).then_some(()));
     agent.respawn(&ROOTLESS, &arg_refs);
     let after = agent.until("both are pending again", |status| status.pods.len() == 2 && all_pending(status));
     assert_eq!((after.pods[0].status.generation, after.pods[1].status.generation), (2, 1));
     assert_eq!(after.pods[1].status.pids, b);
-    let stopped = after.history.iter().find(|event| event.step == Step::GuestStopped).expect("it is told");
-    assert!(stopped.pod_uid == "a" && stopped.detail.contains("guest has ended"), "{}", stopped.detail);
+    let stopped = after.history.iter().find(|event| event.step == Step::GuestStopped).unwrap();
+    assert!(stopped.pod_uid == "a" && stopped.detail.contains("guest has exited"), "{}", stopped.detail);
 
     agent.kill();
     agent.write_placements(&placement("a", "10.64.3.21", ""));
     agent.respawn(&ROOTLESS, &arg_refs);
-    agent.until("only a is there", |status| status.pods.len() == 1 && all_pending(status));
-    until("b has ended", || b.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
-    agent.admin_request(&AdminRequest::Stop).expect("stopped");
-    until("the agent ends", || agent.child.try_wait().expect("a child"));
+    agent.until("only pod a remains", |status| status.pods.len() == 1 && all_pending(status));
+    until("guest b has exited", || b.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
+    agent.admin_request(&AdminRequest::Stop).unwrap();
+    until("agent exits", || agent.child.try_wait().unwrap());
     assert_eq!(leftover_pids(agent.dir.path()), Vec::<i32>::new());
 }
 
-/// Whether a process is there that is not only waiting to be reaped.
+/// Returns whether the process exists and is not a zombie.
 fn is_alive(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))

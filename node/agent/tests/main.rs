@@ -1,4 +1,4 @@
-//! Integration tests of the node agent.
+//! Integration tests for the node agent.
 
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 

@@ -22,10 +22,10 @@ fn hides_socket_until_booted() {
 fn publishes_socket_after_agent_restart() {
     let (mut agent, qemu) = start_booting(&["--keep"]);
     // Pausing the guest keeps the first agent from finishing the job.
-    kill(qemu, Signal::SIGSTOP).expect("QEMU is running");
+    kill(qemu, Signal::SIGSTOP).unwrap();
     agent.kill();
     assert!(agent.path("guests/a/v.sock.booting").exists(), "the guest was paused too late");
-    kill(qemu, Signal::SIGCONT).expect("QEMU outlives the agent");
+    kill(qemu, Signal::SIGCONT).unwrap();
     with_options(&["--keep"], |options| agent.respawn(&[], options));
     assert_first_connection_succeeds(&agent);
     assert_eq!(qemu_pid(&agent), qemu, "the guest was replaced instead of adopted");
@@ -41,9 +41,9 @@ fn start_booting(extra: &[&str]) -> (Agent, Pid) {
 
 fn with_options<T>(extra: &[&str], start: impl FnOnce(&[&str]) -> T) -> T {
     let stage = std::env::var("NOVA_STAGE").expect("run this test with `cargo xtask test --ci`");
-    let stage: serde_json::Value = serde_json::from_str(&stage).expect("NOVA_STAGE is JSON");
+    let stage: serde_json::Value = serde_json::from_str(&stage).unwrap();
     let tool = |name: &str| stage[name].as_str().unwrap_or_else(|| panic!("{name} is not installed"));
-    let (bin_dir, _) = env!("CARGO_BIN_EXE_nova-agent").rsplit_once('/').expect("an absolute path");
+    let (bin_dir, _) = env!("CARGO_BIN_EXE_nova-agent").rsplit_once('/').unwrap();
     let options = [
         ["--guests", "microvm"],
         ["--guest-bin-dir", bin_dir],
@@ -58,13 +58,13 @@ fn with_options<T>(extra: &[&str], start: impl FnOnce(&[&str]) -> T) -> T {
 fn qemu_pid(agent: &Agent) -> Pid {
     let status =
         agent.until("the pod is pending", |status| status.pods.iter().any(|pod| pod.status.phase == Phase::Pending));
-    let (_, pid) = status.pods[0].status.pids.iter().find(|(name, _)| name == "qemu").expect("the pod has a QEMU");
-    Pid::from_raw(i32::try_from(*pid).expect("a valid pid"))
+    let (_, pid) = status.pods[0].status.pids.iter().find(|(name, _)| name == "qemu").unwrap();
+    Pid::from_raw(i32::try_from(*pid).unwrap())
 }
 
 fn assert_first_connection_succeeds(agent: &Agent) {
     let mut stream = until("the hybrid socket exists", || UnixStream::connect(agent.path("guests/a/v.sock")).ok());
-    stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("a valid timeout");
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     stream.write_all(hybrid_connect(GUEST_PORT).as_bytes()).expect("the socket appeared before the guest was ready");
     let mut response = String::new();
     BufReader::new(stream).read_line(&mut response).expect("the socket appeared before the guest was ready");

@@ -1,4 +1,4 @@
-//! The control protocol as a supervisor sees it, over a real socket.
+//! Tests for the control protocol from the supervisor's side, over a real Unix socket.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ struct Fixture {
 
 impl Fixture {
     fn new(uids: Vec<u32>) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let table = Arc::new(EndpointTable::new(7));
-        let listener = sockets::listen(&dir.path().join("c.sock"), 0o660, None).expect("listens");
+        let listener = sockets::listen(&dir.path().join("c.sock"), 0o660, None).unwrap();
         tokio::spawn(server::serve(listener, uids, Arc::clone(&table)));
         Self { dir, table }
     }
@@ -53,8 +53,8 @@ async fn rejects_peer_with_wrong_uid() {
 async fn rejects_session_without_hello() {
     let fixture = Fixture::for_current_user();
     let mut session =
-        MockSupervisor::connect_with(&fixture.socket(), Kind::Applied(Applied { revision: 1 })).await.expect("a head");
-    let status = session.try_next().await.expect_err("refused");
+        MockSupervisor::connect_with(&fixture.socket(), Kind::Applied(Applied { revision: 1 })).await.unwrap();
+    let status = session.try_next().await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::FailedPrecondition);
 }
 
@@ -62,8 +62,8 @@ async fn rejects_session_without_hello() {
 async fn rejects_invalid_slot() {
     let fixture = Fixture::for_current_user();
     let hello = Kind::Hello(Hello { slot: 2, ..Hello::default() });
-    let mut session = MockSupervisor::connect_with(&fixture.socket(), hello).await.expect("a head");
-    assert_eq!(session.try_next().await.expect_err("refused").code(), tonic::Code::InvalidArgument);
+    let mut session = MockSupervisor::connect_with(&fixture.socket(), hello).await.unwrap();
+    assert_eq!(session.try_next().await.unwrap_err().code(), tonic::Code::InvalidArgument);
     assert!(fixture.table.slots().is_empty());
 }
 
@@ -86,7 +86,7 @@ async fn sends_snapshot_then_ordered_deltas() {
         let actual = match update.op {
             Some(Op::Upsert(endpoint)) => format!("{}{}", endpoint.pod_uid, endpoint.generation),
             Some(Op::Remove(key)) => format!("-{}{}", key.pod_uid, key.generation),
-            other => panic!("a delta, not {other:?}"),
+            other => panic!("expected a delta, got {other:?}"),
         };
         assert_eq!(actual, expected);
     }
@@ -103,14 +103,14 @@ async fn new_session_replaces_slot_and_its_acks() {
     first.send(Kind::Applied(Applied { revision })).await;
     let applied = async {
         while !fixture.table.slots().values().any(|slot| slot.applied == revision) {
-            changes.changed().await.expect("the table lives");
+            changes.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(crate::common::TEST_TIMEOUT, applied).await.expect("in time");
+    tokio::time::timeout(crate::common::TEST_TIMEOUT, applied).await.unwrap();
     assert!(fixture.table.any_reached("p", 1, &[Phase::Healthy]));
     let mut second = MockSupervisor::connect(&fixture.socket(), 0).await;
     assert!(matches!(second.next().await.op, Some(Op::Snapshot(_))));
-    let error = first.try_next().await.expect_err("ended");
+    let error = first.try_next().await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Aborted);
-    assert!(!fixture.table.any_reached("p", 1, &[Phase::Healthy]), "answers of a former session count no more");
+    assert!(!fixture.table.any_reached("p", 1, &[Phase::Healthy]), "acks from a replaced session should be discarded");
 }

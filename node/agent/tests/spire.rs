@@ -1,5 +1,5 @@
-//! A stand-in for SPIRE's agent: it has an SVID for whatever it is asked for, and remembers what that was.
-#![allow(unreachable_pub, reason = "a module of a test program")]
+//! A fake SPIRE agent that issues an SVID for any selectors and records each request.
+#![allow(unreachable_pub, reason = "module of a test binary")]
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -18,23 +18,22 @@ use tonic::{Request, Response, Status};
 type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// The agent, as the test sees it.
 #[derive(Clone, Default)]
 pub struct FakeSpireAgent(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     requests: Vec<String>,
-    /// Streams of SVIDs, which stay open.
+    /// Senders that keep the SVID streams open.
     svids: Vec<Sender<SubscribeToX509sviDsResponse>>,
-    /// Streams of bundles, which do as well.
+    /// Senders that keep the bundle streams open.
     bundles: Vec<Box<dyn Send>>,
 }
 
 impl FakeSpireAgent {
     pub fn start(socket: &Path) -> Self {
         let spire = Self::default();
-        let incoming = UnixListenerStream::new(UnixListener::bind(socket).expect("the socket is free"));
+        let incoming = UnixListenerStream::new(UnixListener::bind(socket).unwrap());
         let service = DelegatedIdentityServer::new(spire.clone());
         tokio::spawn(async move {
             let _result = tonic::transport::Server::builder().serve_with_incoming(service, incoming).await;
@@ -42,16 +41,16 @@ impl FakeSpireAgent {
         spire
     }
 
-    /// The selectors of each call for an SVID.
+    /// Returns the selectors of each SVID request received so far.
     pub fn requests(&self) -> Vec<String> {
-        self.0.lock().expect("no panic").requests.clone()
+        self.0.lock().unwrap().requests.clone()
     }
 
-    /// Ends all streams of SVIDs.
+    /// Ends all SVID streams with `status`.
     pub async fn fail(&self, status: Status) {
-        let streams = std::mem::take(&mut self.0.lock().expect("no panic").svids);
+        let streams = std::mem::take(&mut self.0.lock().unwrap().svids);
         for stream in streams {
-            stream.send(Err(status.clone())).await.expect("it is read");
+            stream.send(Err(status.clone())).await.unwrap();
         }
     }
 
@@ -59,21 +58,21 @@ impl FakeSpireAgent {
         let texts: Vec<_> =
             selectors.iter().map(|selector| format!("{}:{}", selector.r#type, selector.value)).collect();
         let text = texts.join(" ");
-        self.0.lock().expect("no panic").requests.push(text.clone());
+        self.0.lock().unwrap().requests.push(text.clone());
         text
     }
 
     fn bundle_response<T: Send + 'static>(&self, first: T) -> Response<ResponseStream<T>> {
         let (sender, stream) = open_stream(first);
-        self.0.lock().expect("no panic").bundles.push(Box::new(sender));
+        self.0.lock().unwrap().bundles.push(Box::new(sender));
         Response::new(stream)
     }
 }
 
-/// A stream with one message, which goes on as long as its sender lives.
+/// Creates a stream that yields `first` and stays open until its sender is dropped.
 fn open_stream<T>(first: T) -> (Sender<T>, ResponseStream<T>) {
     let (sender, receiver) = mpsc::channel(4);
-    assert!(sender.try_send(Ok(first)).is_ok(), "there is room");
+    assert!(sender.try_send(Ok(first)).is_ok(), "channel is full");
     (sender, ReceiverStream::new(receiver))
 }
 
@@ -91,7 +90,7 @@ impl DelegatedIdentity for FakeSpireAgent {
         let svid = X509SvidWithKey { x509_svid: None, x509_svid_key: format!("key of {selectors}").into_bytes() };
         let (sender, stream) =
             open_stream(SubscribeToX509sviDsResponse { x509_svids: vec![svid], federates_with: Vec::new() });
-        self.0.lock().expect("no panic").svids.push(sender);
+        self.0.lock().unwrap().svids.push(sender);
         Ok(Response::new(stream))
     }
 

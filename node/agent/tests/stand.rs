@@ -1,5 +1,6 @@
-//! A node whose supervisors the agent runs itself, with real guests behind them, on loopback addresses of its own.
-#![allow(unreachable_pub, reason = "a module of several test programs")]
+//! A test node whose agent runs real supervisors and guests on a private range of loopback
+//! addresses.
+#![allow(unreachable_pub, reason = "module shared by several test binaries")]
 
 use std::fs;
 use std::io::{Read, Write};
@@ -16,9 +17,10 @@ use nova_policy::publish::{PublishOptions, publish};
 
 use crate::common::{Agent, leftover_pids, until};
 
-/// Without root: a user namespace in which we are root. The network stays the machine's, which the test calls in.
+/// Wrapper command that runs the agent as root in a new user namespace. The network namespace is
+/// shared so that tests can connect.
 const ROOTLESS: [&str; 4] = ["unshare", "--user", "--map-root-user", "--mount"];
-/// The same with a network of its own, for routes.
+/// Like [`ROOTLESS`], with a separate network namespace for tests that add routes.
 const ROOTLESS_NETNS: [&str; 9] = [
     "unshare",
     "--user",
@@ -30,10 +32,9 @@ const ROOTLESS_NETNS: [&str; 9] = [
     "busybox ip link set lo up && exec \"$@\"",
     "sh",
 ];
-/// What the apps say first.
+/// The greeting that the test apps send on each connection.
 const GREETING: &str = "the server speaks first\n";
 
-/// The node.
 pub struct TestNode {
     pub agent: Agent,
     net: String,
@@ -41,23 +42,27 @@ pub struct TestNode {
 }
 
 impl TestNode {
-    /// Starts a node with `pods`, each a name, the last number of its address, and more lines of its placement. `more` are options of
-    /// the agent; `DIR` is the node's folder.
+    /// Starts a node with `pods`, each given as a name, the last octet of its IP address, and extra
+    /// placement YAML.
+    ///
+    /// `extra` holds additional agent arguments, in which `DIR` is replaced with the node's
+    /// directory.
     pub fn start(pods: &[(&str, u8, &str)], extra: &[&str]) -> Self {
         Self::start_in(wrapper(), nova_testkit::free_net(), "none", pods, extra)
     }
 
-    /// As [`Self::start`], in a network of its own, where an address is local once the agent has added its route. Nobody can call from here.
+    /// Like [`Self::start`], in a separate network namespace where the agent adds a route for each
+    /// address. Tests cannot connect to its pods.
     pub fn start_in_netns(pods: &[(&str, u8, &str)]) -> Self {
         Self::start_in(&ROOTLESS_NETNS, "10.64.3".to_owned(), "external", pods, &["--routes", "external"])
     }
 
     fn start_in(wrapper: &[&str], net: String, routes: &str, pods: &[(&str, u8, &str)], extra: &[&str]) -> Self {
-        let temp_dir = tempfile::tempdir().expect("a folder");
-        fs::set_permissions(temp_dir.path(), fs::Permissions::from_mode(0o755)).expect("its mode");
+        let temp_dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(temp_dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let placements = render_placements(&net, pods);
         let dir = temp_dir.path().display().to_string();
-        fs::write(temp_dir.path().join("supervisor.toml"), supervisor_config(&dir, routes)).expect("written");
+        fs::write(temp_dir.path().join("supervisor.toml"), supervisor_config(&dir, routes)).unwrap();
         publish_rules(temp_dir.path(), pods, &placements);
         let bin_dir = bin_dir();
         let mut options =
@@ -69,25 +74,25 @@ impl TestNode {
         Self { agent, net, args: options }
     }
 
-    /// Makes `pods` those of the node.
+    /// Replaces the node's pods with `pods`.
     pub fn set_pods(&self, pods: &[(&str, u8, &str)]) {
         self.agent.write_placements(&render_placements(&self.net, pods));
     }
 
-    /// Whether the next agent shall let guests and supervisors outlive it.
+    /// Sets whether the next agent is started with `--keep`.
     pub fn set_keep(&mut self, keep: bool) {
         self.args.retain(|option| option != "--keep");
         self.args.extend(keep.then(|| "--keep".to_owned()));
     }
 
-    /// Starts the next agent, with the same options.
+    /// Starts a new agent with the same arguments.
     pub fn restart_agent(&mut self) {
         self.agent.respawn(wrapper(), &as_strs(&self.args));
     }
 
-    /// Waits until every pod runs, and a supervisor that is there now says so.
+    /// Waits until every pod is running and a live supervisor reports it as serving.
     pub fn wait_until_running(&self) -> NodeStatus {
-        self.agent.until("every pod runs", |status| {
+        self.agent.until("all pods are running", |status| {
             let is_serving = |pod: &nova_agent::admin::PodSummary| {
                 pod.status.phase == Phase::Running && pod.acks.iter().any(|ack| ack.live && ack.phase == "SERVING")
             };
@@ -95,22 +100,21 @@ impl TestNode {
         })
     }
 
-    /// Calls the app of a pod.
+    /// Connects to the app of the pod whose address ends in `ip` and reads its greeting.
     pub fn connect(&self, ip: u8) -> EchoConnection {
-        let stream = TcpStream::connect(format!("{}.{ip}:5432", self.net)).expect("it listens");
-        stream.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
+        let stream = TcpStream::connect(format!("{}.{ip}:5432", self.net)).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         let mut conn = EchoConnection(stream);
         assert_eq!(conn.read(GREETING.len()), GREETING.as_bytes());
         conn
     }
 
-    /// The inodes of a process's TCP sockets on the address of a pod.
+    /// Counts the TCP sockets that process `pid` holds on a pod's address.
     pub fn count_sockets(&self, pid: u32, ip: u8) -> usize {
-        let octets: Vec<u8> =
-            format!("{}.{ip}", self.net).split('.').map(|part| part.parse().expect("a byte")).collect();
-        // As /proc writes it: the address as a number of this machine.
-        let address = u32::from_ne_bytes(octets.try_into().expect("four"));
-        let tcp = fs::read_to_string("/proc/net/tcp").expect("readable");
+        let octets: Vec<u8> = format!("{}.{ip}", self.net).split('.').map(|part| part.parse().unwrap()).collect();
+        // `/proc/net/tcp` prints addresses in native byte order.
+        let address = u32::from_ne_bytes(octets.try_into().unwrap());
+        let tcp = fs::read_to_string("/proc/net/tcp").unwrap();
         let sockets = tcp.lines().filter_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             fields.get(1)?.starts_with(&format!("{address:08X}:")).then(|| format!("socket:[{}]", fields[9]))
@@ -120,32 +124,32 @@ impl TestNode {
         sockets.filter(|socket| fds.iter().any(|file| file == Path::new(socket))).count()
     }
 
-    /// The process of a supervisor that the agent runs.
+    /// Returns the PID of the named supervisor.
     pub fn supervisor_pid(status: &NodeStatus, name: &str) -> u32 {
-        status.supervisors.iter().find(|supervisor| supervisor.name == name).expect("it is there").pid
+        status.supervisors.iter().find(|supervisor| supervisor.name == name).unwrap().pid
     }
 
-    /// Ends everything as an operator does.
+    /// Stops the node through the admin socket and asserts that no process remains.
     pub fn stop(&mut self) {
-        self.agent.admin_request(&AdminRequest::Stop).expect("stopped");
-        assert!(until("the agent ends", || self.agent.child.try_wait().expect("a child")).success());
+        self.agent.admin_request(&AdminRequest::Stop).unwrap();
+        assert!(until("agent exits", || self.agent.child.try_wait().unwrap()).success());
         assert_eq!(leftover_pids(self.agent.dir.path()), Vec::<i32>::new());
     }
 }
 
-/// A connection to an app that echoes.
+/// A connection to an echo app.
 pub struct EchoConnection(TcpStream);
 
 impl EchoConnection {
-    /// Says something, and wants to hear it.
+    /// Sends `text` and asserts that it is echoed.
     pub fn echo(&mut self, text: &str) {
-        self.0.write_all(text.as_bytes()).expect("written");
+        self.0.write_all(text.as_bytes()).unwrap();
         assert_eq!(self.read(text.len()), text.as_bytes());
     }
 
     fn read(&mut self, length: usize) -> Vec<u8> {
         let mut buf = vec![0; length];
-        self.0.read_exact(&mut buf).expect("an answer");
+        self.0.read_exact(&mut buf).unwrap();
         buf
     }
 }
@@ -154,7 +158,7 @@ fn render_placements(net: &str, pods: &[(&str, u8, &str)]) -> String {
     pods.iter().map(|(pod, ip, extra)| placement(pod, &format!("{net}.{ip}"), extra)).collect()
 }
 
-/// What `more` says takes the place of the usual.
+/// Renders one placement. Keys in `extra` override the defaults.
 fn placement(pod: &str, ip: &str, extra: &str) -> String {
     let defaults = [
         ("    ports: ", "[{name: raw, port: 5432, target_port: 5432, mode: tcp, protocol: tcp}]\n"),
@@ -177,16 +181,16 @@ fn supervisor_config(dir: &str, routes: &str) -> String {
     )
 }
 
-/// A bundle by which this machine may call every pod.
+/// Publishes a bundle that allows 127.0.0.1 to connect to every pod.
 fn publish_rules(dir: &Path, pods: &[(&str, u8, &str)], placements: &str) {
     let rules = pods.iter().map(|(pod, _, _)| {
         format!("  - {{id: to-{pod}, tenant: t, from: {{cidr: 127.0.0.1/32}}, to: {{workload: {pod}, port: raw}}}}\n")
     });
     let rules = format!("rules:\n{}", rules.collect::<String>());
     let workloads = format!("endpoints:\n{placements}");
-    let pair = KeyPair::es256().expect("a key");
-    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a signing key");
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
+    let pair = KeyPair::es256().unwrap();
+    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let bundle = publish(
         SourceText { file: "rules.yaml", text: &rules },
         SourceText { file: "placements.yaml", text: &workloads },
@@ -194,16 +198,16 @@ fn publish_rules(dir: &Path, pods: &[(&str, u8, &str)], placements: &str) {
         &|name| Err(std::io::Error::other(name.to_owned())),
         &PublishOptions { key: &key, key_id: "test", serial: 1, now, expires_in: 3600 },
     );
-    fs::write(dir.join("bundle.tar.gz"), bundle.expect("a bundle")).expect("written");
+    fs::write(dir.join("bundle.tar.gz"), bundle.unwrap()).unwrap();
     let mut keys = VerifyKeys::default();
     keys.insert("test", pair.algorithm, &pair.public_pem);
-    fs::write(dir.join("keys.json"), keys.to_json()).expect("written");
+    fs::write(dir.join("keys.json"), keys.to_json()).unwrap();
 }
 
-/// Where cargo has put the programs that belong to this test.
+/// Returns Cargo's output directory for the current profile.
 fn bin_dir() -> PathBuf {
-    let test = std::env::current_exe().expect("the test binary");
-    test.parent().and_then(Path::parent).expect("target/<profile>/deps").to_owned()
+    let test = std::env::current_exe().unwrap();
+    test.parent().and_then(Path::parent).unwrap().to_owned()
 }
 
 fn wrapper() -> &'static [&'static str] {

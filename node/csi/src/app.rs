@@ -1,4 +1,5 @@
-//! The driver's life: its socket, then the one by which the kubelet finds it; and in the other order when it ends.
+//! Driver startup and shutdown. The CSI socket is opened before the registration socket and closed
+//! after it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::socket;
 use crate::tally::DriverMetrics;
 use crate::turns::PodLocks;
 
-/// What the driver is told at its start.
+/// The driver's startup configuration.
 pub(crate) struct Config {
     pub(crate) paths: SocketPaths,
     pub(crate) node: String,
@@ -26,35 +27,36 @@ pub(crate) struct Config {
     pub(crate) broker: BrokerOptions,
 }
 
-/// Where the driver and its kubelet meet: all of it follows from the kubelet's folder.
+/// Socket paths derived from the kubelet directory and the driver name.
 pub(crate) struct SocketPaths {
     pub(crate) kubelet: PathBuf,
     pub(crate) driver: String,
 }
 
 impl SocketPaths {
-    /// The socket of the driver.
+    /// Returns the path of the CSI socket.
     pub(crate) fn csi(&self) -> PathBuf {
         self.kubelet.join("plugins").join(&self.driver).join("csi.sock")
     }
 
-    /// The socket by which the kubelet finds the driver.
+    /// Returns the path of the kubelet plugin registration socket.
     fn registration(&self) -> PathBuf {
         self.kubelet.join("plugins_registry").join(format!("{}-reg.sock", self.driver))
     }
 
-    /// The operator's socket.
+    /// Returns the path of the admin socket.
     pub(crate) fn admin(&self) -> PathBuf {
         self.csi().with_file_name("admin.sock")
     }
 }
 
-/// Runs until a signal.
+/// Runs the driver until it receives a shutdown signal.
 pub(crate) async fn run(config: Config) -> Result<(), String> {
     let mut shutdown = ShutdownSignal::install().map_err(|error| format!("cannot watch for signals: {error}"))?;
     let Config { paths, node, provisioner, broker: broker_options } = config;
     let (metrics, mut servers) = (Arc::new(DriverMetrics::default()), Servers::new());
-    // First: where another driver answers, this one ends here. It would take the other sockets from it.
+    // Bind the admin socket first. If another instance is running, this fails before its other
+    // sockets are replaced.
     servers.serve_admin(&paths.admin(), ComponentRegistry::new(vec![Arc::clone(&metrics) as _]))?;
     warn_about_private_mounts([&provisioner.root, &paths.kubelet.join("pods")]);
     let client = ClientIds { uid: broker_options.client_uid, gid: broker_options.client_gid };
@@ -76,7 +78,7 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
         servers.broker(&path, broker_options.supervisor_gid, broker)?;
     }
     let csi_socket = servers.serve_csi(&paths.csi(), plugin)?;
-    // Last: a kubelet that finds it calls the driver at once.
+    // Register last, since the kubelet calls the driver as soon as it finds this socket.
     let registrar = Registrar::new(&paths.driver, paths.csi().display().to_string(), metrics);
     let registration = paths.registration();
     let listener = socket::listen(&registration).map_err(|error| causes::format_error_chain(&error))?;
@@ -87,7 +89,8 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
         error = servers.wait_for_failure() => Err(error),
         never = registrar.serve(&registration, listener) => match never {},
     };
-    // The kubelet does not find the driver any more and asks for no more volumes, so the other sockets can go.
+    // The driver is now unregistered, so the kubelet sends no more requests and the other sockets
+    // can close.
     servers.shutdown().await;
     drop(csi_socket);
     outcome
@@ -97,7 +100,7 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
 fn check_client(client: ClientIds) -> Result<(), String> {
     let ClientIds { uid, gid } = client;
     if uid == 0 || gid == 0 {
-        return Err("apps would take every client for root\nset --client-uid and --client-gid to unused ids".to_owned());
+        return Err("apps would see every client as root\nset --client-uid and --client-gid to unused ids".to_owned());
     }
     client.run(|| ()).map_err(|error| {
         format!(
@@ -108,14 +111,16 @@ fn check_client(client: ClientIds) -> Result<(), String> {
     })
 }
 
-/// In a container whose mounts stay inside, volumes would seem to work, and no pod and no supervisor would see them.
+/// Warns if mounts do not propagate out of the container. Volumes would appear to work but be
+/// invisible to pods and supervisors.
 fn warn_about_private_mounts(dirs: [&Path; 2]) {
     let Ok(table) = MountTable::read() else { return };
     for dir in dirs {
         if table.containing(dir).is_some_and(|mount| !mount.is_shared) {
             let dir = dir.display();
             tracing::warn!(
-                "what is mounted below {dir} stays in this container; mount it with mountPropagation: Bidirectional"
+                "mounts under {dir} do not propagate out of this container; mount it with mountPropagation: \
+                 Bidirectional"
             );
         }
     }

@@ -1,8 +1,8 @@
-//! The folder that a pod has for its sockets: a small file system of its own.
+//! Provisions each pod's socket directory as a small, separate tmpfs.
 //!
-//! What an app puts into it is the app's, also a link in the place of its socket. So the file system is mounted with `nosymfollow`, and
-//! the kernel refuses to follow any link in it. The flag must be given to mount(2) itself: what is set later holds in one mount
-//! namespace only, and who calls the app is in another one.
+//! The app controls the directory's contents and could replace its socket with a symlink, so the
+//! file system is mounted with `nosymfollow`. The flag must be passed to the initial mount(2): a
+//! remount only affects one mount namespace, and the app's clients run in another.
 
 use std::ffi::CString;
 use std::fs::Permissions;
@@ -19,79 +19,81 @@ use thiserror::Error;
 
 use crate::mounts::{self, Mount, MountTable};
 
-/// What the mount table shows as the source.
+/// Mount source shown in the mount table.
 const MOUNT_SOURCE: &str = "nova-uds";
-/// No link is followed, no device opened, no program run and nobody's rights taken.
+/// Mount flags that disable symlinks, devices, setuid and execution.
 const MOUNT_FLAGS: MountFlags =
     MountFlags::NOSYMFOLLOW.union(MountFlags::NODEV).union(MountFlags::NOSUID).union(MountFlags::NOEXEC);
-/// The same in the mount table.
+/// [`MOUNT_FLAGS`] as they appear in the mount table.
 const FLAG_NAMES: [&str; 4] = ["nosymfollow", "nodev", "nosuid", "noexec"];
-/// For root and the pod's group, which all files in it get.
+/// Grants access to root and the pod's group. The setgid bit makes new files inherit that group.
 const MODE_OPTION: &str = "mode=2770";
 
-/// Makes the pods' folders.
+/// Creates and removes pod socket volumes.
 #[derive(Debug, Clone)]
 pub struct VolumeProvisioner {
-    /// The folder of these folders.
+    /// Parent of the per-pod directories.
     pub root: PathBuf,
-    /// How many bytes a pod can fill. 0 would be no limit.
+    /// Size limit per volume in bytes. 0 means unlimited.
     pub size: u64,
-    /// How many files a pod can have, the folder itself counted. 0 would be no limit.
+    /// Inode limit per volume, including its root directory. 0 means unlimited.
     pub inodes: u64,
 }
 
-/// Why a pod has no folder.
+/// An error provisioning a volume.
 #[derive(Debug, Error)]
 pub enum ProvisionError {
-    /// The system refused.
+    /// A file system operation failed.
     #[error("cannot {operation} {path}", path = path.display())]
     Io {
-        /// What was to be done.
+        /// The failed operation, as a verb phrase.
         operation: &'static str,
-        /// With what.
+        /// The path operated on.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The kernel does not know what it is to mount.
-    #[error("the kernel refuses a file system without links at {path}; that needs Linux 5.10 or newer", path = .0.display())]
+    /// The kernel does not support `nosymfollow`.
+    #[error("the kernel rejected a nosymfollow mount at {path}; the driver needs Linux 5.10 or newer", path = .0.display())]
     UnsupportedKernel(PathBuf),
-    /// Links would be followed.
-    #[error("this folder is not one that the carrier has mounted: links in it could lead anywhere; make the pod anew")]
+    /// The directory is not a `nosymfollow` volume of this driver.
+    #[error("directory is not a volume of this driver, so symlinks in it could point anywhere; recreate the pod")]
     Unsafe,
-    /// It is there, but not as it is wanted now.
-    #[error("{path} is mounted already, and not as this pod needs it; delete the pod, so that it is made anew", path = .0.display())]
+    /// The directory is already mounted with incompatible options.
+    #[error("{path} is already mounted with different options; delete the pod so that it is recreated", path = .0.display())]
     Occupied(PathBuf),
 }
 
 impl VolumeProvisioner {
-    /// Where the folder of `pod` is. Nothing but its uid has a say in that.
+    /// Returns the directory of `pod`, which depends only on its UID.
     #[must_use]
     pub fn dir(&self, pod: &PodUid) -> PathBuf {
         self.root.join(pod.as_str())
     }
 
-    /// Lets nobody but root and this group into the folder of the folders. A user of the node may have the group of a pod by chance, and could
-    /// else speak in the place of its app.
+    /// Restricts the root directory to root and `group`. Otherwise a host user that happens to
+    /// share a pod's GID could impersonate its app.
     pub(crate) fn restrict_root(&self, group: Option<u32>) -> Result<(), ProvisionError> {
-        fs::create_dir_all(&self.root).map_err(io_error("make", &self.root))?;
-        chown(&self.root, None, group).map_err(io_error("give to the group of the supervisors", &self.root))?;
-        fs::set_permissions(&self.root, Permissions::from_mode(0o750)).map_err(io_error("close", &self.root))
+        fs::create_dir_all(&self.root).map_err(io_error("create", &self.root))?;
+        chown(&self.root, None, group).map_err(io_error("set the supervisor group on", &self.root))?;
+        fs::set_permissions(&self.root, Permissions::from_mode(0o750))
+            .map_err(io_error("restrict access to", &self.root))
     }
 
-    /// Makes the folder of `pod` for the group `gid`. One that is there as it should be stays, with all that is in it.
+    /// Mounts the volume of `pod` for group `gid`. An existing matching volume is kept with its
+    /// contents.
     ///
     /// # Errors
-    /// When there is no folder in which no link is followed. None of another kind is left then.
+    /// Fails if a `nosymfollow` volume cannot be provided. No unsafe mount is left behind.
     pub fn provision(&self, pod: &PodUid, gid: u32) -> Result<PathBuf, ProvisionError> {
         let dir = self.dir(pod);
-        fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
-        let table = MountTable::read().map_err(io_error("read what is mounted at", &dir))?;
+        fs::create_dir_all(&dir).map_err(io_error("create", &dir))?;
+        let table = MountTable::read().map_err(io_error("read the mount table for", &dir))?;
         match table.at(&dir) {
-            // The table says what is mounted, and not whether it can be seen.
+            // The mount table does not show whether the mount is hidden by another.
             Some(mount) if is_reusable(mount, gid) => verify_path(&dir)?,
-            // An earlier release or somebody's hand left it, and nobody uses it.
+            // An unused leftover from an earlier release or a manual mount.
             Some(mount) if mount.fs_type == "tmpfs" && table.other_mounts(mount).next().is_none() => {
                 mounts::unmount(&dir).map_err(io_error("unmount", &dir))?;
                 self.mount(&dir, gid)?;
@@ -102,18 +104,16 @@ impl VolumeProvisioner {
         Ok(dir)
     }
 
-    /// Checks that no link is followed in this folder. Whoever opens a socket in it should, each time: it costs one system call.
+    /// Checks that `dir` is a `nosymfollow` volume of this driver. This costs one syscall and
+    /// should precede every socket open.
     ///
     /// # Errors
-    /// When it is no file system of the carrier's kind.
+    /// Returns [`ProvisionError::Unsafe`] if it is not.
     pub fn verify(dir: BorrowedFd<'_>) -> Result<(), ProvisionError> {
         if socket_in::is_csi_volume(dir) { Ok(()) } else { Err(ProvisionError::Unsafe) }
     }
 
-    /// Takes the folder of `pod` away, with all that is in it. It may have gone already.
-    ///
-    /// # Errors
-    /// When it is still there.
+    /// Unmounts and removes the volume of `pod`. Succeeds if it is already gone.
     pub fn remove(&self, pod: &PodUid) -> Result<(), ProvisionError> {
         let dir = self.dir(pod);
         mounts::unmount(&dir).map_err(io_error("unmount", &dir))?;
@@ -139,12 +139,13 @@ fn verify_path(dir: &Path) -> Result<(), ProvisionError> {
     VolumeProvisioner::verify(file.as_fd())
 }
 
-/// Whether the carrier has mounted this for the group `gid`. Size and number of files may be those of an earlier configuration.
+/// Returns whether this driver mounted `mount` for group `gid`. Size and inode limits may come from
+/// an earlier configuration.
 fn is_reusable(mount: &Mount, gid: u32) -> bool {
     let flags: Vec<&str> = mount.flags.split(',').collect();
     let options: Vec<&str> = mount.options.split(',').collect();
     let value = |key: &str| options.iter().find_map(|option| option.strip_prefix(key));
-    // The table leaves user and group out where they are root's.
+    // The mount table omits `uid` and `gid` when they are 0.
     mount.fs_type == "tmpfs"
         && FLAG_NAMES.iter().all(|flag| flags.contains(flag))
         && options.contains(&MODE_OPTION)
@@ -194,12 +195,12 @@ mod tests {
 
     #[test]
     fn restricts_root_to_supervisor_group() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let provisioner = VolumeProvisioner { root: dir.path().join("a/uds"), size: 1, inodes: 8 };
         let group = rustix::process::getegid().as_raw();
         for _ in 0..2 {
-            provisioner.restrict_root(Some(group)).expect("closed");
-            let meta = fs::metadata(&provisioner.root).expect("it is there");
+            provisioner.restrict_root(Some(group)).unwrap();
+            let meta = fs::metadata(&provisioner.root).unwrap();
             assert_eq!((meta.mode() & 0o7777, meta.gid()), (0o750, group));
         }
     }

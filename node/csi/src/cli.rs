@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line interface.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,37 +15,37 @@ use crate::broker::BrokerOptions;
 use crate::carrier::VolumeProvisioner;
 use crate::servers::AdminRequest;
 
-/// Largest folder of a pod. It holds sockets, which take no room.
+/// Maximum volume size in bytes. Sockets take up no space.
 const MAX_VOLUME_SIZE: u64 = 1 << 30;
 
-/// The node's CSI driver for Unix sockets of apps: gives each pod a folder in which no link is followed
+/// CSI node driver providing symlink-free volumes for Unix sockets
 #[derive(Parser)]
 #[command(name = "nova-uds-csi", version, after_help = EXIT_CODES)]
 struct Options {
-    /// The name of this node in Kubernetes
+    /// Kubernetes name of this node
     #[arg(long, value_name = "NAME", value_parser = parse_node_name)]
     node_id: Option<String>,
-    /// The folder of this node's kubelet; the driver's sockets are below it
-    #[arg(long, value_name = "FOLDER", default_value = "/var/lib/kubelet", value_parser = parse_absolute_path)]
+    /// Kubelet root directory, under which the driver's sockets are created
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet", value_parser = parse_absolute_path)]
     kubelet_root: PathBuf,
-    /// The folder of the pods' folders, where the supervisor finds them
-    #[arg(long, value_name = "FOLDER", default_value = uds::ROOT, value_parser = parse_absolute_path)]
+    /// Parent directory of the pod volumes, as used by the supervisor
+    #[arg(long, value_name = "DIR", default_value = uds::ROOT, value_parser = parse_absolute_path)]
     root: PathBuf,
-    /// The name of the driver, as pods write it
+    /// Driver name, as referenced by pods
     #[arg(long, value_name = "NAME", default_value = uds::DRIVER, value_parser = parse_driver_name)]
     driver: String,
-    /// What a pod can write into its folder, at most 1Gi
+    /// Size limit of each volume, at most 1Gi
     #[arg(long, value_name = "BYTES", default_value = "1Mi", value_parser = parse_size)]
     size: u64,
-    /// How many files a pod can have in its folder, the folder itself counted
+    /// Inode limit of each volume, including its root directory
     #[arg(long, value_name = "NUMBER", default_value_t = 64, value_parser = clap::value_parser!(u64).range(8..=65536))]
     inodes: u64,
     #[command(flatten)]
     broker: BrokerOptions,
-    /// Say by the exit code whether the driver of this node answers
+    /// Exit with status 0 if this node's driver responds
     #[arg(long, conflicts_with_all = ["ready", "metrics"])]
     probe: bool,
-    /// Say by the exit code whether the kubelet of this node has taken the driver in, and if it has not, why
+    /// Check that the kubelet has registered the driver, or print why not
     #[arg(long, conflicts_with = "metrics")]
     ready: bool,
     /// Print the metrics of this node's driver
@@ -53,7 +53,7 @@ struct Options {
     metrics: bool,
 }
 
-/// Runs the program.
+/// Parses the command line and runs the driver or an admin query.
 #[must_use]
 pub fn run() -> ExitCode {
     dispatch(Options::parse()).unwrap_or_else(|error| {
@@ -66,7 +66,7 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     let paths = SocketPaths { kubelet: options.kubelet_root, driver: options.driver };
     let admin = AdminClient { socket: vec![paths.admin()], json: false };
     if options.probe {
-        // A connection alone proves nothing: the kernel takes it for a driver that hangs, too.
+        // Send a real request, since the kernel accepts connections even if the driver hangs.
         return admin.show(&AdminRequest::Metrics, |_| Ok(String::new()));
     }
     if options.ready {
@@ -76,49 +76,50 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     if options.metrics {
         return admin.metrics(&AdminRequest::Metrics);
     }
-    let missing = || CliError::BadInput("--node-id is missing: the name of this node in Kubernetes".to_owned());
+    let missing = || CliError::BadInput("--node-id is missing: set it to the Kubernetes name of this node".to_owned());
     let node = options.node_id.ok_or_else(missing)?;
     let provisioner = VolumeProvisioner { root: options.root, size: options.size, inodes: options.inodes };
     process::log_to_stderr().map_err(|error| CliError::Failure(error.to_string()))?;
-    // Each pod that calls out on sockets takes some, and containers begin with 1024 for all of them.
+    // Each pod with egress sockets needs several descriptors, and containers start with a limit of
+    // 1024.
     let raised = privileges::raise_file_limit();
-    raised.map_err(|error| CliError::Failure(format!("cannot raise the limit of open files: {error}")))?;
+    raised.map_err(|error| CliError::Failure(format!("cannot raise the open file limit: {error}")))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| CliError::Failure(format!("cannot start: {error}")))?;
+    let runtime = runtime.map_err(|error| CliError::Failure(format!("failed to start the Tokio runtime: {error}")))?;
     let result = runtime.block_on(app::run(Config { paths, node, provisioner, broker: options.broker }));
     result.map(|()| ExitCode::SUCCESS).map_err(CliError::Failure)
 }
 
-/// The longest that the CSI allows.
+/// Parses a node ID. The CSI specification limits it to 256 bytes.
 fn parse_node_name(text: &str) -> Result<String, String> {
-    if (1..=256).contains(&text.len()) { Ok(text.to_owned()) } else { Err("1 to 256 bytes".to_owned()) }
+    if (1..=256).contains(&text.len()) { Ok(text.to_owned()) } else { Err("expected 1 to 256 bytes".to_owned()) }
 }
 
-/// The rule of the CSI. The name is also a part of paths.
+/// Parses a driver name according to the CSI specification. The name is also used in paths.
 fn parse_driver_name(text: &str) -> Result<String, String> {
     let has_valid_ends = |text: &str| text.starts_with(char::is_alphanumeric) && text.ends_with(char::is_alphanumeric);
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     if text.len() <= 63 && has_valid_ends(text) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err("1 to 63 letters, digits, '-', '.' and '_', with a letter or digit at either end".to_owned())
+    Err("expected 1 to 63 letters, digits, '-', '.' and '_', with a letter or digit at either end".to_owned())
 }
 
 fn parse_absolute_path(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
-    if path.is_absolute() { Ok(path) } else { Err("it must begin with /".to_owned()) }
+    if path.is_absolute() { Ok(path) } else { Err("expected an absolute path".to_owned()) }
 }
 
-/// `1Mi`, `64Ki`, or bytes.
+/// Parses a size such as `1Mi`, `64Ki` or a plain number of bytes.
 fn parse_size(text: &str) -> Result<u64, String> {
     let units = [("Ki", 1 << 10), ("Mi", 1 << 20), ("Gi", 1 << 30)];
     let (number, unit) =
         units.iter().find_map(|(name, unit)| Some((text.strip_suffix(*name)?, *unit))).unwrap_or((text, 1));
     let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    // 0 would be no limit.
+    // tmpfs treats 0 as unlimited.
     bytes
         .filter(|bytes| (1..=MAX_VOLUME_SIZE).contains(bytes))
-        .ok_or_else(|| "write a number of bytes from 1 to 1Gi, such as 1Mi".to_owned())
+        .ok_or_else(|| "expected a size from 1 byte to 1Gi, such as 1Mi".to_owned())
 }
 
 #[cfg(test)]
@@ -135,7 +136,12 @@ mod tests {
             assert!(parse_size(invalid).is_err(), "{invalid:?}");
         }
         let accepts = |option: &str, value: &str| Options::try_parse_from(["nova-uds-csi", option, value]).is_ok();
-        assert!(accepts("--inodes", "8") && !accepts("--inodes", "7") && !accepts("--inodes", "0") && !accepts("--size", "0"));
+        assert!(
+            accepts("--inodes", "8")
+                && !accepts("--inodes", "7")
+                && !accepts("--inodes", "0")
+                && !accepts("--size", "0")
+        );
         assert!(accepts("--driver", "csi.example.org") && !accepts("--driver", "../x") && !accepts("--driver", ""));
         assert!(accepts("--kubelet-root", "/k") && !accepts("--kubelet-root", "k"));
     }

@@ -1,5 +1,7 @@
-//! The connections of a kubelet. Where it finds the driver, it names the path of the socket as the host that it calls, which the library of
-//! HTTP/2 refuses; each socket here has one server, so any name will do.
+//! Adapts kubelet connections for tonic.
+//!
+//! The kubelet sends the socket path as `:authority`, which h2 rejects. Each socket has a single
+//! server, so the value can be rewritten to any valid name.
 
 use std::io;
 use std::pin::Pin;
@@ -11,14 +13,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
-/// A connection on which every call names a host.
+/// A kubelet connection whose requests are rewritten to have a valid `:authority`.
 pub(crate) struct KubeletStream {
     stream: UnixStream,
     names: AuthorityRewriter,
 }
 
 impl KubeletStream {
-    /// All that come on `listener`.
+    /// Returns the stream of connections accepted on `listener`.
     pub(crate) fn incoming(listener: UnixListener) -> impl Stream<Item = io::Result<Self>> {
         KubeletListener(listener)
     }

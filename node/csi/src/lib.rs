@@ -1,16 +1,18 @@
-//! The node's CSI driver for Unix sockets of apps.
+//! The CSI node driver for apps' Unix sockets.
 //!
-//! A pod that serves on a Unix socket puts it into a volume of this driver. That is a small file system of its own, in which the kernel
-//! follows no link: whatever an app puts in the place of its socket, a program that calls there reaches this pod or nobody.
+//! A pod that serves on a Unix socket creates it in a volume of this driver. Each volume is a
+//! small, separate file system mounted with `nosymfollow`, so an app cannot replace its socket with
+//! something that redirects clients outside the pod.
 //!
 //! ```text
-//! kubelet --registration socket--> here is a driver, at this socket
-//! kubelet --CSI socket--> publish: volume::Volume     what is asked for, if it is exactly what it may be
-//!                                  publish::Publisher  carrier::Carrier makes <root>/<pod uid>, which is bound to the pod's volume
-//! supervisor ------------------------------------------> <root>/<pod uid>/<file>, by itself or through the `broker`
+//! kubelet --registration socket--> driver name and CSI socket path
+//! kubelet --CSI socket--> publish: validate the request strictly
+//!                                  mount <root>/<pod uid> and bind it to the pod's volume path
+//! supervisor --------------------> <root>/<pod uid>/<file>, directly or through the `broker`
 //! ```
 //!
-//! It has no state but the node's mount table, and calls nobody. Volumes need no supervisor, and stay when the driver ends.
+//! The driver's only state is the node's mount table, and it calls no other service. Volumes do not
+//! depend on a supervisor and outlive the driver.
 
 pub mod broker;
 pub mod carrier;

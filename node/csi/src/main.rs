@@ -1,4 +1,4 @@
-//! `nova-uds-csi`: see the library.
+//! Entry point of the `nova-uds-csi` driver.
 
 use std::process::ExitCode;
 

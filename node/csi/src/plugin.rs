@@ -1,4 +1,4 @@
-//! The two services that a kubelet calls: who the driver is, and volumes of pods.
+//! The CSI Identity and Node services.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::carrier::ProvisionError;
 use crate::publish::{PublishError, Publisher};
-use crate::tally::{VolumeOp, DriverMetrics};
+use crate::tally::{DriverMetrics, VolumeOp};
 use crate::turns::PodLocks;
 use crate::volume::{Target, Volume};
 use crate::wire::csi::identity_server::{Identity, IdentityServer, SERVICE_NAME as IDENTITY};
@@ -26,13 +26,13 @@ use crate::wire::csi::{
     NodeUnpublishVolumeResponse, ProbeRequest, ProbeResponse,
 };
 
-/// The driver, as its kubelet sees it.
+/// Implementation of the CSI services.
 pub(crate) struct CsiPlugin {
-    /// The driver's name.
+    /// CSI driver name.
     pub(crate) name: String,
-    /// The name of this node.
+    /// Kubernetes node name.
     pub(crate) node: String,
-    /// The kubelet's folder.
+    /// Kubelet root directory.
     pub(crate) kubelet: PathBuf,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) pod_locks: PodLocks,
@@ -51,7 +51,8 @@ impl CsiPlugin {
         self.run_locked(target.pod.clone(), move |publisher| publisher.unpublish(&target)).await
     }
 
-    /// Does this for `pod` after whatever is done for it now, and to the end, also when the kubelet stops waiting.
+    /// Runs a blocking operation while holding the lock for `pod`. It runs to completion even if
+    /// the kubelet cancels the request.
     async fn run_locked(
         &self,
         pod: PodUid,
@@ -66,21 +67,22 @@ impl CsiPlugin {
         });
         match task.await {
             Ok(result) => result.map_err(|error| Status::new(grpc_code(&error), causes::format_error_chain(&error))),
-            Err(error) => Err(Status::internal(format!("the driver has a fault; please report it: {error}"))),
+            Err(error) => Err(Status::internal(format!("internal driver error; please report it: {error}"))),
         }
     }
 
-    /// Counts a call, and tells the operator of it.
+    /// Logs and counts a request.
     fn record(&self, call: VolumeOp, target: &str, outcome: &Result<(), Status>) {
         match outcome {
-            Ok(()) => tracing::info!(?call, target_path = target, "done"),
-            Err(status) => tracing::warn!(?call, target_path = target, why = status.message(), "refused"),
+            Ok(()) => tracing::info!(?call, target_path = target, "request succeeded"),
+            Err(status) => tracing::warn!(?call, target_path = target, why = status.message(), "request failed"),
         }
         self.metrics.count(call, outcome.as_ref().map_or_else(Status::code, |()| Code::Ok));
     }
 }
 
-/// For a kubelet all of them are final: none says that a volume may be there all the same.
+/// Maps an error to a gRPC code. The kubelet treats all of these as final, meaning that the volume
+/// is not mounted.
 fn grpc_code(error: &PublishError) -> Code {
     match error {
         PublishError::ForeignMount(_) | PublishError::DuplicateVolume(_) => Code::FailedPrecondition,
@@ -137,7 +139,8 @@ impl Node for CsiPlugin {
         &self,
         _: Request<NodeGetCapabilitiesRequest>,
     ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
-        // The kubelet then hands over the pod's fsGroup, and changes no owner itself.
+        // With this capability the kubelet passes the pod's fsGroup and does not change ownership
+        // itself.
         let rpc = Rpc { r#type: rpc::Type::VolumeMountGroup.into() };
         let capability = NodeServiceCapability { r#type: Some(Type::Rpc(rpc)) };
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities: vec![capability] }))
@@ -148,7 +151,7 @@ impl Node for CsiPlugin {
     }
 }
 
-/// Both services on one socket.
+/// Routes both CSI services on one socket.
 #[derive(Clone)]
 pub(crate) struct CsiServices {
     identity: IdentityServer<CsiPlugin>,
@@ -171,7 +174,7 @@ impl Service<http::Request<Body>> for CsiServices {
         Poll::Ready(Ok(()))
     }
 
-    /// What none of them knows, the second one answers as not implemented.
+    /// Unknown services go to the Node server, which responds with `UNIMPLEMENTED`.
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let service = request.uri().path().split('/').nth(1);
         if service == Some(IDENTITY) { self.identity.call(request) } else { self.node.call(request) }

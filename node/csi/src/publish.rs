@@ -1,4 +1,5 @@
-//! Puts a pod's folder where its kubelet wants the volume, and takes both away.
+//! Bind-mounts a pod's socket directory at the kubelet's target path, and removes both on
+//! unpublish.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,30 +9,32 @@ use nova_proto::ids::PodUid;
 use thiserror::Error;
 
 use crate::broker::Broker;
-use crate::carrier::{VolumeProvisioner, ProvisionError, io_error};
+use crate::carrier::{ProvisionError, VolumeProvisioner, io_error};
 use crate::mounts::{self, Mount, MountTable};
 use crate::volume::{Target, Volume};
 
-/// Why a volume is not there, or has not gone.
+/// An error publishing or unpublishing a volume.
 #[derive(Debug, Error)]
 pub(crate) enum PublishError {
     #[error(transparent)]
     Provision(#[from] ProvisionError),
-    #[error("{path} has another file system already; unmount it, or delete the pod", path = .0.display())]
+    #[error("another file system is already mounted at {path}; unmount it, or delete the pod", path = .0.display())]
     ForeignMount(PathBuf),
-    #[error("the pod has a volume of this driver at {path} already, and can have one; mount that one in each of its containers", path = .0.display())]
+    #[error("the pod already has a volume of this driver at {path} and only one is allowed; mount that one in \
+         each container", path = .0.display())]
     DuplicateVolume(PathBuf),
 }
 
-/// Publishes volumes.
+/// Publishes and unpublishes volumes.
 pub(crate) struct Publisher {
     pub(crate) provisioner: VolumeProvisioner,
-    /// Has sockets of its own in the folders, on which apps call out.
+    /// Holds the egress listeners in the pod directories.
     pub(crate) broker: Arc<Broker>,
 }
 
 impl Publisher {
-    /// A kubelet asks again after its restart, and whenever it is not sure: what is there already stays as it is.
+    /// Publishes a volume. This is idempotent, since the kubelet retries after a restart or an
+    /// uncertain result.
     pub(crate) fn publish(&self, volume: &Volume) -> Result<(), PublishError> {
         let Volume { target: Target { pod, path }, gid } = volume;
         let table = read_table(path)?;
@@ -52,22 +55,24 @@ impl Publisher {
             return Ok(());
         }
         bind(&dir, path).map_err(|error| {
-            // Nobody will ask for it to be removed: for the kubelet there is no volume.
+            // The kubelet will not unpublish a volume that failed to publish, so clean up now.
             let _ = self.provisioner.remove(pod);
             io_error("mount the volume at", path)(error).into()
         })
     }
 
-    /// Removes the volume at `target`, if it is there, and with it the folder of the pod.
+    /// Removes the volume at `target` if present, and the pod's directory once it is unused.
     pub(crate) fn unpublish(&self, target: &Target) -> Result<(), PublishError> {
         let Target { pod, path } = target;
         mounts::unmount(path).map_err(io_error("unmount", path))?;
         mounts::remove_dir(path).map_err(io_error("remove", path))?;
-        // A kubelet also asks this for a second volume, which was refused: the first one stays.
+        // The kubelet also unpublishes a rejected second volume, which must not remove the first.
         let table = read_table(path)?;
-        let is_used = table.at(&self.provisioner.dir(pod)).is_some_and(|pod_mount| find_published(&table, pod_mount, pod).is_some());
+        let is_used = table
+            .at(&self.provisioner.dir(pod))
+            .is_some_and(|pod_mount| find_published(&table, pod_mount, pod).is_some());
         if !is_used {
-            // What it keeps open there would keep the folder busy.
+            // The broker's open listeners would keep the mount busy.
             self.broker.release_pod(pod);
             self.provisioner.remove(pod)?;
         }
@@ -76,10 +81,10 @@ impl Publisher {
 }
 
 fn read_table(path: &Path) -> Result<MountTable, ProvisionError> {
-    MountTable::read().map_err(io_error("read what is mounted at", path))
+    MountTable::read().map_err(io_error("read the mount table for", path))
 }
 
-/// Where the pod has its folder as a volume.
+/// Returns the mount at which the pod's directory is published, if any.
 fn find_published<'t>(table: &'t MountTable, pod_mount: &'t Mount, pod: &PodUid) -> Option<&'t Mount> {
     table.other_mounts(pod_mount).find(|other| Target::belongs_to(&other.mount_point, pod))
 }

@@ -1,5 +1,7 @@
-//! Makes the driver known to its kubelet. The kubelet finds the socket in its `plugins_registry`, asks who is there, tries the driver, and
-//! says what became of it. No other program is needed for that.
+//! Kubelet plugin registration, without a `node-driver-registrar` sidecar.
+//!
+//! The kubelet discovers the socket in `plugins_registry`, calls `GetInfo`, probes the driver and
+//! reports the result with `NotifyRegistrationStatus`.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -19,30 +21,31 @@ use crate::tally::DriverMetrics;
 use crate::wire::registration::registration_server::{Registration, RegistrationServer};
 use crate::wire::registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 
-/// How long a kubelet that has refused the driver does not find it: at first, and at most.
+/// Minimum and maximum delay before registering again after a rejection.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
-/// Answers the kubelet's questions about the driver.
+/// The kubelet plugin registration service.
 pub(crate) struct Registrar {
     info: PluginInfo,
     metrics: Arc<DriverMetrics>,
-    /// The kubelet does not take the driver.
+    /// Notified when the kubelet rejects the driver.
     rejected: Notify,
 }
 
 impl Registrar {
-    /// Tells a kubelet the driver's name, and the path of its socket.
+    /// Creates the service for a driver called `name` whose CSI socket is at `endpoint`.
     pub(crate) fn new(name: &str, endpoint: String, metrics: Arc<DriverMetrics>) -> Self {
-        // The version is that of the interface: a kubelet takes drivers of version 1.
+        // This is the CSI version. The kubelet accepts 1.x.
         let supported_versions = vec!["1.0.0".to_owned()];
         let info = PluginInfo { r#type: "CSIPlugin".to_owned(), name: name.to_owned(), endpoint, supported_versions };
         Self { info, metrics, rejected: Notify::new() }
     }
 
-    /// Lets the kubelet find the driver at `path`, where `found` listens, until this is dropped.
+    /// Serves registration on `bound`, which listens at `path`, until the future is dropped.
     ///
-    /// A kubelet refuses every driver while it does not reach its API server, and asks nothing more on the same socket: it gets another one.
-    /// The driver stays, since supervisors need its broker, and a kubelet that has started without the API starts no pod again.
+    /// A kubelet that cannot reach the API server rejects every driver and never retries on the
+    /// same socket, so the socket is recreated. The driver does not exit: supervisors need its
+    /// broker, and such a kubelet would not restart its pod.
     pub(crate) async fn serve(self, path: &Path, mut bound: (UnixListener, SocketGuard)) -> Infallible {
         let (registrar, [min, max]) = (Arc::new(self), RETRY_DELAYS);
         let mut backoff = Backoff::new(min, max);
@@ -52,7 +55,7 @@ impl Registrar {
             tokio::select! {
                 () = registrar.rejected.notified() => {}
                 result = Server::builder().serve_with_incoming(service, KubeletStream::incoming(listener)) => {
-                    tracing::warn!(?result, "the kubelet cannot find the driver; it gets another socket");
+                    tracing::warn!(?result, "registration server stopped; recreating its socket");
                 }
             }
             drop(guard);
@@ -60,7 +63,7 @@ impl Registrar {
                 backoff.wait().await;
                 match socket::listen(path) {
                     Ok(bound) => break bound,
-                    Err(error) => tracing::warn!("{}; this is tried again", causes::format_error_chain(&error)),
+                    Err(error) => tracing::warn!("{}; retrying", causes::format_error_chain(&error)),
                 }
             };
         }
@@ -79,11 +82,11 @@ impl Registration for Registrar {
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
         let RegistrationStatus { plugin_registered, error } = request.into_inner();
         if plugin_registered {
-            tracing::info!("the kubelet has taken the driver in");
+            tracing::info!("registered with the kubelet");
             self.metrics.record_registration(None);
         } else {
-            tracing::warn!(error, "the kubelet refuses the driver; it can find it again in a moment");
-            self.metrics.record_registration(Some(format!("the kubelet refuses the driver: {error}")));
+            tracing::warn!(error, "the kubelet rejected the driver; retrying registration");
+            self.metrics.record_registration(Some(format!("the kubelet rejected the driver: {error}")));
             self.rejected.notify_one();
         }
         Ok(Response::new(RegistrationStatusResponse {}))

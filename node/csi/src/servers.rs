@@ -1,4 +1,4 @@
-//! The sockets that the driver serves, each in a task of its own, until all are told to stop.
+//! Runs the driver's socket servers as tasks with a shared shutdown signal.
 
 use std::error::Error;
 use std::fs;
@@ -20,10 +20,10 @@ use crate::incoming::KubeletStream;
 use crate::plugin::{CsiPlugin, CsiServices};
 use crate::socket::{self, SocketGuard};
 
-/// Longest time for calls that are under way when the driver ends. Kubernetes gives a program three times as much.
+/// Time allowed for in-flight requests at shutdown, a third of the pod's termination grace period.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What an operator can ask.
+/// A request on the admin socket.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub(crate) enum AdminRequest {
@@ -31,7 +31,7 @@ pub(crate) enum AdminRequest {
     Ready,
 }
 
-/// All that is served.
+/// The set of running servers.
 pub(crate) struct Servers {
     tasks: JoinSet<Result<(), String>>,
     stop: watch::Sender<bool>,
@@ -42,7 +42,7 @@ impl Servers {
         Self { tasks: JoinSet::new(), stop: watch::Sender::new(false) }
     }
 
-    /// Answers a kubelet that wants volumes.
+    /// Starts the CSI server.
     pub(crate) fn serve_csi(&mut self, path: &Path, plugin: CsiPlugin) -> Result<SocketGuard, String> {
         let (listener, guard) = socket::listen(path).map_err(|error| error_chain(&error))?;
         let (services, incoming) = (CsiServices::new(plugin), KubeletStream::incoming(listener));
@@ -51,9 +51,9 @@ impl Servers {
         Ok(guard)
     }
 
-    /// Answers an operator, unless another driver does.
+    /// Starts the admin server. Fails if another driver instance is serving it.
     pub(crate) fn serve_admin(&mut self, path: &Path, components: Arc<ComponentRegistry>) -> Result<(), String> {
-        // What is wrong with the folder, the next line says.
+        // A failure here is reported by `bind`.
         let _ = path.parent().map(fs::create_dir_all);
         let socket = AdminSocket::bind(path).map_err(|error| error_chain(&error))?;
         let shutdown = stopped(self.stop.subscribe());
@@ -65,7 +65,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Opens sockets of pods for supervisors of this group.
+    /// Starts the broker for supervisors in `group`.
     pub(crate) fn broker(&mut self, path: &Path, group: Option<u32>, broker: Arc<Broker>) -> Result<(), String> {
         let socket = BrokerSocket::bind(path, group).map_err(|error| error_chain(&error))?;
         let shutdown = stopped(self.stop.subscribe());
@@ -78,20 +78,20 @@ impl Servers {
         Ok(())
     }
 
-    /// Waits until one of them ends, which none should, and says why.
+    /// Waits until a server exits unexpectedly and returns the cause.
     pub(crate) async fn wait_for_failure(&mut self) -> String {
         match self.tasks.join_next().await {
             Some(Ok(Err(error))) => error,
-            result => format!("a socket is not served any more: {result:?}"),
+            result => format!("a server exited unexpectedly: {result:?}"),
         }
     }
 
-    /// Lets calls that are under way come to their end.
+    /// Stops all servers, giving in-flight requests time to finish.
     pub(crate) async fn shutdown(mut self) {
         self.stop.send_replace(true);
         let drained = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, drained).await.is_err() {
-            tracing::warn!("calls were still under way; who made them will repeat them");
+            tracing::warn!("shut down with requests in flight; their clients will retry");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Sockets at known places, and their removal.
+//! Unix listeners whose paths are removed on drop.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use nova_daemon::unix::UnixListener;
 use thiserror::Error;
 
-/// Why there is no socket.
+/// An error binding a socket.
 #[derive(Debug, Error)]
 #[error("cannot listen on {path}", path = .path.display())]
 pub(crate) struct SocketError {
@@ -17,13 +17,13 @@ pub(crate) struct SocketError {
     source: io::Error,
 }
 
-/// The path of a socket. Dropping it removes the path, unless another driver's socket is there by then.
+/// Unlinks a socket path on drop, unless another driver instance has replaced the socket.
 pub(crate) struct SocketGuard {
     path: PathBuf,
     inode: (u64, u64),
 }
 
-/// Listens on `path`, for root alone. A socket that an earlier driver left is replaced, and nothing else.
+/// Listens on `path` with mode 0600. Replaces a stale socket, but no other kind of file.
 pub(crate) fn listen(path: &Path) -> Result<(UnixListener, SocketGuard), SocketError> {
     let bind = || {
         if let Some(dir) = path.parent() {
@@ -31,7 +31,7 @@ pub(crate) fn listen(path: &Path) -> Result<(UnixListener, SocketGuard), SocketE
         }
         match fs::symlink_metadata(path) {
             Ok(meta) if meta.file_type().is_socket() => fs::remove_file(path)?,
-            Ok(_) => return Err(io::Error::other("something else than a socket is there; move it away")),
+            Ok(_) => return Err(io::Error::other("path exists and is not a socket; remove it")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

@@ -1,4 +1,4 @@
-//! What the driver counts.
+//! Driver metrics and registration status.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,29 +7,31 @@ use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::part::Component;
 use tonic::Code;
 
-/// How a call can end.
+/// The gRPC codes that a request can return.
 const STATUS_CODES: [Code; 5] =
     [Code::Ok, Code::InvalidArgument, Code::AlreadyExists, Code::FailedPrecondition, Code::Internal];
 
-/// What a kubelet asks for.
+/// A CSI volume operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum VolumeOp {
     Publish,
     Unpublish,
 }
 
-/// The driver's numbers.
+/// Request counters and the registration state.
 pub(crate) struct DriverMetrics {
     calls: Mutex<HashMap<(VolumeOp, Code), u64>>,
-    /// Why the kubelet has not taken the driver in; none: it has.
+    /// The reason the driver is not registered, or `None` once it is.
     unregistered: Mutex<Option<String>>,
 }
 
 impl Default for DriverMetrics {
-    /// All that can happen is there from the start, so that a first time is seen as a change.
+    /// Initializes every series to zero, so that the first increment is visible as a change.
     fn default() -> Self {
-        let series = [VolumeOp::Publish, VolumeOp::Unpublish].into_iter().flat_map(|call| STATUS_CODES.map(|code| ((call, code), 0)));
-        let unregistered = Some("the kubelet has not asked for the driver yet".to_owned());
+        let series = [VolumeOp::Publish, VolumeOp::Unpublish]
+            .into_iter()
+            .flat_map(|call| STATUS_CODES.map(|code| ((call, code), 0)));
+        let unregistered = Some("the kubelet has not discovered the driver yet".to_owned());
         Self { calls: Mutex::new(series.collect()), unregistered: Mutex::new(unregistered) }
     }
 }
@@ -39,7 +41,7 @@ impl DriverMetrics {
         *self.calls.lock().unwrap_or_else(PoisonError::into_inner).entry((call, code)).or_default() += 1;
     }
 
-    /// Keeps why the kubelet does not take the driver in, or that it has.
+    /// Records a registration failure, or success if `problem` is `None`.
     pub(crate) fn record_registration(&self, problem: Option<String>) {
         *self.unregistered() = problem;
     }
@@ -69,9 +71,14 @@ impl Component for DriverMetrics {
                 VolumeOp::Unpublish => "unpublish",
             };
             let labels: [(&str, &dyn std::fmt::Display); 2] = [("call", &call), ("code", &format!("{code:?}"))];
-            snapshot.counter("nova_csi_calls_total", "Volumes that the kubelet asked for or gave back.", &labels, *count);
+            snapshot.counter(
+                "nova_csi_calls_total",
+                "Publish and unpublish requests from the kubelet.",
+                &labels,
+                *count,
+            );
         }
         let is_registered = self.unregistered().is_none().into();
-        snapshot.gauge("nova_csi_registered", "Whether the kubelet has taken the driver in.", &[], is_registered);
+        snapshot.gauge("nova_csi_registered", "Whether the driver is registered with the kubelet.", &[], is_registered);
     }
 }

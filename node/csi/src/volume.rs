@@ -1,5 +1,5 @@
-//! What a kubelet asks for. Whatever is not exactly as it should be is refused before anything is done, and the pod's event says what to
-//! write instead.
+//! Strict validation of kubelet requests before any action is taken. Error messages include a
+//! remedy, since they appear in the pod's events.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,8 @@ use crate::wire::csi::{NodePublishVolumeRequest, VolumeCapability};
 
 const POD_UID: &str = "csi.storage.k8s.io/pod.uid";
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
-/// What a kubelet itself says of a pod. Everything else comes from the pod's author, who has nothing to say here.
+/// Volume context keys set by the kubelet. Any other key comes from the pod's author and is
+/// rejected.
 const KUBELET_KEYS: [&str; 5] = [
     POD_UID,
     EPHEMERAL,
@@ -21,7 +22,7 @@ const KUBELET_KEYS: [&str; 5] = [
     "csi.storage.k8s.io/serviceAccount.name",
 ];
 
-/// A volume that can be made.
+/// A validated publish request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Volume {
     pub(crate) target: Target,
@@ -29,7 +30,7 @@ pub(crate) struct Volume {
     pub(crate) gid: u32,
 }
 
-/// Where a kubelet wants a pod's volume: `<kubelet>/pods/<uid>/volumes/kubernetes.io~csi/<volume>/mount`.
+/// A validated target path: `<kubelet>/pods/<uid>/volumes/kubernetes.io~csi/<volume>/mount`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) pod: PodUid,
@@ -37,12 +38,12 @@ pub(crate) struct Target {
 }
 
 impl Volume {
-    /// Checks a request of the kubelet whose folder is `kubelet`.
+    /// Validates a request from the kubelet whose root directory is `kubelet`.
     pub(crate) fn parse(kubelet: &Path, request: &NodePublishVolumeRequest) -> Result<Self, String> {
         let target = Target::parse(kubelet, &request.volume_id, &request.target_path)?;
         check_context(&request.volume_context, &target.pod)?;
         if request.readonly {
-            return Err("remove `readOnly: true` from the volume: the app makes its socket there".to_owned());
+            return Err("remove `readOnly: true` from the volume: the app creates its socket there".to_owned());
         }
         if !request.secrets.is_empty() {
             return Err("remove `nodePublishSecretRef` from the volume: this driver takes no secrets".to_owned());
@@ -67,13 +68,14 @@ impl Target {
         let pod = pod.ok_or_else(|| {
             let pods = pods.display();
             format!(
-                "{path:?} is no place of a pod's volume below {pods}; --kubelet-root must be the folder of this kubelet"
+                "{path:?} is not a pod volume path under {pods}; --kubelet-root must be this kubelet's root \
+                 directory"
             )
         })?;
         Ok(Self { pod, path: path.into() })
     }
 
-    /// Whether this is where a kubelet, whatever its folder is, wants a volume of `pod`.
+    /// Returns whether `path` is a target path of `pod` under any kubelet root.
     pub(crate) fn belongs_to(path: &Path, pod: &PodUid) -> bool {
         let mut parts = path.iter().rev();
         let [last, _volume, kind, volumes, owner] =
@@ -83,7 +85,7 @@ impl Target {
     }
 }
 
-/// A DNS label, as all names of volumes are.
+/// Returns whether `name` has the length and characters of a DNS label, as volume names do.
 fn is_volume_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=63).contains(&name.len()) && name.bytes().all(is_allowed)
@@ -94,44 +96,40 @@ fn check_context(context: &HashMap<String, String>, pod: &PodUid) -> Result<(), 
         return Err(format!("remove {other:?} from the volume's `volumeAttributes`: this driver takes none"));
     }
     if context.get(EPHEMERAL).map(String::as_str) != Some("true") {
-        return Err(
-            "this driver makes inline volumes only (`csi:` in the pod itself), and its CSIDriver object needs \
-                    `podInfoOnMount: true`"
-                .to_owned(),
-        );
+        return Err("this driver supports inline volumes only (`csi:` in the pod spec), and its CSIDriver object \
+             needs `podInfoOnMount: true`"
+            .to_owned());
     }
     match context.get(POD_UID) {
         Some(uid) if uid == pod.as_str() => Ok(()),
         uid => Err(format!(
-            "the request is for the pod {:?}, and its target_path is that of {pod}",
+            "the request is for the pod {:?}, but its target_path belongs to {pod}",
             uid.map_or("", String::as_str)
         )),
     }
 }
 
-/// The group that the folder is for.
+/// Validates the volume capability and returns the volume's GID.
 fn mount_gid(capability: Option<&VolumeCapability>) -> Result<u32, String> {
     let capability = capability.ok_or("a request needs a volume_capability")?;
     let Some(AccessType::Mount(mount)) = &capability.access_type else {
-        return Err("this driver makes folders only, and no block devices".to_owned());
+        return Err("this driver does not support block volumes".to_owned());
     };
     if !mount.fs_type.is_empty() || !mount.mount_flags.is_empty() {
-        return Err(
-            "remove `fsType` from the volume: this driver chooses the file system and how it is mounted".to_owned()
-        );
+        return Err("remove `fsType` from the volume: this driver chooses the file system and mount options".to_owned());
     }
     let mode = capability.access_mode.as_ref().map(|access| access.mode());
     if !matches!(mode, Some(Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter | Mode::SingleNodeMultiWriter)) {
-        return Err("this driver makes volumes for one node only, which the pod can write to".to_owned());
+        return Err("this driver supports only writable single-node volumes".to_owned());
     }
     if mount.volume_mount_group.is_empty() {
-        return Err("the pod has no group for its socket: set `securityContext.fsGroup` in its spec, for instance to the group \
-                    that the app runs with"
+        return Err("the pod has no group for its socket: set `securityContext.fsGroup` in its spec, for example to \
+             the app's group"
             .to_owned());
     }
-    // The highest number stands for "no group".
+    // `u32::MAX` is the invalid GID, -1.
     let gid = mount.volume_mount_group.parse::<u32>().ok().filter(|gid| *gid != u32::MAX);
-    gid.ok_or_else(|| format!("`securityContext.fsGroup` is {:?}, and that is no group", mount.volume_mount_group))
+    gid.ok_or_else(|| format!("`securityContext.fsGroup` is {:?}, which is not a valid GID", mount.volume_mount_group))
 }
 
 #[cfg(test)]
@@ -172,13 +170,13 @@ mod tests {
 
     #[test]
     fn identifies_volume_by_pod_uid() {
-        let volume = parse_with(|_| {}).expect("a volume");
+        let volume = parse_with(|_| {}).unwrap();
         assert_eq!((volume.target.pod.as_str(), volume.gid), (UID, 65532));
         assert_eq!(parse_with(|request| request.volume_id = "other".to_owned()), Ok(volume));
         let root = parse_with(|request| {
             request.volume_capability = capability(AccessType::Mount(mount("0")), Mode::SingleNodeWriter);
         });
-        assert_eq!(root.expect("a volume").gid, 0, "root's group is one too");
+        assert_eq!(root.unwrap().gid, 0, "GID 0 is valid");
     }
 
     #[test]
@@ -199,7 +197,7 @@ mod tests {
             ("--kubelet-root", |request| request.target_path = target("..", "uds")),
             ("--kubelet-root", |request| request.target_path = target(UID, "uds").replace("/mount", "/mount/..")),
             ("--kubelet-root", |request| request.target_path = target(UID, "uds").replace("csi", "empty-dir")),
-            ("target_path is that of", |request| request.target_path = target("another", "uds")),
+            ("target_path belongs to", |request| request.target_path = target("another", "uds")),
             ("for the pod \"../x\"", |request| set_context(request, POD_UID, "../x")),
             ("for the pod \"\"", |request| drop(request.volume_context.remove(POD_UID))),
             ("inline volumes", |request| set_context(request, EPHEMERAL, "false")),
@@ -213,15 +211,15 @@ mod tests {
                 request.volume_capability = capability(AccessType::Block(BlockVolume {}), Mode::SingleNodeWriter);
             }),
             ("fsType", |request| set_mount(request, MountVolume { fs_type: "ext4".to_owned(), ..mount("1") })),
-            ("how it is mounted", |request| {
+            ("mount options", |request| {
                 set_mount(request, MountVolume { mount_flags: vec!["exec".to_owned()], ..mount("1") })
             }),
-            ("can write to", |request| {
+            ("writable", |request| {
                 request.volume_capability = capability(AccessType::Mount(mount("1")), Mode::SingleNodeReaderOnly);
             }),
             ("securityContext.fsGroup", |request| set_mount(request, mount(""))),
-            ("no group", |request| set_mount(request, mount("staff"))),
-            ("no group", |request| set_mount(request, mount("4294967295"))),
+            ("not a valid GID", |request| set_mount(request, mount("staff"))),
+            ("not a valid GID", |request| set_mount(request, mount("4294967295"))),
         ];
         for (index, (expected, change)) in cases.into_iter().enumerate() {
             let error = parse_with(change).expect_err(expected);
@@ -231,7 +229,7 @@ mod tests {
 
     #[test]
     fn matches_targets_under_any_kubelet_root() {
-        let pod = PodUid::new(UID).expect("a uid");
+        let pod = PodUid::new(UID).unwrap();
         assert!(Target::belongs_to(Path::new(&target(UID, "a")), &pod));
         assert!(Target::belongs_to(&Path::new("/var/lib").join(&target(UID, "b")[1..]), &pod));
         assert!(!Target::belongs_to(Path::new(&target("another", "a")), &pod));

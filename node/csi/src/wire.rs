@@ -1,4 +1,4 @@
-//! What a kubelet speaks with a driver, generated from the files in `proto`.
+//! gRPC bindings for the kubelet protocols, generated from `proto/`.
 
 /// The Container Storage Interface.
 pub mod csi {
@@ -7,7 +7,7 @@ pub mod csi {
     tonic::include_proto!("csi.v1");
 }
 
-/// How the kubelet gets to know a driver.
+/// The kubelet plugin registration protocol.
 pub mod registration {
     #![allow(missing_docs, unreachable_pub, reason = "generated code")]
     #![allow(clippy::all, clippy::allow_attributes_without_reason, reason = "generated code")]

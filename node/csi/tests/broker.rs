@@ -1,4 +1,5 @@
-//! The broker, as supervisors and apps see it: folders of the carrier's kind, in namespaces of the test's own.
+//! Tests for the socket broker from the side of supervisors and apps, using tmpfs pod directories
+//! in a private mount namespace.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nova_daemon::broker::{BrokerClientError, request_socket, serve_brokered_listener};
-use nova_proto::broker::{RESPONSE_LEN, BrokerRequest, BrokerError, BrokerOperation, decode_response};
+use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest, RESPONSE_LEN, decode_response};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{EGRESS_SOCKET, SocketFile};
 use nova_testkit::{TIMEOUT, unshared, wait_until};
@@ -23,10 +24,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// `MS_NOSYMFOLLOW` of `linux/mount.h`.
+/// `MS_NOSYMFOLLOW` from `linux/mount.h`.
 const NOSYMFOLLOW: u64 = 0x100;
 
-/// A node with pods and a broker.
+/// A running broker and the root directory of its pods.
 struct Fixture {
     runtime: Runtime,
     dir: tempfile::TempDir,
@@ -35,29 +36,29 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Whose supervisors have this uid.
+    /// Starts a broker that serves only `supervisor_uid`.
     fn new(supervisor_uid: u32) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        let runtime = runtime.expect("a runtime");
-        let dir = tempfile::tempdir().expect("a folder");
+        let runtime = runtime.unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let (broker, task) = start_broker(&runtime, dir.path(), supervisor_uid);
         Self { runtime, dir, broker, task }
     }
 
-    /// Another broker takes the place of this one, which then ends.
+    /// Starts a new broker on the same socket, then stops the old one.
     fn replace_broker(&mut self) {
         let (broker, task) = start_broker(&self.runtime, self.dir.path(), 0);
         std::mem::replace(&mut self.task, task).abort();
         self.broker = broker;
     }
 
-    /// The folder of a pod, as the carrier makes it.
+    /// Creates and mounts a pod directory as the volume provisioner does.
     fn pod_dir(&self, pod: &str) -> PathBuf {
         let dir = self.dir.path().join(pod);
-        fs::create_dir(&dir).expect("made");
+        fs::create_dir(&dir).unwrap();
         let flags =
             MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC | MsFlags::from_bits_retain(NOSYMFOLLOW);
-        mount(Some("tmpfs"), &dir, Some("tmpfs"), flags, Some("mode=2770,nr_inodes=64")).expect("mounted");
+        mount(Some("tmpfs"), &dir, Some("tmpfs"), flags, Some("mode=2770,nr_inodes=64")).unwrap();
         dir
     }
 
@@ -69,18 +70,19 @@ impl Fixture {
         let (socket, request) = (self.socket(), broker_request(operation, pod, file));
         let mut result = self.runtime.block_on(request_socket(&socket, &request));
         if matches!(result, Err(BrokerClientError::Unreachable(_))) {
-            // A busy machine may need more than the second that it has. A broker that is held up needs more than two.
+            // Retry once: a loaded machine can miss the one-second timeout, but a blocked broker
+            // takes more than two seconds.
             result = self.runtime.block_on(request_socket(&socket, &request));
         }
         result.map_err(|error| match error {
             BrokerClientError::Rejected(error) => error,
-            BrokerClientError::Unreachable(error) => panic!("no answer: {error}"),
+            BrokerClientError::Unreachable(error) => panic!("broker is unreachable: {error}"),
         })
     }
 }
 
 impl Drop for Fixture {
-    /// Without its mounts, the folder can be removed.
+    /// Unmounts the pod directories so that the temporary directory can be removed.
     fn drop(&mut self) {
         for entry in fs::read_dir(self.dir.path()).into_iter().flatten().flatten() {
             let _ = umount2(&entry.path(), MntFlags::MNT_DETACH);
@@ -90,20 +92,20 @@ impl Drop for Fixture {
 
 fn start_broker(runtime: &Runtime, dir: &Path, supervisor_uid: u32) -> (Arc<Broker>, JoinHandle<()>) {
     let broker = Arc::new(Broker::new(dir.to_owned(), vec![supervisor_uid], ClientIds::DANGEROUS_ROOT));
-    let socket = BrokerSocket::bind(&dir.join("broker.sock"), None).expect("bound");
+    let socket = BrokerSocket::bind(&dir.join("broker.sock"), None).unwrap();
     let shared = Arc::clone(&broker);
-    let task = runtime.spawn(async move { serve(&socket, shared).await.expect("it serves") });
+    let task = runtime.spawn(async move { serve(&socket, shared).await.unwrap() });
     (broker, task)
 }
 
 fn broker_request(operation: BrokerOperation, pod: &str, file: &str) -> BrokerRequest {
-    let (pod, file) = (PodUid::new(pod).expect("a uid"), SocketFile::new(file).expect("a name"));
+    let (pod, file) = (PodUid::new(pod).unwrap(), SocketFile::new(file).unwrap());
     BrokerRequest { operation, pod, file }
 }
 
-/// What tells one socket from another, whoever holds it.
+/// Returns the inode number, which identifies a socket across descriptors.
 fn socket_inode(socket: &OwnedFd) -> u64 {
-    rustix::fs::fstat(socket.as_fd()).expect("it is open").st_ino
+    rustix::fs::fstat(socket.as_fd()).unwrap().st_ino
 }
 
 #[test]
@@ -114,18 +116,18 @@ fn dials_only_app_sockets() {
     }
     let fixture = Fixture::new(0);
     let (a, b) = (fixture.pod_dir("pod-a"), fixture.pod_dir("pod-b"));
-    let app = UnixListener::bind(a.join("app.sock")).expect("bound");
-    let victim = UnixListener::bind(b.join("app.sock")).expect("bound");
-    victim.set_nonblocking(true).expect("set");
-    let mut connection = UnixStream::from(fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").expect("connected"));
-    connection.write_all(b"!").expect("written");
-    app.accept().expect("a connection").0.read_exact(&mut [0]).expect("read");
+    let app = UnixListener::bind(a.join("app.sock")).unwrap();
+    let victim = UnixListener::bind(b.join("app.sock")).unwrap();
+    victim.set_nonblocking(true).unwrap();
+    let mut connection = UnixStream::from(fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").unwrap());
+    connection.write_all(b"!").unwrap();
+    app.accept().unwrap().0.read_exact(&mut [0]).unwrap();
 
-    symlink(b.join("app.sock"), a.join("link.sock")).expect("planted");
-    File::create(a.join("file")).expect("made");
+    symlink(b.join("app.sock"), a.join("link.sock")).unwrap();
+    File::create(a.join("file")).unwrap();
     let plain = fixture.dir.path().join("pod-c");
-    fs::create_dir(&plain).expect("made");
-    let _listener = UnixListener::bind(plain.join("app.sock")).expect("bound");
+    fs::create_dir(&plain).unwrap();
+    let _listener = UnixListener::bind(plain.join("app.sock")).unwrap();
     for (operation, pod, file, error) in [
         (BrokerOperation::Dial, "pod-a", "none.sock", BrokerError::Absent),
         (BrokerOperation::Dial, "pod-x", "app.sock", BrokerError::Absent),
@@ -133,13 +135,13 @@ fn dials_only_app_sockets() {
         (BrokerOperation::Dial, "pod-a", "file", BrokerError::NotASocket),
         (BrokerOperation::Dial, "pod-c", "app.sock", BrokerError::UnmanagedDir),
         (BrokerOperation::Listen, "pod-c", EGRESS_SOCKET, BrokerError::UnmanagedDir),
-        // Who calls the app would call out in its name.
+        // Dialing the egress socket would let a client of the app make outbound calls as the app.
         (BrokerOperation::Dial, "pod-a", EGRESS_SOCKET, BrokerError::Forbidden),
         (BrokerOperation::Listen, "pod-a", "app.sock", BrokerError::Forbidden),
     ] {
         assert_eq!(fixture.request(operation, pod, file).err(), Some(error), "{operation:?} {pod} {file}");
     }
-    assert_eq!(victim.accept().expect_err("nobody came").kind(), io::ErrorKind::WouldBlock);
+    assert_eq!(victim.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
 }
 
 #[test]
@@ -149,26 +151,26 @@ fn rejects_other_uids_and_evicts_idle_clients() {
         return;
     }
     let strict = Fixture::new(1000);
-    let _app = UnixListener::bind(strict.pod_dir("pod-a").join("app.sock")).expect("bound");
+    let _app = UnixListener::bind(strict.pod_dir("pod-a").join("app.sock")).unwrap();
     assert_eq!(strict.request(BrokerOperation::Dial, "pod-a", "app.sock").err(), Some(BrokerError::Forbidden));
 
     let fixture = Fixture::new(0);
-    let _app = UnixListener::bind(fixture.pod_dir("pod-a").join("app.sock")).expect("bound");
-    let mode = fs::symlink_metadata(fixture.socket()).expect("it is there").mode();
+    let _app = UnixListener::bind(fixture.pod_dir("pod-a").join("app.sock")).unwrap();
+    let mode = fs::symlink_metadata(fixture.socket()).unwrap().mode();
     assert_eq!(mode & 0o7777, 0o660);
     let connect = |_| {
-        let socket = net::socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).expect("a socket");
-        net::connect(&socket, &SocketAddrUnix::new(fixture.socket()).expect("short")).expect("connected");
+        let socket = net::socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).unwrap();
+        net::connect(&socket, &SocketAddrUnix::new(fixture.socket()).unwrap()).unwrap();
         socket
     };
-    // Far more than there are places.
+    // Far more than the broker's connection limit.
     let silent: Vec<_> = (0..300).map(connect).collect();
-    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").expect("answered all the same");
+    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").unwrap();
     for (socket, message) in silent.iter().rev().zip([&b""[..], b"\x01", &[1; 600]]) {
-        // It may have lost its place by now.
+        // The broker may already have evicted this connection.
         let _ = net::send(socket, message, SendFlags::NOSIGNAL);
     }
-    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").expect("still answered");
+    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").unwrap();
 }
 
 #[test]
@@ -180,49 +182,54 @@ fn reports_full_directory() {
     let fixture = Fixture::new(0);
     let dir = fixture.pod_dir("pod-a");
     let full = (0..100).find(|index| File::create(dir.join(index.to_string())).is_err());
-    assert!(full.is_some(), "the folder has an end");
+    assert!(full.is_some(), "inode limit was never reached");
     assert_eq!(fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).err(), Some(BrokerError::DirFull));
     for index in ["0", "1", "2"] {
-        fs::remove_file(dir.join(index)).expect("removed");
+        fs::remove_file(dir.join(index)).unwrap();
     }
-    fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).expect("there is room");
+    fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).unwrap();
 }
 
 #[test]
 fn serves_burst_of_clients() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("broker.sock");
     let broker =
         Broker::new(dir.path().to_owned(), vec![rustix::process::geteuid().as_raw()], ClientIds::DANGEROUS_ROOT);
-    let socket = BrokerSocket::bind(&path, None).expect("bound");
+    let socket = BrokerSocket::bind(&path, None).unwrap();
     let request = broker_request(BrokerOperation::Dial, "pod-a", "app.sock").encode();
-    // Far more than there are places, and all of them have asked before the first one is answered.
+    // Far more clients than the connection limit, all of which send their request before the broker
+    // starts.
     let clients: Vec<OwnedFd> = std::iter::repeat_with(|| {
-        let client = net::socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).expect("a socket");
-        net::connect(&client, &SocketAddrUnix::new(&path).expect("short")).expect("connected");
-        net::send(&client, &request, SendFlags::NOSIGNAL).expect("asked");
+        let client = net::socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).unwrap();
+        net::connect(&client, &SocketAddrUnix::new(&path).unwrap()).unwrap();
+        net::send(&client, &request, SendFlags::NOSIGNAL).unwrap();
         client
     })
     .take(300)
     .collect();
-    // One thread, as the driver has.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    // Single-threaded, like the driver.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let responses = async {
         for client in &clients {
             let mut response = [0; RESPONSE_LEN];
             let length = loop {
                 match net::recv(client, response.as_mut_slice(), RecvFlags::DONTWAIT) {
                     Err(Errno::AGAIN) => tokio::time::sleep(Duration::from_millis(1)).await,
-                    received => break received.expect("an answer").1,
+                    received => break received.unwrap().1,
                 }
             };
-            assert_eq!(decode_response(&response[..length]), Ok(Err(BrokerError::Absent)), "nobody is hung up on");
+            assert_eq!(
+                decode_response(&response[..length]),
+                Ok(Err(BrokerError::Absent)),
+                "every client should get a response"
+            );
         }
     };
     runtime.block_on(async {
         tokio::select! {
-            served = serve(&socket, Arc::new(broker)) => panic!("it serves until it is dropped: {served:?}"),
-            result = tokio::time::timeout(TIMEOUT, responses) => result.expect("answers"),
+            served = serve(&socket, Arc::new(broker)) => panic!("broker exited: {served:?}"),
+            result = tokio::time::timeout(TIMEOUT, responses) => result.unwrap(),
         }
     });
 }
@@ -235,32 +242,33 @@ fn shares_one_group_only_listener() {
     }
     let fixture = Fixture::new(0);
     let dir = fixture.pod_dir("pod-a");
-    // What a process that was killed has left.
-    drop(UnixListener::bind(dir.join(EGRESS_SOCKET)).expect("bound"));
-    let (path, listener) = (dir.join(EGRESS_SOCKET), || fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET));
-    let (first, second) = (listener().expect("a listener"), listener().expect("a listener"));
+    // A stale socket left by a killed process.
+    drop(UnixListener::bind(dir.join(EGRESS_SOCKET)).unwrap());
+    let (path, listener) =
+        (dir.join(EGRESS_SOCKET), || fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET));
+    let (first, second) = (listener().unwrap(), listener().unwrap());
     assert_eq!(socket_inode(&first), socket_inode(&second));
-    assert_eq!(fs::symlink_metadata(&path).expect("it is there").mode() & 0o7777, 0o660);
+    assert_eq!(fs::symlink_metadata(&path).unwrap().mode() & 0o7777, 0o660);
     drop(first);
-    let _client = UnixStream::connect(&path).expect("somebody listens");
-    UnixListener::from(second).accept().expect("the caller is in the queue");
-    // An app that removes it gets another one.
-    let previous = socket_inode(&listener().expect("the same listener"));
-    fs::remove_file(&path).expect("removed");
-    assert_ne!(socket_inode(&listener().expect("another listener")), previous);
-    UnixStream::connect(&path).expect("it is back");
-    let names: Vec<_> = fs::read_dir(&dir).expect("read").map(|entry| entry.expect("read").file_name()).collect();
-    assert_eq!(names, [EGRESS_SOCKET], "nothing else is left in the folder");
+    let _client = UnixStream::connect(&path).unwrap();
+    UnixListener::from(second).accept().unwrap();
+    // If the app removes the socket, the broker creates a new one.
+    let previous = socket_inode(&listener().unwrap());
+    fs::remove_file(&path).unwrap();
+    assert_ne!(socket_inode(&listener().unwrap()), previous);
+    UnixStream::connect(&path).unwrap();
+    let names: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(names, [EGRESS_SOCKET], "unexpected files in the pod directory");
 
     let victim = fixture.dir.path().join("victim");
-    symlink(&victim, dir.join("mesh.b.sock")).expect("planted");
+    symlink(&victim, dir.join("mesh.b.sock")).unwrap();
     assert_eq!(fixture.request(BrokerOperation::Listen, "pod-a", "mesh.b.sock").err(), Some(BrokerError::Symlink));
-    assert!(!victim.exists(), "a link is not followed");
+    assert!(!victim.exists(), "symlink was followed");
 
-    assert!(umount2(&dir, MntFlags::empty()).is_err(), "the sockets keep the folder busy");
-    fixture.broker.release_pod(&PodUid::new("pod-a").expect("a uid"));
-    // What was handed over last may be closed a moment after it was received.
-    wait_until("the folder can go", || umount2(&dir, MntFlags::empty()).is_ok());
+    assert!(umount2(&dir, MntFlags::empty()).is_err(), "open sockets should keep the mount busy");
+    fixture.broker.release_pod(&PodUid::new("pod-a").unwrap());
+    // The broker may close its copy of the last descriptor shortly after the client receives it.
+    wait_until("pod directory is unmounted", || umount2(&dir, MntFlags::empty()).is_ok());
 }
 
 #[test]
@@ -272,30 +280,30 @@ fn never_dials_renamed_egress_socket() {
     let fixture = Fixture::new(0);
     let dir = fixture.pod_dir("pod-a");
     let (egress, app) = (dir.join(EGRESS_SOCKET), dir.join("app.sock"));
-    // A supervisor holds each of them for a moment longer than it has its name.
-    let previous = fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).expect("a listener");
-    fs::rename(&egress, &app).expect("moved");
+    // A supervisor holds each listener briefly after it loses its name.
+    let previous = fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).unwrap();
+    fs::rename(&egress, &app).unwrap();
     assert_eq!(fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").err(), Some(BrokerError::NotASocket));
-    let _next = fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).expect("another listener");
+    let _next = fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).unwrap();
     assert_eq!(fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").err(), Some(BrokerError::NotASocket));
     drop(previous);
-    fs::remove_file(&app).expect("removed");
-    let _app = UnixListener::bind(&app).expect("bound");
-    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").expect("its own socket");
+    fs::remove_file(&app).unwrap();
+    let _app = UnixListener::bind(&app).unwrap();
+    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").unwrap();
 }
 
-/// What callers saw.
+/// Connection outcomes, counted across all client threads.
 #[derive(Default)]
 struct ClientStats {
     stop: AtomicBool,
-    /// By supervisor.
+    /// Responses received, indexed by supervisor.
     responses: [AtomicUsize; 2],
     refused: AtomicUsize,
     aborted: AtomicUsize,
 }
 
 impl ClientStats {
-    /// Calls until it is over.
+    /// Connects in a loop until `stop` is set.
     fn run_client(&self, socket: &Path) {
         while !self.stop.load(Ordering::Relaxed) {
             let counter = match UnixStream::connect(socket) {
@@ -307,20 +315,20 @@ impl ClientStats {
     }
 
     fn read_response(&self, mut client: UnixStream) -> &AtomicUsize {
-        client.set_read_timeout(Some(TIMEOUT)).expect("set");
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut response = [0];
         let result = client.read_exact(&mut response);
         result.map_or(&self.aborted, |()| &self.responses[usize::from(response[0])])
     }
 
-    /// Waits until this supervisor has answered more callers.
+    /// Waits until `supervisor` has served more than ten further clients.
     fn wait_for_responses(&self, supervisor: usize) {
         let before = self.responses[supervisor].load(Ordering::Relaxed);
-        wait_until("it answers", || self.responses[supervisor].load(Ordering::Relaxed) > before + 10);
+        wait_until("supervisor responds", || self.responses[supervisor].load(Ordering::Relaxed) > before + 10);
     }
 }
 
-/// Ends the callers, also when the test fails.
+/// Stops the client threads on drop, including when the test panics.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -329,14 +337,15 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Accepts as a supervisor does, and answers with its number.
+/// Accepts connections on the brokered listener as a supervisor does, and responds to each with
+/// `id`.
 async fn run_supervisor(broker: PathBuf, id: u8) {
     let accept = move |listener: nova_daemon::unix::UnixListener| async move {
         loop {
-            let mut client = listener.accept().await.expect("a caller");
-            // What the caller got is for the caller to say.
+            let mut client = listener.accept().await.unwrap();
+            // Failures are counted on the client side.
             let _ = client.write_all(&[id]).await;
-            // The other supervisor shall have its turn.
+            // Yield to the other supervisor.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -353,9 +362,9 @@ fn keeps_accepting_across_restarts() {
     let path = fixture.pod_dir("pod-a").join(EGRESS_SOCKET);
     let spawn_supervisor = |fixture: &Fixture, id| fixture.runtime.spawn(run_supervisor(fixture.socket(), id));
     let supervisors = [spawn_supervisor(&fixture, 0), spawn_supervisor(&fixture, 1)];
-    wait_until("the socket is there", || path.exists());
+    wait_until("egress socket exists", || path.exists());
     let stats = ClientStats::default();
-    let inode = || fs::symlink_metadata(&path).expect("it is never gone").ino();
+    let inode = || fs::symlink_metadata(&path).unwrap().ino();
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stats.stop);
         for _ in 0..4 {
@@ -369,12 +378,12 @@ fn keeps_accepting_across_restarts() {
         for _ in 0..3 {
             let previous = inode();
             fixture.replace_broker();
-            wait_until("the new broker has a socket of its own", || inode() != previous);
+            wait_until("new broker has replaced the socket", || inode() != previous);
             (0..2).for_each(|supervisor| stats.wait_for_responses(supervisor));
         }
     });
     let [refused, aborted] = [&stats.refused, &stats.aborted].map(|count| count.load(Ordering::Relaxed));
-    println!("{:?} answers, {refused} callers refused, {aborted} cut", stats.responses);
+    println!("{:?} responses, {refused} connections refused, {aborted} aborted", stats.responses);
     assert_eq!(refused, 0);
-    assert!(aborted <= 1, "the supervisor that was killed had one caller at a time: {aborted}");
+    assert!(aborted <= 1, "killing a supervisor should abort at most one connection: {aborted}");
 }

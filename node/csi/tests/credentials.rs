@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use nova_proto::broker::{BrokerRequest, BrokerOperation};
+use nova_proto::broker::{BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use nova_uds_csi::broker::{Broker, ClientIds};
@@ -21,28 +21,31 @@ fn app_sees_an_unprivileged_peer() {
     // Mount namespace and credentials belong to this thread alone.
     let test = || {
         unshare(CloneFlags::CLONE_NEWNS).expect("root");
-        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).expect("private");
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
         set_thread_groups(&[Gid::ROOT]).expect("root");
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let provisioner = VolumeProvisioner { root: dir.path().to_owned(), size: 1 << 20, inodes: 64 };
-        let pod = PodUid::new("pod-a").expect("a uid");
-        let path = provisioner.provision(&pod, 2000).expect("mounted").join("app.sock");
-        let app = UnixListener::bind(&path).expect("bound");
+        let pod = PodUid::new("pod-a").unwrap();
+        let path = provisioner.provision(&pod, 2000).unwrap().join("app.sock");
+        let app = UnixListener::bind(&path).unwrap();
         chown(&path, Some(2000), Some(2000)).expect("root");
-        fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("set");
+        fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
 
-        let credentials = || (geteuid(), getegid(), capabilities(None).expect("readable"));
+        let credentials = || (geteuid(), getegid(), capabilities(None).unwrap());
         let before = credentials();
         let broker = Broker::new(dir.path().to_owned(), Vec::new(), ClientIds::default());
-        let request =
-            BrokerRequest { operation: BrokerOperation::Dial, pod: pod.clone(), file: SocketFile::new("app.sock").expect("a name") };
-        let client = broker.handle(&request).expect("connected");
-        let peer = socket_peercred(app.accept().expect("accepted").0).expect("credentials");
+        let request = BrokerRequest {
+            operation: BrokerOperation::Dial,
+            pod: pod.clone(),
+            file: SocketFile::new("app.sock").unwrap(),
+        };
+        let client = broker.handle(&request).unwrap();
+        let peer = socket_peercred(app.accept().unwrap().0).unwrap();
         assert_eq!((peer.uid.as_raw(), peer.gid.as_raw()), (64001, 64001));
         assert_eq!(getgroups(), Ok(Vec::new()), "SO_PEERGROUPS would report them");
         assert_eq!(credentials(), before);
         drop((client, app));
-        provisioner.remove(&pod).expect("unmounted");
+        provisioner.remove(&pod).unwrap();
     };
-    std::thread::spawn(test).join().expect("passes");
+    std::thread::spawn(test).join().unwrap();
 }

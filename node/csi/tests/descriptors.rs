@@ -1,11 +1,12 @@
-//! Descriptors that an app passes. Who reads bytes that come with one has to close it, and that can take as long as the app likes.
+//! Tests that an app cannot pass file descriptors with `SCM_RIGHTS`. The receiver would have to
+//! close them, and the app can make that block indefinitely.
 
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 
-use nova_proto::broker::{BrokerRequest, BrokerOperation};
+use nova_proto::broker::{BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{EGRESS_SOCKET, SocketFile};
 use nova_testkit::unshared;
@@ -14,7 +15,7 @@ use nova_uds_csi::carrier::VolumeProvisioner;
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
-/// Sends a byte that a descriptor comes with.
+/// Sends one byte with an attached descriptor.
 fn pass_descriptor(stream: &UnixStream) -> Result<usize, Errno> {
     let descriptors = [stream.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -29,21 +30,21 @@ fn rejects_descriptor_passing() {
     if !unshared::enter_mountns(&rejects_descriptor_passing) {
         return;
     }
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let provisioner = VolumeProvisioner { root: dir.path().to_owned(), size: 1 << 20, inodes: 64 };
-    let pod = PodUid::new("pod-a").expect("a uid");
-    let pod_dir = provisioner.provision(&pod, 0).expect("mounted");
+    let pod = PodUid::new("pod-a").unwrap();
+    let pod_dir = provisioner.provision(&pod, 0).unwrap();
     let broker = Broker::new(dir.path().to_owned(), Vec::new(), ClientIds::DANGEROUS_ROOT);
     let open = |operation, file| {
-        let file = SocketFile::new(file).expect("a name");
-        broker.handle(&BrokerRequest { operation, pod: pod.clone(), file }).expect("opened")
+        let file = SocketFile::new(file).unwrap();
+        broker.handle(&BrokerRequest { operation, pod: pod.clone(), file }).unwrap()
     };
-    let app = UnixListener::bind(pod_dir.join("app.sock")).expect("bound");
+    let app = UnixListener::bind(pod_dir.join("app.sock")).unwrap();
     let _inbound = open(BrokerOperation::Dial, "app.sock");
-    let (accepted, _) = app.accept().expect("accepted");
-    assert_eq!(pass_descriptor(&accepted), Err(Errno::PERM), "SO_PASSRIGHTS needs Linux 6.16");
+    let (accepted, _) = app.accept().unwrap();
+    assert_eq!(pass_descriptor(&accepted), Err(Errno::PERM), "SO_PASSRIGHTS requires Linux 6.16");
     let _egress = open(BrokerOperation::Listen, EGRESS_SOCKET);
-    let outbound = UnixStream::connect(pod_dir.join(EGRESS_SOCKET)).expect("connected");
+    let outbound = UnixStream::connect(pod_dir.join(EGRESS_SOCKET)).unwrap();
     assert_eq!(pass_descriptor(&outbound), Err(Errno::PERM));
-    provisioner.remove(&pod).expect("unmounted");
+    provisioner.remove(&pod).unwrap();
 }

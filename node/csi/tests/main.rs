@@ -1,4 +1,4 @@
-//! Integration tests of nova-uds-csi.
+//! Integration tests for `nova-uds-csi`.
 
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 

@@ -1,9 +1,10 @@
-//! What a node's agent needs for pods of Kata Containers, whose machines have no network card. `docs/kata.md` has the whole way of a pod.
+//! Node agent support for Kata Containers pods, whose VMs have no NIC. See `docs/kata.md` for the
+//! pod lifecycle.
 //!
 //! ```text
-//! container runtime --CNI--> nova-cni          the pod's address, and no interface   cni
-//! shim             <--ask--- node's agent      where is the guest?                   shim::locate
-//! guest            <--once-- node's agent      its configuration and boot token      push::push
+//! container runtime --CNI---> nova-cni      allocates the pod IP, no interface   cni
+//! shim              <--GET--- node agent    locates the guest                    shim::locate
+//! guest             <--once-- node agent    configuration and boot token         push::push
 //! ```
 
 pub mod cni;

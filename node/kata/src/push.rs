@@ -1,7 +1,8 @@
-//! Gives a guest its configuration and its boot token, once, before any container starts.
+//! Pushes the configuration and boot token to a guest, once, before any container starts.
 //!
-//! The guest takes connections of its host alone, but that is every program of the node that may open AF_VSOCK. So being the first is
-//! what counts: whoever is told that another one was must destroy the VM, since it may run by somebody else's rules.
+//! The guest accepts connections only from its host, but that includes every process on the node
+//! that can open `AF_VSOCK`. The first push wins. If another process got there first, the VM may be
+//! running under an attacker's rules and must be destroyed.
 
 use std::io;
 use std::time::Duration;
@@ -9,50 +10,49 @@ use std::time::Duration;
 use nova_daemon::guest::{GuestAddress, connect};
 use nova_daemon::unix::UnixStream;
 use nova_proto::link::CONFIG_PORT;
-use nova_proto::push::{RESPONSE_HEADER_LEN, PushResponse, encode_header};
+use nova_proto::push::{PushResponse, RESPONSE_HEADER_LEN, encode_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::shim::GuestLocation;
 
-/// Between two tries to reach a guest that does not listen yet.
+/// Delay between connection attempts while the guest is not yet listening.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// What became of a guest.
+/// The result of a configuration push.
 #[derive(Debug)]
-#[must_use = "containers may start in a guest that is `Ready`, and in no other"]
+#[must_use = "containers may only start if the outcome is `Ready`"]
 pub enum PushOutcome {
-    /// Everything serves by this configuration: containers may start.
+    /// The guest is serving with this configuration, and containers may start.
     Ready,
-    /// The guest says what is wrong with it. After a mistake in the text it still waits, and another push may be right; when it could not
-    /// do what the text says, it ends.
+    /// The guest rejected the configuration. After a validation error it waits for another push. If
+    /// it failed to apply the configuration, it exits.
     Rejected(String),
-    /// The guest did not listen in time. It has been told nothing, and another push may reach it.
+    /// The guest did not listen in time. Nothing was sent, so the push can be retried.
     Unreachable(io::Error),
-    /// This guest can never be trusted, whatever it says from now on: end its VM, start a new one with a new token.
+    /// The guest can no longer be trusted. Destroy the VM and start a new one with a new token.
     DestroyVm(UntrustedGuestError),
 }
 
-/// Why a guest cannot be trusted.
+/// The reason a guest cannot be trusted.
 #[derive(Debug, thiserror::Error)]
 pub enum UntrustedGuestError {
-    /// It runs by the configuration of another program of this node.
+    /// Another process on the node configured the guest first.
     #[error(
-        "somebody else gave this guest its configuration first: destroy its VM, and look for a program on this node that may open AF_VSOCK \
-         or the VM's socket"
+        "guest was already configured by another process: destroy its VM, and look for a process on this \
+         node that can open AF_VSOCK or the VM's socket"
     )]
     AlreadyConfigured,
-    /// It got the configuration, or a part of it, and nobody knows what it did with it.
-    #[error(
-        "the guest was given its configuration and said nothing ({0}): destroy its VM, and look at the guest's console"
-    )]
+    /// The guest received some or all of the configuration, and its state is unknown.
+    #[error("guest did not respond to its configuration ({0}): destroy its VM, and check the guest console")]
     NoResponse(#[source] io::Error),
 }
 
-/// Pushes `config`, the text of a `guest.json`, and waits until the guest serves by it. `patience` is for all of it: a guest takes 15 s at
-/// most with the usual settings, and longer with a longer `ready_timeout_s`.
+/// Pushes `config`, the contents of a `guest.json`, and waits until the guest has applied it.
 ///
-/// The text holds the boot token: forget it afterwards.
+/// `timeout` covers the whole exchange. A guest takes at most 15 s with the default settings, and
+/// longer with a larger `ready_timeout_s`. `config` contains the boot token, so discard it
+/// afterwards.
 pub async fn push(address: &GuestLocation, config: &[u8], timeout: Duration) -> PushOutcome {
     let header = match encode_header(config.len()) {
         Ok(header) => header,
@@ -72,7 +72,7 @@ pub async fn push(address: &GuestLocation, config: &[u8], timeout: Duration) -> 
     }
 }
 
-/// The guest's service may start later than its VM.
+/// Connects with retries, since the guest's listener may start later than its VM.
 async fn connect_with_retry(address: &GuestAddress, deadline: Instant) -> io::Result<UnixStream> {
     loop {
         let connected = timeout_at(deadline, connect(address)).await;

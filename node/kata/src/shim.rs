@@ -1,11 +1,11 @@
-//! Where a sandbox's guest is. Its shim chose that, and says so on its monitor socket: `GET /agent-url`.
+//! Locates a sandbox's guest by querying `GET /agent-url` on the Kata shim's monitor socket.
 //!
 //! ```text
 //! vsock://2628234330:1024                 AF_VSOCK, by CID (QEMU)
 //! hvsock:///run/vc/vm/<id>/clh.sock:1024  the Unix socket of the VMM's muxer (Cloud Hypervisor, Firecracker, Dragonball)
 //! ```
 //!
-//! Both shims speak the same HTTP, each in a folder of its own.
+//! The Go and Rust shims serve the same HTTP API from different directories.
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -16,91 +16,87 @@ use nova_daemon::unix::UnixStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// Where shims have the folders of their sandboxes: that in Go, and that in Rust. Some releases of the first use both.
+/// Sandbox directories of the Go shim and the Rust shim. Some releases of the Go shim use both.
 pub const DEFAULT_SHIM_DIRS: [&str; 2] = ["/run/vc/sbs", "/run/kata"];
 
-/// In the folder of a sandbox.
+/// File name of the monitor socket in a sandbox directory.
 const MONITOR_SOCKET: &str = "shim-monitor.sock";
-/// HTTP/1.0: the answer comes in one piece and ends with the connection.
+/// Uses HTTP/1.0 so that the response is not chunked and ends with the connection.
 const AGENT_URL_REQUEST: &[u8] = b"GET /agent-url HTTP/1.0\r\nHost: shim\r\n\r\n";
-/// The status of an answer.
 const HTTP_OK: u16 = 200;
-/// A shim answers from memory.
+/// Request timeout. A shim responds from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest answer that is read, in bytes. The true one has a few hundred.
+/// Maximum response length in bytes. A real response has a few hundred.
 const MAX_RESPONSE_LEN: u64 = 16 * 1024;
-/// CIDs below are the hypervisor, this machine and the host.
+/// Lower CIDs are reserved for the hypervisor, loopback and the host. See vsock(7).
 const MIN_GUEST_CID: u32 = 3;
-/// What fits into a socket address beside its end.
+/// Capacity of `sun_path`, excluding the terminating NUL.
 const MAX_SOCKET_PATH_LEN: usize = 107;
 
-/// Where a guest is.
+/// The vsock location of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuestLocation {
-    /// On AF_VSOCK.
+    /// Reachable over `AF_VSOCK`.
     Vsock {
-        /// Its CID.
+        /// Context ID of the guest.
         cid: u32,
     },
-    /// Behind the muxer of its VMM.
+    /// Reachable through the VMM's hybrid vsock muxer.
     Hybrid {
-        /// The muxer's socket.
+        /// Path of the muxer's Unix socket.
         socket: PathBuf,
     },
 }
 
 impl GuestLocation {
-    /// What to dial for a port of the guest.
+    /// Returns the address of a port in the guest.
     #[must_use]
     pub fn port(&self, port: u32) -> GuestAddress {
         let transport = match self {
             Self::Vsock { cid } => Transport::Vsock(*cid),
-            // Nobody ends one direction alone on such a connection.
+            // These connections never half-close, so there is no need to emulate it.
             Self::Hybrid { socket } => Transport::Hybrid { socket: socket.clone(), vmm_uid: None, half_close: true },
         };
         GuestAddress { transport, port }
     }
 }
 
-/// Why nobody knows where a guest is.
+/// An error locating a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum ShimError {
-    /// This can be no sandbox.
-    #[error("{0:?} is no id of a sandbox: give the one that the container runtime uses")]
+    /// The sandbox ID is malformed.
+    #[error("invalid sandbox ID {0:?}: use the ID assigned by the container runtime")]
     InvalidId(String),
-    /// The sandbox is not complete, or there is none.
+    /// The sandbox is still being created, or does not exist.
     #[error(
-        "no shim says where the guest of sandbox {sandbox} is: {source}; it does so when the sandbox is complete, so ask again until \
-         your deadline"
+        "cannot locate the guest of sandbox {sandbox}: {source}; the shim responds once the sandbox is \
+         created, so retry until your deadline"
     )]
     NotYet {
-        /// Its id.
+        /// ID of the sandbox.
         sandbox: String,
-        /// Why.
+        /// The most relevant error among the shim directories.
         source: io::Error,
     },
-    /// The shim says something else.
-    #[error("the shim of sandbox {sandbox} says {response:?}, which is no place where a guest with vsock can be")]
+    /// The shim's response is not a supported vsock URL.
+    #[error("the shim of sandbox {sandbox} returned {response:?}, which is not a vsock guest URL")]
     UnsupportedUrl {
-        /// Its id.
+        /// ID of the sandbox.
         sandbox: String,
-        /// The beginning of it.
+        /// The first 200 characters of the response.
         response: String,
     },
 }
 
-/// Asks the shim of a sandbox where its guest is.
+/// Asks a sandbox's shim for the location of its guest.
 ///
 /// # Errors
-/// [`ShimError::NotYet`] until the sandbox is complete.
+/// Returns [`ShimError::NotYet`] until the sandbox has been created.
 pub async fn locate(sandbox: &str) -> Result<GuestLocation, ShimError> {
     locate_in(&DEFAULT_SHIM_DIRS.map(Path::new), sandbox).await
 }
 
-/// The same where the shims' folders are elsewhere, as without root.
-///
-/// # Errors
-/// As [`locate`].
+/// Like [`locate`], but searches `dirs`, for example in a rootless setup.
 pub async fn locate_in(dirs: &[&Path], sandbox: &str) -> Result<GuestLocation, ShimError> {
     if !is_valid_id(sandbox) {
         return Err(ShimError::InvalidId(sandbox.to_owned()));
@@ -110,11 +106,13 @@ pub async fn locate_in(dirs: &[&Path], sandbox: &str) -> Result<GuestLocation, S
         let result = timeout(REQUEST_TIMEOUT, fetch_agent_url(&dir.join(sandbox).join(MONITOR_SOCKET))).await;
         match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(response) => {
-                let unknown =
-                    || ShimError::UnsupportedUrl { sandbox: sandbox.to_owned(), response: response.chars().take(200).collect() };
+                let unknown = || ShimError::UnsupportedUrl {
+                    sandbox: sandbox.to_owned(),
+                    response: response.chars().take(200).collect(),
+                };
                 return parse_agent_url(&response).ok_or_else(unknown);
             }
-            // The other folder may have it; what is there and fails says more than what is not.
+            // Try the next directory, and prefer reporting any error other than `NotFound`.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => source = error,
         }
@@ -127,20 +125,21 @@ async fn fetch_agent_url(socket: &Path) -> io::Result<String> {
     stream.write_all(AGENT_URL_REQUEST).await?;
     let mut raw = Vec::new();
     stream.take(MAX_RESPONSE_LEN).read_to_end(&mut raw).await?;
-    let (status, body) = parse_response(&raw).ok_or_else(|| io::Error::other("its answer is not whole, or no HTTP"))?;
+    let (status, body) =
+        parse_response(&raw).ok_or_else(|| io::Error::other("truncated or malformed HTTP response"))?;
     let text = String::from_utf8_lossy(body).trim().to_owned();
     if status != HTTP_OK {
-        // For people: no place begins like that.
+        // Ends up in the error message, since it cannot parse as a URL.
         return Ok(format!("{status} {text}"));
     }
-    // The shim in Rust answers also while it has no guest.
+    // The Rust shim also responds before it has a guest.
     if text.is_empty() || text.starts_with(':') {
-        return Err(io::Error::other("it has no guest yet"));
+        return Err(io::Error::other("shim has no guest yet"));
     }
     Ok(text)
 }
 
-/// Status and body of a whole answer.
+/// Returns the status and body of a complete HTTP response.
 fn parse_response(raw: &[u8]) -> Option<(u16, &[u8])> {
     let mut headers = [httparse::EMPTY_HEADER; 32];
     let mut response = httparse::Response::new(&mut headers);
@@ -155,7 +154,8 @@ fn parse_response(raw: &[u8]) -> Option<(u16, &[u8])> {
     (length == body.len()).then_some((status, body))
 }
 
-/// Where `vsock://<cid>:<port>` or `hvsock://<path>:<port>` leads. The port is that of Kata's own agent.
+/// Parses `vsock://<cid>:<port>` or `hvsock://<path>:<port>`. The port belongs to kata-agent and is
+/// ignored.
 fn parse_agent_url(url: &str) -> Option<GuestLocation> {
     let (scheme, rest) = url.split_once("://")?;
     let (target, port) = rest.rsplit_once(':')?;
@@ -181,7 +181,7 @@ fn parse_u32(text: &str) -> Option<u32> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }
 
-/// One folder's name, and never a way to another.
+/// Returns whether `text` is a valid sandbox ID, which rules out path traversal.
 fn is_valid_id(text: &str) -> bool {
     (1..=128).contains(&text.len())
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -196,7 +196,10 @@ mod tests {
     fn accepts_only_guest_urls() {
         assert_eq!(parse_agent_url("vsock://2628234330:1024"), Some(GuestLocation::Vsock { cid: 2_628_234_330 }));
         let socket = "/run/vc/vm/x/clh.sock";
-        assert_eq!(parse_agent_url(&format!("hvsock://{socket}:1024")), Some(GuestLocation::Hybrid { socket: socket.into() }));
+        assert_eq!(
+            parse_agent_url(&format!("hvsock://{socket}:1024")),
+            Some(GuestLocation::Hybrid { socket: socket.into() })
+        );
         for bad in [
             "vsock://2:1024",
             "vsock://4294967295:1024",
@@ -219,7 +222,7 @@ mod tests {
     fn rejects_truncated_response() {
         let raw = b"HTTP/1.0 200 OK\r\nContent-Length: 15\r\n\r\nvsock://55:1024";
         assert_eq!(parse_response(raw), Some((200, &b"vsock://55:1024"[..])));
-        assert_eq!(parse_response(&raw[..raw.len() - 3]), None, "another port, or another CID");
+        assert_eq!(parse_response(&raw[..raw.len() - 3]), None, "truncation could change the port or CID");
         assert_eq!(parse_response(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"), None);
         assert_eq!(parse_response(b"vsock://55:1024"), None);
     }

@@ -1,4 +1,5 @@
-//! `nova-cni` as a container runtime calls it, with an IPAM plugin that is a script.
+//! Tests that invoke `nova-cni` as a container runtime does, with a shell script as the IPAM
+//! plugin.
 
 use std::fs;
 use std::io::Write;
@@ -8,7 +9,8 @@ use std::process::{Command, Output, Stdio};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// Writes down how it was called, and answers or fails as a file beside it says.
+/// A fake IPAM plugin that records its invocations. Files next to it set its output and exit
+/// status.
 const FAKE_IPAM: &str = r#"#!/bin/sh
 dir=${0%/*}
 echo "$CNI_COMMAND $CNI_CONTAINERID $CNI_IFNAME" >> "$dir/calls"
@@ -22,14 +24,18 @@ struct FakeRuntime {
 }
 
 impl FakeRuntime {
-    /// Its IPAM plugin gives this answer.
+    /// Creates a runtime whose IPAM plugin prints `ipam_result`.
     fn new(ipam_result: &str) -> Self {
-        let dir = tempfile::tempdir().expect("dir");
-        fs::write(dir.path().join("answer"), ipam_result).expect("write");
-        // By a program of its own: a file that this process has open for writing could not be started.
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("answer"), ipam_result).unwrap();
+        // Write the script from a child process. Executing a file that this process has open for
+        // writing fails with `ETXTBSY`.
         let mut write = Command::new("sh");
-        write.args(["-c", "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\""]).arg(dir.path().join("fake-ipam")).arg(FAKE_IPAM);
-        assert!(write.status().expect("sh").success());
+        write
+            .args(["-c", "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\""])
+            .arg(dir.path().join("fake-ipam"))
+            .arg(FAKE_IPAM);
+        assert!(write.status().unwrap().success());
         Self { dir }
     }
 
@@ -43,11 +49,11 @@ impl FakeRuntime {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("the plugin starts");
+            .unwrap();
         let text = configuration.to_string();
-        // It need not read what it has no use for.
-        let _ = plugin.stdin.take().expect("a pipe").write_all(text.as_bytes());
-        plugin.wait_with_output().expect("output")
+        // The plugin may exit without reading stdin.
+        let _ = plugin.stdin.take().unwrap().write_all(text.as_bytes());
+        plugin.wait_with_output().unwrap()
     }
 
     fn ipam_calls(&self) -> String {
@@ -64,7 +70,7 @@ fn network(version: &str) -> Value {
 }
 
 fn stdout_json(output: &Output) -> Value {
-    serde_json::from_slice(&output.stdout).expect("JSON")
+    serde_json::from_slice(&output.stdout).unwrap()
 }
 
 const IPAM_RESULT: &str = r#"{"ips": [{"version": "4", "address": "10.64.3.11/26", "gateway": "10.64.3.1"}]}"#;
@@ -75,8 +81,8 @@ fn assigns_address_without_interface() {
     let added = runtime.run_plugin("ADD", &network("1.0.0"));
     assert!(added.status.success(), "{added:?}");
     assert_eq!(stdout_json(&added), json!({"cniVersion": "1.0.0", "ips": [{"address": "10.64.3.11/32"}]}));
-    let ipam_input: Value = serde_json::from_str(&read(&runtime.dir.path().join("stdin"))).expect("JSON");
-    assert_eq!(ipam_input, network("1.0.0"), "the IPAM plugin reads the same configuration");
+    let ipam_input: Value = serde_json::from_str(&read(&runtime.dir.path().join("stdin"))).unwrap();
+    assert_eq!(ipam_input, network("1.0.0"), "IPAM plugin should receive the same configuration");
     for command in ["CHECK", "DEL"] {
         let output = runtime.run_plugin(command, &network("1.0.0"));
         assert!(output.status.success() && output.stdout.is_empty(), "{command}: {output:?}");
@@ -96,7 +102,7 @@ fn releases_unusable_address() {
 #[test]
 fn propagates_ipam_error() {
     let runtime = FakeRuntime::new(r#"{"cniVersion": "1.0.0", "code": 11, "msg": "no address is free"}"#);
-    fs::write(runtime.dir.path().join("fails"), "").expect("write");
+    fs::write(runtime.dir.path().join("fails"), "").unwrap();
     let added = runtime.run_plugin("ADD", &network("0.4.0"));
     assert!(!added.status.success());
     assert_eq!(stdout_json(&added), json!({"cniVersion": "0.4.0", "code": 11, "msg": "no address is free"}));
@@ -110,9 +116,9 @@ fn rejects_chained_plugins() {
     let added = runtime.run_plugin("ADD", &network);
     assert!(!added.status.success());
     assert_eq!(stdout_json(&added)["code"], 7, "{added:?}");
-    assert_eq!(runtime.ipam_calls(), "", "no address is taken");
+    assert_eq!(runtime.ipam_calls(), "", "no address should be allocated");
     let removed = runtime.run_plugin("DEL", &network);
-    assert!(removed.status.success(), "at its end a pod comes with the answer of its start: {removed:?}");
+    assert!(removed.status.success(), "DEL must accept the prevResult of ADD: {removed:?}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Integration tests of nova-kata.
+//! Integration tests for `nova-kata`.
 
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 

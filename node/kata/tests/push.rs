@@ -1,4 +1,4 @@
-//! A node's agent gives a guest its configuration, through the muxer of a VMM.
+//! Tests for pushing the configuration to a guest through a VMM's vsock muxer.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -7,26 +7,26 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use nova_kata::push::{UntrustedGuestError, PushOutcome, push};
+use nova_kata::push::{PushOutcome, UntrustedGuestError, push};
 use nova_kata::shim::GuestLocation;
-use nova_proto::push::{PushResponse, HEADER_LEN, parse_header};
+use nova_proto::push::{HEADER_LEN, PushResponse, parse_header};
 use serde_json::json;
 use tempfile::TempDir;
 
-/// For everything, also on a machine that does ten other things.
+/// Upper bound on any wait, generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(80);
 
-/// A muxer whose guest does with each connection what `guest` does.
+/// Spawns a fake muxer that passes each connection to `guest`.
 fn spawn_muxer(dir: &Path, guest: impl Fn(UnixStream) + Send + 'static) -> GuestLocation {
     let socket = dir.join("muxer.sock");
-    let listener = UnixListener::bind(&socket).expect("bound");
+    let listener = UnixListener::bind(&socket).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let mut stream = stream.expect("a connection");
+            let mut stream = stream.unwrap();
             let mut line = Vec::new();
             while !line.ends_with(b"\n") {
                 let mut byte = [0];
-                stream.read_exact(&mut byte).expect("a line");
+                stream.read_exact(&mut byte).unwrap();
                 line.extend(byte);
             }
             assert_eq!(line, b"CONNECT 15079\n");
@@ -36,23 +36,23 @@ fn spawn_muxer(dir: &Path, guest: impl Fn(UnixStream) + Send + 'static) -> Guest
     GuestLocation::Hybrid { socket }
 }
 
-/// The guest takes a whole configuration and answers it.
+/// Returns a guest handler that reads the configuration and sends `response`, if any.
 fn respond_with(response: Option<PushResponse>) -> impl Fn(UnixStream) + Send + 'static {
     move |mut stream| {
-        stream.write_all(b"OK 1073741824\n").expect("accepted");
+        stream.write_all(b"OK 1073741824\n").unwrap();
         let mut header = [0; HEADER_LEN];
-        stream.read_exact(&mut header).expect("a head");
-        let mut text = vec![0; parse_header(header).expect("a length")];
-        stream.read_exact(&mut text).expect("a text");
+        stream.read_exact(&mut header).unwrap();
+        let mut text = vec![0; parse_header(header).unwrap()];
+        stream.read_exact(&mut text).unwrap();
         assert_eq!(text, b"{}");
         if let Some(response) = &response {
-            stream.write_all(&response.encode()).expect("answered");
+            stream.write_all(&response.encode()).unwrap();
         }
     }
 }
 
 async fn push_with_response(response: Option<PushResponse>) -> PushOutcome {
-    let dir = tempfile::tempdir().expect("dir");
+    let dir = tempfile::tempdir().unwrap();
     push(&spawn_muxer(dir.path(), respond_with(response)), b"{}", TIMEOUT).await
 }
 
@@ -77,8 +77,8 @@ async fn returns_guest_rejection_message() {
 
 #[tokio::test]
 async fn reports_unreachable_guest() {
-    let dir = tempfile::tempdir().expect("dir");
-    // As muxers do when nobody listens in the guest.
+    let dir = tempfile::tempdir().unwrap();
+    // Muxers close the connection when the guest port has no listener.
     let location = spawn_muxer(dir.path(), drop);
     let outcome = push(&location, b"{}", Duration::from_secs(1)).await;
     assert!(matches!(outcome, PushOutcome::Unreachable(_)), "{outcome:?}");
@@ -86,7 +86,7 @@ async fn reports_unreachable_guest() {
     assert!(matches!(empty, PushOutcome::Rejected(_)), "{empty:?}");
 }
 
-/// A guest whose nova-init waits for its configuration. It ends with the test.
+/// A guest whose `nova-init` waits for its configuration. Stopped on drop.
 struct Guest {
     init: Child,
     dir: TempDir,
@@ -94,20 +94,20 @@ struct Guest {
 
 impl Guest {
     fn start(bin_dir: &Path) -> Self {
-        let dir = tempfile::tempdir().expect("dir");
+        let dir = tempfile::tempdir().unwrap();
         let inbox = format!("unix:{}", dir.path().join("inbox").display());
         let mut init = Command::new("unshare");
         init.arg("-Urn").arg(bin_dir.join("nova-init")).args(["--config", &inbox]);
-        Self { init: init.spawn().expect("unshare must start"), dir }
+        Self { init: init.spawn().unwrap(), dir }
     }
 
-    /// Its muxer: what is dialled before the guest listens is closed.
+    /// Spawns a muxer for this guest. Connections are closed until the guest listens.
     fn location(&self) -> GuestLocation {
         let inbox = self.dir.path().join("inbox");
         spawn_muxer(self.dir.path(), move |mut host| {
             let Ok(mut guest) = UnixStream::connect(&inbox) else { return };
-            host.write_all(b"OK 1073741824\n").expect("accepted");
-            let (mut from_guest, mut to_host) = (guest.try_clone().expect("a copy"), host.try_clone().expect("a copy"));
+            host.write_all(b"OK 1073741824\n").unwrap();
+            let (mut from_guest, mut to_host) = (guest.try_clone().unwrap(), host.try_clone().unwrap());
             std::thread::spawn(move || {
                 let _ = io::copy(&mut host, &mut guest);
                 let _ = guest.shutdown(Shutdown::Write);
@@ -122,15 +122,16 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // On this signal it takes its relay along.
+        // On SIGTERM, `nova-init` also stops its relay.
         let _ = Command::new("sh").args(["-c", "kill $0"]).arg(self.init.id().to_string()).status();
         let _ = self.init.wait();
     }
 }
 
-/// The folder of nova-init and nova-relay, which `cargo test --workspace` builds beside our own program.
+/// Returns the directory of `nova-init` and `nova-relay`, which `cargo test --workspace` builds
+/// next to `nova-cni`.
 fn find_bin_dir() -> PathBuf {
-    let dir = Path::new(env!("CARGO_BIN_EXE_nova-cni")).parent().expect("a folder").to_owned();
+    let dir = Path::new(env!("CARGO_BIN_EXE_nova-cni")).parent().unwrap().to_owned();
     let exists = ["nova-init", "nova-relay"].iter().all(|program| dir.join(program).exists());
     assert!(exists, "nova-init or nova-relay is missing: run `cargo test --workspace`");
     dir
@@ -150,7 +151,7 @@ async fn real_guest_accepts_only_first_push() {
     let config = config.to_string();
     let first = push(&location, config.as_bytes(), TIMEOUT).await;
     assert!(matches!(first, PushOutcome::Ready), "{first:?}");
-    assert!(guest.dir.path().join("guest_15080").exists(), "the relay listens");
+    assert!(guest.dir.path().join("guest_15080").exists(), "relay should be listening");
     let second = push(&location, config.as_bytes(), TIMEOUT).await;
     assert!(matches!(second, PushOutcome::DestroyVm(UntrustedGuestError::AlreadyConfigured)), "{second:?}");
 }

@@ -1,4 +1,4 @@
-//! Both shims of Kata, played by a socket: where is the guest?
+//! Tests for locating a guest through fakes of Kata's Go and Rust shims.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -8,31 +8,31 @@ use std::path::PathBuf;
 use nova_kata::shim::{GuestLocation, ShimError, locate_in};
 use tempfile::TempDir;
 
-/// The folders of both shims, without any sandbox.
+/// State directories for both shims, initially without sandboxes.
 struct FakeShims {
     dir: TempDir,
 }
 
 impl FakeShims {
     fn new() -> Self {
-        Self { dir: tempfile::tempdir().expect("dir") }
+        Self { dir: tempfile::tempdir().unwrap() }
     }
 
-    /// The shim of sandbox `pod1` answers once, with these bytes.
+    /// Serves one request for sandbox `pod1` with `response`.
     fn serve(&self, shim: &str, response: String) {
         let dir = self.dir.path().join(shim).join("pod1");
-        fs::create_dir_all(&dir).expect("a folder");
-        let listener = UnixListener::bind(dir.join("shim-monitor.sock")).expect("bound");
+        fs::create_dir_all(&dir).unwrap();
+        let listener = UnixListener::bind(dir.join("shim-monitor.sock")).unwrap();
         std::thread::spawn(move || {
-            let (mut stream, _) = listener.accept().expect("somebody asks");
+            let (mut stream, _) = listener.accept().unwrap();
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 let mut byte = [0];
-                stream.read_exact(&mut byte).expect("a question");
+                stream.read_exact(&mut byte).unwrap();
                 request.extend(byte);
             }
             if request.starts_with(b"GET /agent-url HTTP/1.") {
-                stream.write_all(response.as_bytes()).expect("answered");
+                stream.write_all(response.as_bytes()).unwrap();
             }
         });
     }
@@ -54,7 +54,7 @@ fn http_response(status: &str, body: &str) -> String {
 async fn locates_cid_via_go_shim() {
     let shims = FakeShims::new();
     shims.serve("go", http_response("200 OK", "vsock://2628234330:1024"));
-    assert_eq!(shims.locate("pod1").await.expect("known"), GuestLocation::Vsock { cid: 2_628_234_330 });
+    assert_eq!(shims.locate("pod1").await.unwrap(), GuestLocation::Vsock { cid: 2_628_234_330 });
 }
 
 #[tokio::test]
@@ -62,7 +62,7 @@ async fn locates_socket_via_rust_shim() {
     let shims = FakeShims::new();
     shims.serve("rust", http_response("200 OK", "hvsock:///run/kata/pod1/root/kata.hvsock:1024"));
     let socket = "/run/kata/pod1/root/kata.hvsock".into();
-    assert_eq!(shims.locate("pod1").await.expect("known"), GuestLocation::Hybrid { socket });
+    assert_eq!(shims.locate("pod1").await.unwrap(), GuestLocation::Hybrid { socket });
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn reports_incomplete_sandbox() {
     shims.serve("rust", http_response("200 OK", ":1024"));
     assert!(matches!(shims.locate("pod1").await, Err(ShimError::NotYet { .. })), "a shim without a guest");
     shims.serve("go", String::new());
-    assert!(matches!(shims.locate("pod1").await, Err(ShimError::NotYet { .. })), "a shim that says nothing");
+    assert!(matches!(shims.locate("pod1").await, Err(ShimError::NotYet { .. })), "empty response");
 }
 
 #[tokio::test]

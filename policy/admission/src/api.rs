@@ -1,4 +1,5 @@
-//! Questions to the API server of Kubernetes, one connection each. Token and CA are read anew for each: both are replaced while we run.
+//! A minimal Kubernetes API client. Each request opens a new connection and rereads the token and
+//! CA, since both are rotated at runtime.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,60 +24,59 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-/// The port of `https`.
 const HTTPS_PORT: u16 = 443;
-/// Longest file that is read, in bytes.
+/// Maximum size of the token and CA files in bytes.
 const MAX_FILE_SIZE: u64 = 1 << 20;
-/// Longest answer, or event of a watch, in bytes.
+/// Maximum size of a response or watch event in bytes.
 const MAX_RESPONSE_SIZE: usize = 64 << 20;
-/// Longest time until an answer begins.
+/// Time allowed for connecting and receiving the response headers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the API server lets a watch last, in seconds.
+/// Server-side timeout of a watch, in seconds.
 pub const WATCH_SECONDS: u64 = 300;
-/// Longest silence: a watch has ended by then, or the connection is dead.
+/// A watch ends before this, so a longer silence means that the connection is dead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS + 30);
 
-/// Why the API server gives no answer that can be used.
+/// An error from a Kubernetes API request.
 #[derive(Debug, Error)]
 pub enum ApiError {
     /// The token or the CA cannot be read.
     #[error(transparent)]
     File(#[from] ReadError),
-    /// A file has something else in it.
-    #[error("{path} has no {what}; write it there", path = .0.display(), what = .1)]
+    /// The token or CA file has invalid contents.
+    #[error("{path} does not contain a valid {what}", path = .0.display(), what = .1)]
     InvalidFile(PathBuf, &'static str),
-    /// The API server does not answer, or breaks off.
-    #[error("the API server at {0} cannot be asked: {1}")]
+    /// The connection failed, timed out or was interrupted.
+    #[error("request to the API server at {0} failed: {1}")]
     Unreachable(Authority, String),
-    /// It has no such resource.
-    #[error("the API server knows no such resource")]
+    /// The resource does not exist (404).
+    #[error("resource not found on the API server")]
     NotFound,
-    /// It remembers no changes since that version.
-    #[error("the API server has forgotten this version")]
+    /// The requested resource version has expired (410).
+    #[error("resource version has expired")]
     Gone,
-    /// It says no.
-    #[error("the API server answers {0}; let the account of the token get, list and watch this resource")]
+    /// The server returned another error status.
+    #[error("the API server returned {0}; allow the service account to get, list and watch this resource")]
     Status(StatusCode),
 }
 
-/// An API server, and who asks.
+/// The address and credentials of an API server.
 #[derive(Debug, Clone)]
 pub struct ApiClient {
-    /// Its host, and its port unless that is 443.
+    /// Host and optional port, which defaults to 443.
     pub server: Authority,
-    /// PEM file of the CA that vouches for it.
+    /// PEM file with the CA of the server certificate.
     pub ca: PathBuf,
-    /// File with the token of our account.
+    /// File with the service account token.
     pub token: PathBuf,
 }
 
 impl ApiClient {
-    /// Asks for a path with its query.
+    /// Sends a GET request for `path`, which may include a query.
     ///
     /// # Errors
-    /// When there is no answer, or one with another status than 200.
+    /// Fails if there is no response or its status is not 200.
     pub async fn get(&self, path: &str) -> Result<ApiResponse, ApiError> {
-        timeout(REQUEST_TIMEOUT, self.send(path)).await.unwrap_or_else(|_| Err(self.unreachable("no answer in time")))
+        timeout(REQUEST_TIMEOUT, self.send(path)).await.unwrap_or_else(|_| Err(self.unreachable("timed out")))
     }
 
     async fn send(&self, path: &str) -> Result<ApiResponse, ApiError> {
@@ -108,14 +108,14 @@ impl ApiClient {
         let stream = tls.connect(name, stream).await.map_err(|error| self.unreachable(error))?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.unreachable(error))?;
-        // Ends when the answer is dropped.
+        // The task ends when the response is dropped.
         tokio::spawn(connection);
         Ok(sender)
     }
 
     fn tls_config(&self) -> Result<ClientConfig, ApiError> {
         let text = file_watch::read(&self.ca, MAX_FILE_SIZE)?;
-        let invalid_ca = || invalid_file(&self.ca, "certificate of a CA");
+        let invalid_ca = || invalid_file(&self.ca, "CA certificate");
         let certificates: Vec<_> =
             CertificateDer::pem_slice_iter(&text).collect::<Result<_, _>>().map_err(|_| invalid_ca())?;
         let mut roots = RootCertStore::empty();
@@ -142,7 +142,7 @@ impl ApiClient {
     }
 }
 
-/// An answer that may go on for minutes.
+/// A streaming response body.
 pub struct ApiResponse {
     server: Authority,
     body: Incoming,
@@ -151,19 +151,19 @@ pub struct ApiResponse {
 }
 
 impl ApiResponse {
-    /// The whole answer.
+    /// Reads the whole body.
     ///
     /// # Errors
-    /// When it breaks off or has no end.
+    /// Fails if the body is interrupted or exceeds the size limit.
     pub async fn read_to_end(mut self) -> Result<Vec<u8>, ApiError> {
         while self.fill_buffer().await? {}
         Ok(self.buffer)
     }
 
-    /// The next line; none at the end.
+    /// Returns the next line, or `None` at the end of the body.
     ///
     /// # Errors
-    /// When the answer breaks off, or the line has no end.
+    /// Fails if the body is interrupted or the line exceeds the size limit.
     pub async fn next_line(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
         let mut scanned = 0;
         loop {
@@ -178,16 +178,16 @@ impl ApiResponse {
         }
     }
 
-    /// Reads on; false at the end.
+    /// Buffers the next frame. Returns `false` at the end of the body.
     async fn fill_buffer(&mut self) -> Result<bool, ApiError> {
         let read_error = |cause: String| ApiError::Unreachable(self.server.clone(), cause);
         let frame =
-            timeout(IDLE_TIMEOUT, self.body.frame()).await.map_err(|_| read_error("it says nothing any more".to_owned()))?;
+            timeout(IDLE_TIMEOUT, self.body.frame()).await.map_err(|_| read_error("read timed out".to_owned()))?;
         let Some(frame) = frame else { return Ok(false) };
         let frame = frame.map_err(|error| read_error(error.to_string()))?;
         let data = frame.data_ref().map(|data| &data[..]).unwrap_or_default();
         if self.buffer.len() + data.len() > MAX_RESPONSE_SIZE {
-            return Err(read_error(format!("it says more than {MAX_RESPONSE_SIZE} bytes at once")));
+            return Err(read_error(format!("response exceeds {MAX_RESPONSE_SIZE} bytes")));
         }
         self.buffer.extend_from_slice(data);
         Ok(true)

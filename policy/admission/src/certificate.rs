@@ -1,11 +1,11 @@
-//! The webhook's certificate and key, from files that are followed: whoever renews them restarts nothing.
+//! The webhook's TLS certificate and key, reloaded when their files change.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use nova_daemon::file_watch;
-use nova_daemon::file_watch::{ReadError, FileVersions};
+use nova_daemon::file_watch::{FileVersions, ReadError};
 use nova_daemon::part::Component;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
@@ -14,29 +14,29 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use thiserror::Error;
 
-/// Longest file that is read, in bytes.
+/// Maximum file size in bytes.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 
-/// Why the files cannot be used.
+/// An error loading the certificate or key.
 #[derive(Debug, Error)]
 pub enum CertificateError {
-    /// One of them cannot be read.
+    /// A file cannot be read.
     #[error(transparent)]
     File(#[from] ReadError),
-    /// The parser's own error may quote a line of the key, so it is left out.
-    #[error("{path} has no {section}; write it there as PEM", path = .0.display(), section = .1)]
+    /// A file is not valid PEM. The parser's error is omitted because it may quote part of the key.
+    #[error("{path} does not contain a PEM {section}", path = .0.display(), section = .1)]
     NotPem(PathBuf, &'static str),
-    /// They do not belong together, or are of a kind that is not known.
-    #[error("{path} is not for this key: {problem}; publish both together", path = path.display())]
+    /// The key does not match the certificate or has an unsupported type.
+    #[error("{path} does not match the private key: {problem}; update both files together", path = path.display())]
     Mismatch {
-        /// The certificate's file.
+        /// Path of the certificate file.
         path: PathBuf,
-        /// What is wrong.
+        /// The error reported by rustls.
         problem: rustls::Error,
     },
 }
 
-/// A certificate with its key, as the files say now.
+/// A rustls certificate resolver backed by watched files.
 #[derive(Debug)]
 pub struct CertificateResolver {
     chain: PathBuf,
@@ -45,10 +45,10 @@ pub struct CertificateResolver {
 }
 
 impl CertificateResolver {
-    /// Reads a chain and its key.
+    /// Loads a certificate chain and its private key.
     ///
     /// # Errors
-    /// When they cannot be used.
+    /// Fails if either file is unreadable or invalid, or if they do not match.
     pub fn open(chain: PathBuf, key: PathBuf) -> Result<Self, CertificateError> {
         let resolver = Self { chain, key, current: ArcSwapOption::empty() };
         resolver.current.store(Some(Arc::new(resolver.load()?)));
@@ -87,7 +87,7 @@ impl Component for CertificateResolver {
     }
 
     fn reload(&self) -> Result<(), String> {
-        let certified_key = self.load().map_err(|error| format!("{error}; the certificate of before stays"))?;
+        let certified_key = self.load().map_err(|error| format!("{error}; keeping the previous certificate"))?;
         self.current.store(Some(Arc::new(certified_key)));
         Ok(())
     }

@@ -1,13 +1,15 @@
-//! What Kubernetes is told about delivery to Unix sockets, before a pod exists. `docs/sockets.md` says what each rule is for.
+//! Kubernetes admission webhook and policy watcher for Unix socket delivery. See `docs/sockets.md`
+//! for the rationale of each rule.
 //!
 //! ```text
-//! kubectl apply --> API server --review--> server::Webhook     may this pod or policy be made?   pod, policy
+//! kubectl apply --> API server --review--> server   validates pods and policies   pod, policy
 //!                        |
-//!                        '----watch-----> watch::Follower      which policy counts?              table --> a file for whoever places pods
+//!                        '----watch-----> watch    selects the effective policy   table --> file
+//!                        for the pod placer
 //! ```
 //!
-//! Nothing here is what protects a node: whoever places, mounts and calls a pod judges again, by the same `nova_proto::uds`. So the webhook
-//! may be down, and then mistakes are only told later.
+//! This is not a security boundary. The components that place, mount and dial a pod validate it
+//! again with `nova_proto::uds`, so a webhook outage only delays error reports.
 
 pub mod api;
 pub mod certificate;

@@ -1,4 +1,4 @@
-//! `nova-admission`: the webhook, and the watch of policies for whoever places pods.
+//! `nova-admission`: the validating webhook and the `EndpointPolicy` watcher.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use nova_daemon::sandbox::{Sandbox, SandboxError};
 #[global_allocator]
 static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;
 
-/// Tells authors of pods and policies what is wrong with the socket that they ask for.
+/// Validate the Unix socket settings of pods and EndpointPolicies
 #[derive(Parser)]
 struct Cli {
     #[command(subcommand)]
@@ -37,43 +37,45 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Answer the API server: a validating webhook for pods and endpointpolicies
+    /// Run the validating webhook for pods and endpointpolicies
     Serve(ServeArgs),
-    /// Keep a file that says which policy counts for each service, for whoever places pods
+    /// Maintain a file with the effective policy of each service
     Policies(PoliciesArgs),
 }
 
 #[derive(Args)]
 struct ServeArgs {
-    /// Address and port to listen on; with port 0 any that is free. Standard output says which
+    /// Listen address, printed to stdout (port 0 picks a free port)
     #[arg(long, default_value = "[::]:8443")]
     listen: SocketAddr,
-    /// PEM file with the certificate and those of its issuers; followed
+    /// PEM certificate chain, reloaded on change
     #[arg(long)]
     certificate: PathBuf,
-    /// PEM file with the certificate's key; followed
+    /// PEM private key, reloaded on change
     #[arg(long)]
     key: PathBuf,
-    /// The CSI driver whose volumes have the sockets
+    /// Name of the CSI driver that provides socket volumes
     #[arg(long, default_value = nova_proto::uds::DRIVER)]
     driver: String,
-    /// Runtime classes whose pods are virtual machines; may be given more than once
+    /// Runtime class whose pods are virtual machines (may be repeated)
     #[arg(long = "machine-class", default_value = "nova")]
     machines: Vec<String>,
 }
 
 #[derive(Args)]
 struct PoliciesArgs {
-    /// The file to keep; it is replaced as a whole
+    /// Output file, replaced atomically
     #[arg(long)]
     file: PathBuf,
     /// Host and port of the API server
     #[arg(long, default_value = "kubernetes.default.svc")]
     server: Authority,
-    /// PEM file with the API server's CA; read for each connection
+    /// PEM CA of the API server, reread for each connection
     #[arg(long, default_value = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt")]
     ca: PathBuf,
-    /// File with the token of an account that may get, list and watch endpointpolicies; read for each connection
+    /// Service account token, reread for each connection
+    ///
+    /// The account needs get, list and watch on endpointpolicies.
     #[arg(long, default_value = "/var/run/secrets/kubernetes.io/serviceaccount/token")]
     token: PathBuf,
 }
@@ -88,11 +90,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Everything runs on this one thread, and what it frees is wiped: the key and the token go through buffers of libraries.
+/// Runs everything on one thread whose freed memory is zeroed, since the key and token pass through
+/// library buffers.
 fn run(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
     privileges::drop(CapabilitySet::empty(), None)?;
     enable_wipe_on_free();
-    process::log_to_stderr().map_err(|error| anyhow::anyhow!("logging cannot be set up: {error}"))?;
+    process::log_to_stderr().map_err(|error| anyhow::anyhow!("failed to initialize logging: {error}"))?;
     confine(&command, allow_no_landlock)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -110,7 +113,7 @@ fn run(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
 }
 
 fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
-    // This program has no production mode. In a cluster, `runAsNonRoot` refuses root.
+    // This program has no production mode. In a cluster, `runAsNonRoot` rejects root.
     if rustix::process::geteuid().is_root() {
         tracing::warn!("running as uid 0; set runAsNonRoot and runAsUser");
     }

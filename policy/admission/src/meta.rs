@@ -1,29 +1,30 @@
-//! What every object of Kubernetes says of itself.
+//! Kubernetes object metadata.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// The metadata of an object, as far as it is read here.
+/// The fields of `ObjectMeta` and `ListMeta` that this crate uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Metadata {
-    /// Its name.
+    /// Object name, unique within its namespace.
     pub name: String,
-    /// Its namespace.
+    /// Namespace, or empty if not set.
     pub namespace: String,
-    /// Its labels.
+    /// Labels by key.
     pub labels: BTreeMap<String, String>,
-    /// Its annotations.
+    /// Annotations by key.
     pub annotations: BTreeMap<String, String>,
-    /// Which version of the object, or of the whole list, this is. Only the API server can read it.
+    /// Opaque version of the object or list.
     pub resource_version: String,
-    /// Since when it is being deleted.
+    /// Set once deletion has been requested.
     pub deletion_timestamp: Option<String>,
 }
 
 impl Metadata {
-    /// Whether it is being deleted. Whoever cleans up after it changes it once more, and must be able to.
+    /// Returns whether the object is being deleted. Controllers must still be able to update it to
+    /// remove finalizers.
     #[must_use]
     pub fn is_deleting(&self) -> bool {
         self.deletion_timestamp.is_some()

@@ -1,4 +1,5 @@
-//! Room for connections. When there is none left, the one that has been silent longest goes: who only holds connections keeps nobody out.
+//! A bounded connection set. When it is full, the longest-idle connection is evicted, so that idle
+//! clients cannot lock others out.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,17 +8,17 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-/// Most connections at a time.
 const MAX_CONNECTIONS: usize = 256;
-/// How long one may be silent even then. So a crowd of callers waits for its turn instead of taking each other's places.
+/// Minimum idle time before eviction, so that a burst of clients queues instead of evicting each
+/// other.
 const MIN_IDLE_TIME: Duration = Duration::from_millis(250);
 
-/// When a connection has come, or asked last.
+/// The time of a connection's accept or most recent request.
 #[derive(Clone)]
 pub(crate) struct LastActive(Arc<Mutex<Instant>>);
 
 impl LastActive {
-    /// It asks now.
+    /// Records activity now.
     pub(crate) fn touch(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
@@ -27,7 +28,7 @@ impl LastActive {
     }
 }
 
-/// The connections that are served.
+/// The connections being served.
 #[derive(Default)]
 pub(crate) struct ConnectionSet {
     tasks: JoinSet<()>,
@@ -39,7 +40,7 @@ impl ConnectionSet {
         self.tasks.len() < MAX_CONNECTIONS
     }
 
-    /// Serves one more, which says when it is asked something.
+    /// Spawns a connection task, which must record each request in its [`LastActive`].
     pub(crate) fn spawn<T>(&mut self, connection: impl FnOnce(LastActive) -> T)
     where
         T: Future<Output = ()> + Send + 'static,
@@ -49,7 +50,7 @@ impl ConnectionSet {
         self.entries.push((self.tasks.spawn(connection(last_active.clone())), last_active));
     }
 
-    /// Waits until there may be more room. If there is none, makes some.
+    /// Waits until capacity may have been freed, evicting an idle connection if the set is full.
     pub(crate) async fn make_room(&mut self) {
         if !self.has_capacity()
             && let Some((idlest, last_active)) = self.entries.iter().min_by_key(|(_, last_active)| last_active.get())
@@ -62,7 +63,7 @@ impl ConnectionSet {
                 }
                 return;
             }
-            tracing::debug!("all places are taken; the connection that has been silent longest ends");
+            tracing::debug!("connection limit reached; evicting the longest-idle connection");
             idlest.abort();
         }
         if self.tasks.join_next().await.is_none() {
@@ -70,7 +71,7 @@ impl ConnectionSet {
         }
     }
 
-    /// Waits until all have ended.
+    /// Waits until all connections have closed.
     pub(crate) async fn join_all(&mut self) {
         while self.tasks.join_next().await.is_some() {}
     }
@@ -104,7 +105,7 @@ mod tests {
                 connections.make_room().await;
             }
         };
-        timeout(Duration::from_secs(60), evict).await.expect("one goes");
+        timeout(Duration::from_secs(60), evict).await.unwrap();
         let is_closed = |rx: &mut oneshot::Receiver<()>| rx.try_recv() == Err(TryRecvError::Closed);
         let closed: Vec<_> = clients.iter_mut().map(|(_, rx)| is_closed(rx)).collect();
         assert!(closed[1] && closed.iter().filter(|closed| **closed).count() == 1, "{closed:?}");

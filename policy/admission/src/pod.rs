@@ -1,4 +1,4 @@
-//! What is wrong with a pod that wants a socket.
+//! Validates the Unix socket settings of a pod.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,20 +11,20 @@ use serde::de::IgnoredAny;
 use crate::meta::Metadata;
 use crate::refusal::{RejectReason, Rejection};
 
-/// What a site may call differently.
+/// Cluster-specific names used in validation.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// The CSI driver whose volumes have the sockets.
+    /// Name of the CSI driver that provides socket volumes.
     pub driver: String,
     /// Runtime classes whose pods are virtual machines.
     pub vm_runtime_classes: Vec<String>,
 }
 
-/// A pod, as far as it is judged.
+/// The fields of a pod that are validated.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Pod {
-    /// Its metadata.
+    /// Name, labels and annotations.
     pub metadata: Metadata,
     spec: Spec,
 }
@@ -78,10 +78,11 @@ struct Mount {
 }
 
 impl Pod {
-    /// Says whether a node could deliver to the socket that this pod wants. A pod outside of the mesh is not looked at.
+    /// Checks that a node could deliver to the pod's requested socket. Pods outside the mesh always
+    /// pass.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns the first violation.
     pub fn validate(&self, cluster: &ClusterConfig) -> Result<(), Rejection> {
         if self.metadata.labels.get(MANAGED_LABEL).is_none_or(|value| value != "true") {
             return Ok(());
@@ -89,13 +90,16 @@ impl Pod {
         let request = self.metadata.annotations.get(ANNOTATION).map(String::as_str);
         let socket_volumes: Vec<_> =
             self.spec.volumes.iter().filter_map(|volume| Some((volume, volume.socket_csi(cluster)?))).collect();
-        if let Some(class) = self.spec.runtime_class_name.as_ref().filter(|class| cluster.vm_runtime_classes.contains(class)) {
+        if let Some(class) =
+            self.spec.runtime_class_name.as_ref().filter(|class| cluster.vm_runtime_classes.contains(class))
+        {
             return validate_vm_pod(class, request, socket_volumes.first().map(|(volume, _)| *volume), cluster);
         }
         if let [(first, _), (second, _), ..] = socket_volumes.as_slice() {
             let ClusterConfig { driver, .. } = cluster;
             let message = format!(
-                "volumes {:?} and {:?} are both of {driver}, but all sockets of a pod are in one folder; keep one of them",
+                "volumes {:?} and {:?} both use {driver}, but a pod has only one socket directory; remove \
+                 one of them",
                 first.name, second.name
             );
             return Err(Rejection::new(RejectReason::Socket(uds::UdsRejectReason::MultipleVolumes), message));
@@ -106,36 +110,37 @@ impl Pod {
         socket_volumes.first().map_or(Ok(()), |(volume, csi)| self.validate_volume(&volume.name, csi, cluster))
     }
 
-    /// The rule that the node's agent goes by, with a uid that is as long as any.
+    /// Applies the node agent's validation, using a placeholder UID of the real length.
     fn validate_request(&self, request: &str, cluster: &ClusterConfig) -> Result<(), Rejection> {
         let to_uds_volume =
             |volume: &Volume| uds::Volume { name: volume.name.clone(), is_csi: volume.socket_csi(cluster).is_some() };
         let volumes: Vec<_> = self.spec.volumes.iter().map(to_uds_volume).collect();
         let uid = PodUid::new("0".repeat(UID_LEN)).ok();
-        uds::resolve(Path::new(ROOT), uid.as_ref(), &volumes, request)
-            .map(drop)
-            .map_err(|reason| Rejection::for_request(&format!("annotation {ANNOTATION}"), request, reason, &cluster.driver))
+        uds::resolve(Path::new(ROOT), uid.as_ref(), &volumes, request).map(drop).map_err(|reason| {
+            Rejection::for_request(&format!("annotation {ANNOTATION}"), request, reason, &cluster.driver)
+        })
     }
 
-    /// What the driver would refuse when the pod starts.
+    /// Checks for settings that the CSI driver would reject at pod start.
     fn validate_volume(&self, name: &str, csi: &Csi, cluster: &ClusterConfig) -> Result<(), Rejection> {
         let ClusterConfig { driver, .. } = cluster;
         if self.spec.security_context.fs_group.is_none() {
             let message = format!(
-                "volume {name:?} is of {driver}, but the pod has no group for it; set spec.securityContext.fsGroup, and the app \
-                 and the mesh can use the socket"
+                "volume {name:?} uses {driver}, but the pod has no group for it; set \
+                 spec.securityContext.fsGroup so that the app and the mesh can use the socket"
             );
             return Err(Rejection::new(RejectReason::NoFsGroup, message));
         }
         if let Some(option) = csi.unsupported_option() {
-            let message = format!("volume {name:?} is of {driver}, which has no {option}; remove that");
+            let message = format!("volume {name:?} uses {driver}, which does not support {option}; remove it");
             return Err(Rejection::new(RejectReason::VolumeOptions, message));
         }
         for container in self.spec.init_containers.iter().chain(&self.spec.containers) {
             let has_sub_path = |mount: &Mount| !mount.sub_path.is_empty() || !mount.sub_path_expr.is_empty();
             if container.volume_mounts.iter().any(|mount| mount.name == name && has_sub_path(mount)) {
                 let message = format!(
-                    "container {:?} mounts a subPath of volume {name:?}, but a socket must be in the volume itself; mount it whole",
+                    "container {:?} mounts a subPath of volume {name:?}, but the socket must be at the \
+                     volume root; mount the whole volume",
                     container.name
                 );
                 return Err(Rejection::new(RejectReason::SubPath, message));
@@ -146,7 +151,7 @@ impl Pod {
 }
 
 impl Volume {
-    /// Its options, if the driver makes it.
+    /// Returns the volume's CSI options if it uses the socket driver.
     fn socket_csi(&self, cluster: &ClusterConfig) -> Option<&Csi> {
         self.csi.as_ref().filter(|csi| csi.driver == cluster.driver)
     }
@@ -164,16 +169,21 @@ impl Csi {
     }
 }
 
-/// The sockets of a machine are in its own kernel, so whatever asks for one of the node is refused.
-fn validate_vm_pod(class: &str, request: Option<&str>, socket_volume: Option<&Volume>, cluster: &ClusterConfig) -> Result<(), Rejection> {
+/// Rejects any request for a host socket, since a VM's sockets are in its own kernel.
+fn validate_vm_pod(
+    class: &str,
+    request: Option<&str>,
+    socket_volume: Option<&Volume>,
+    cluster: &ClusterConfig,
+) -> Result<(), Rejection> {
     let culprit = match (request, socket_volume) {
         (Some(_), _) => format!("annotation {ANNOTATION}"),
         (None, Some(volume)) => format!("volume {:?} of {}", volume.name, cluster.driver),
         (None, None) => return Ok(()),
     };
     let message = format!(
-        "a pod of runtime class {class:?} is a machine of its own, and no socket of the node leads into it; remove {culprit}, and name \
-         the socket on the pod's ports: target_unix"
+        "a pod of runtime class {class:?} is a virtual machine and cannot use a host socket; remove \
+         {culprit}, and set target_unix on the pod's ports instead"
     );
     Err(Rejection::new(RejectReason::Socket(uds::UdsRejectReason::RuntimeMismatch), message))
 }

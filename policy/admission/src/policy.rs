@@ -1,4 +1,4 @@
-//! `EndpointPolicy`: delivery to a socket for all pods of a service.
+//! The `EndpointPolicy` resource, which configures socket delivery for all pods of a service.
 
 use nova_proto::uds;
 use serde::Deserialize;
@@ -6,22 +6,23 @@ use serde::Deserialize;
 use crate::meta::Metadata;
 use crate::refusal::{RejectReason, Rejection};
 
-/// Its API group.
+/// API group of the resource.
 pub const GROUP: &str = "config.aether.io";
-/// The version of the group.
+/// API version of the resource.
 pub const VERSION: &str = "v1";
-/// Its kind.
+/// Kind of the resource.
 pub const KIND: &str = "EndpointPolicy";
-/// What the API server calls its objects in paths.
+/// Plural resource name, as used in API paths.
 pub const PLURAL: &str = "endpointpolicies";
-/// The fewest and the most characters of `udsSocket`. They belong to the API: other programs that know it would refuse more.
+/// Minimum and maximum length of `udsSocket` in characters. These are part of the API, and other
+/// implementations enforce them too.
 pub const SOCKET_LEN_BOUNDS: (usize, usize) = (3, 64);
 
-/// A policy.
+/// An `EndpointPolicy` object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct EndpointPolicy {
-    /// Its metadata.
+    /// Name, namespace and resource version.
     pub metadata: Metadata,
     spec: Option<Spec>,
 }
@@ -33,7 +34,7 @@ struct Spec {
     uds_socket: String,
 }
 
-/// A service has the namespace of its policy, so there is no field for one.
+/// The target service. It is always in the policy's namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 struct Target {
@@ -42,38 +43,38 @@ struct Target {
     name: String,
 }
 
-/// What a valid policy says.
+/// The contents of a valid policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Delivery<'a> {
-    /// The service, in the namespace of the policy.
+    /// Service name in the policy's namespace.
     pub service: &'a str,
-    /// `<volume>/<file>` for each of its pods.
+    /// `<volume>/<file>` of the socket in each of its pods.
     pub socket: &'a str,
 }
 
 impl EndpointPolicy {
-    /// What the policy says. Whether the service's pods have that volume is not known here.
+    /// Validates the policy and returns its contents. Does not check that the service's pods have
+    /// the volume.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns the first violation.
     pub fn validate(&self) -> Result<Delivery<'_>, Rejection> {
         let bad_target = |message: &str| Rejection::new(RejectReason::BadTarget, message);
         let Some(Spec { target_ref, uds_socket }) = &self.spec else {
-            return Err(bad_target("the policy has no spec; write spec.targetRef and spec.udsSocket"));
+            return Err(bad_target("the policy has no spec; set spec.targetRef and spec.udsSocket"));
         };
-        // Where Kubernetes takes a group, that of services is the empty one. People also write its name.
+        // Services are in the core group, which is formally empty but often written as "core".
         if target_ref.kind != "Service" || !["", "core"].contains(&target_ref.group.as_str()) {
-            return Err(bad_target("spec.targetRef is no service; write kind: Service, and no group"));
+            return Err(bad_target("spec.targetRef is not a service; set kind: Service and omit the group"));
         }
         if target_ref.name.is_empty() {
-            return Err(bad_target(
-                "spec.targetRef names no service; write its name, which is one of the policy's namespace",
-            ));
+            return Err(bad_target("spec.targetRef has no name; set it to a service in the policy's namespace"));
         }
         let (min, max) = SOCKET_LEN_BOUNDS;
         if !(min..=max).contains(&uds_socket.chars().count()) {
             let message = format!(
-                "spec.udsSocket is {uds_socket:?}: write <volume>/<file>, such as uds/app.sock, with {min} to {max} characters"
+                "spec.udsSocket is {uds_socket:?}: expected <volume>/<file>, such as uds/app.sock, with \
+                 {min} to {max} characters"
             );
             return Err(Rejection::new(RejectReason::Socket(uds::UdsRejectReason::BadRequest), message));
         }

@@ -1,32 +1,32 @@
-//! Why an object is refused: a word for metrics, and a text that its author reads at `kubectl apply`.
+//! Admission rejections: a reason code for metrics and a message shown by `kubectl apply`.
 
 use std::fmt;
 
 use nova_proto::uds::{self, MAX_FILE_NAME_LEN};
 
-/// Why an object is refused. Label of a metric, so the set is closed.
+/// The reason an object is rejected. This is a closed set because it is a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RejectReason {
-    /// No node would deliver to this socket.
+    /// No node would accept the socket request.
     Socket(uds::UdsRejectReason),
-    /// The volume would belong to no group, so the app could not use it.
+    /// The pod has no `fsGroup`, so the app could not use the volume.
     NoFsGroup,
-    /// The volume has options that the driver does not know.
+    /// The volume has options that the driver does not support.
     VolumeOptions,
-    /// A container mounts a part of the volume, which is no place for a socket.
+    /// A container mounts a sub-path of the volume, which cannot hold the socket.
     SubPath,
-    /// The policy is for something else than a service of its namespace.
+    /// The policy does not target a service in its namespace.
     BadTarget,
 }
 
 impl RejectReason {
-    /// All of them: each is counted from zero.
+    /// Returns every reason, so that counters can start at zero.
     pub fn all() -> impl Iterator<Item = Self> {
         let local = [Self::NoFsGroup, Self::VolumeOptions, Self::SubPath, Self::BadTarget];
         uds::UdsRejectReason::ALL.into_iter().map(Self::Socket).chain(local)
     }
 
-    /// The reason as a word.
+    /// Returns the metric label value.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -39,41 +39,46 @@ impl RejectReason {
     }
 }
 
-/// Why an object is refused, and what to write instead.
+/// The reason an object is rejected, with a remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
-    /// For metrics.
+    /// Reason code for metrics.
     pub reason: RejectReason,
-    /// For the author of the object.
+    /// Message for the object's author.
     pub message: String,
 }
 
 impl Rejection {
-    /// A refusal with this text.
+    /// Creates a rejection with the given message.
     pub fn new(reason: RejectReason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
     }
 
-    /// What is wrong with `request`, the value of `key`, on a node whose driver is called `driver`.
+    /// Describes an invalid socket `request` found in `key`. `driver` is the CSI driver name to
+    /// suggest.
     #[must_use]
     pub fn for_request(key: &str, request: &str, reason: uds::UdsRejectReason, driver: &str) -> Self {
         let (volume, file) = request.split_once('/').unwrap_or((request, ""));
         let remedy = format!("declare it as csi: {{driver: {driver}}}, and set spec.securityContext.fsGroup");
         let problem = match reason {
-            uds::UdsRejectReason::BadRequest => "write <volume>/<file>, such as uds/app.sock".to_owned(),
-            uds::UdsRejectReason::BadFile => format!(
-                "{file:?} cannot be the socket of an app; write a name such as app.sock, without mesh. in front"
-            ),
+            uds::UdsRejectReason::BadRequest => "expected <volume>/<file>, such as uds/app.sock".to_owned(),
+            uds::UdsRejectReason::BadFile => {
+                format!("{file:?} is not a valid socket name; use a name such as app.sock, without the mesh. prefix")
+            }
             uds::UdsRejectReason::PathTooLong => {
-                format!("the file's name has {} bytes, and may have {MAX_FILE_NAME_LEN}; choose a shorter one", file.len())
+                format!(
+                    "the file name has {} bytes, but the limit is {MAX_FILE_NAME_LEN}; choose a shorter one",
+                    file.len()
+                )
             }
             uds::UdsRejectReason::VolumeNotDeclared => format!("the pod has no volume {volume:?}; {remedy}"),
             uds::UdsRejectReason::NotCsi => {
                 format!(
-                    "volume {volume:?} is of another kind, such as emptyDir, where a link could lead anywhere; {remedy}"
+                    "volume {volume:?} is of another type, such as emptyDir, in which a symlink could point \
+                     anywhere; {remedy}"
                 )
             }
-            other => format!("not possible: {other}"),
+            other => format!("rejected: {other}"),
         };
         Self::new(RejectReason::Socket(reason), format!("{key} is {request:?}: {problem}"))
     }

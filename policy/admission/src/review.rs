@@ -1,39 +1,41 @@
-//! `AdmissionReview` of `admission.k8s.io/v1`: the API server's question, and our answer.
+//! Parses and evaluates `admission.k8s.io/v1` `AdmissionReview` requests.
 
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use crate::pod::{Pod, ClusterConfig};
+use crate::pod::{ClusterConfig, Pod};
 use crate::policy::{self, EndpointPolicy};
 use crate::refusal::Rejection;
 
-/// The version that is spoken here.
+/// The supported `AdmissionReview` version.
 pub const API_VERSION: &str = "admission.k8s.io/v1";
 
-/// The most JSON values in a review. Three bytes such as `{},` can parse into a hundred, so the size of the body does not
-/// bound memory. A pod with a thousand environment variables has about ten thousand values.
+/// Maximum number of JSON values in a review. Three bytes such as `{},` can parse into a hundred,
+/// so the size of the body does not bound memory. A pod with a thousand environment variables has
+/// about ten thousand values.
 const MAX_VALUES: usize = 100_000;
-/// The longest JSON string in a review, in bytes. Kubernetes limits all annotations of an object to 256 KiB.
+/// Maximum length of a JSON string in bytes. Kubernetes limits all annotations of an object to 256
+/// KiB.
 const MAX_STRING_LEN: usize = 1 << 20;
-/// The longest text that is logged or sent back, in bytes.
+/// Maximum length in bytes of a text that is logged or sent back.
 const MAX_TEXT_LEN: usize = 1024;
 
-/// What can be judged.
+/// The kinds of object that the webhook validates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ObjectKind {
-    /// A pod.
+    /// A core `Pod`.
     Pod,
-    /// A policy for the pods of a service.
+    /// An `EndpointPolicy`.
     Policy,
 }
 
 impl ObjectKind {
-    /// All of them.
+    /// Every kind, for initializing metrics.
     pub const ALL: [Self; 2] = [Self::Pod, Self::Policy];
 
-    /// As Kubernetes calls it.
+    /// Returns the Kubernetes kind name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -43,33 +45,33 @@ impl ObjectKind {
     }
 }
 
-/// Why a question gets no answer. The API server then does what `failurePolicy` says.
+/// An error that prevents a verdict. The API server then applies `failurePolicy`.
 #[derive(Debug, Error)]
 pub enum ReviewError {
-    /// It cannot be read.
-    #[error("this is no AdmissionReview: {0}")]
+    /// The body is not a valid `AdmissionReview`.
+    #[error("invalid AdmissionReview: {0}")]
     Malformed(#[from] serde_json::Error),
     /// Parsing it would take too much memory.
     #[error("the review has over {MAX_VALUES} values or a string over {MAX_STRING_LEN} bytes; make the object smaller")]
     TooLarge,
-    /// It is of another version.
+    /// The review has an unsupported API version.
     #[error(
-        "AdmissionReview of {0:?} is not spoken here; write admissionReviewVersions: [v1] into the webhook's configuration"
+        "unsupported AdmissionReview version {0:?}; set admissionReviewVersions: [v1] in the webhook configuration"
     )]
     UnsupportedVersion(String),
-    /// It is about something else.
-    #[error("{0} is not judged here; name only pods and endpointpolicies in the webhook's rules")]
+    /// The object is of an unsupported kind.
+    #[error("{0} is not supported; list only pods and endpointpolicies in the webhook's rules")]
     UnsupportedKind(String),
 }
 
-/// An answer.
+/// The result of a review.
 #[derive(Debug)]
 pub struct Verdict {
-    /// What was judged.
+    /// Kind of the reviewed object.
     pub kind: ObjectKind,
-    /// `<namespace>/<name>` of the object, as far as it has a name yet.
+    /// `<namespace>/<name>` of the object. The name is empty if it has not been generated yet.
     pub object: String,
-    /// Why it must not be made.
+    /// The rejection, or `None` if the object is allowed.
     pub rejection: Option<Rejection>,
     uid: String,
 }
@@ -89,7 +91,7 @@ struct AdmissionRequest<T> {
     namespace: String,
     #[serde(default)]
     name: String,
-    /// None when it is deleted.
+    /// `None` for a delete request.
     object: Option<T>,
 }
 
@@ -100,13 +102,13 @@ struct GroupKind {
     kind: String,
 }
 
-/// Judges the object of a review.
+/// Validates the object in an `AdmissionReview` request body.
 ///
 /// # Errors
-/// When it is no review that is to be answered here.
+/// Fails if the body is malformed or too large, or has an unsupported version or kind.
 pub fn evaluate(cluster: &ClusterConfig, body: &[u8]) -> Result<Verdict, ReviewError> {
     check_size(body)?;
-    // What kind the object is may stand behind it, so the text is read twice.
+    // The kind may appear after the object, so the body is parsed twice.
     let Review::<IgnoredAny> { api_version, request } = serde_json::from_slice(body)?;
     if api_version != API_VERSION {
         return Err(ReviewError::UnsupportedVersion(api_version));
@@ -127,16 +129,17 @@ pub fn evaluate(cluster: &ClusterConfig, body: &[u8]) -> Result<Verdict, ReviewE
     Ok(Verdict { kind, object, rejection, uid: shorten(&request.uid) })
 }
 
-/// Removes the middle of a text that quotes too much of a request. The remedy at its end remains.
+/// Elides the middle of a long text, keeping the remedy at its end.
 pub(crate) fn shorten(text: &str) -> String {
     if text.len() <= MAX_TEXT_LEN {
         return text.to_owned();
     }
-    let (head, tail) = (text.floor_char_boundary(MAX_TEXT_LEN / 2), text.ceil_char_boundary(text.len() - MAX_TEXT_LEN / 2));
+    let (head, tail) =
+        (text.floor_char_boundary(MAX_TEXT_LEN / 2), text.ceil_char_boundary(text.len() - MAX_TEXT_LEN / 2));
     format!("{}...{}", &text[..head], &text[tail..])
 }
 
-/// Enforces [`MAX_VALUES`] and [`MAX_STRING`] for all fields at once, before the parser allocates anything.
+/// Enforces [`MAX_VALUES`] and [`MAX_STRING_LEN`] for all fields at once, before the parser allocates anything.
 fn check_size(body: &[u8]) -> Result<(), ReviewError> {
     let (mut values, mut string_start) = (0, None);
     let mut bytes = body.iter().enumerate();
@@ -161,7 +164,7 @@ fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, ReviewErr
 }
 
 impl Verdict {
-    /// As the API server reads it.
+    /// Returns the `AdmissionReview` response.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut response = json!({"uid": self.uid, "allowed": self.rejection.is_none()});

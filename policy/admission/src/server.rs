@@ -1,7 +1,7 @@
-//! The webhook: HTTP/1.1 over TLS, which is what API servers speak to webhooks.
+//! The webhook server. It uses HTTP/1.1 over TLS, as API servers do for webhooks.
 //!
-//! Anybody in the cluster can connect, so connections, bytes and times are bounded. Who asks learns nothing but what is wrong with an object
-//! that it sent itself.
+//! Any client in the cluster can connect, so connections, sizes and durations are bounded. Review
+//! responses reveal nothing beyond the errors in the client's own object.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,39 +31,40 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::certificate::CertificateResolver;
-use crate::places::{LastActive, ConnectionSet};
+use crate::places::{ConnectionSet, LastActive};
 use crate::pod::ClusterConfig;
 use crate::refusal::RejectReason;
-use crate::review::{self, Verdict, ObjectKind};
+use crate::review::{self, ObjectKind, Verdict};
 
-/// Where reviews go.
+/// Request path for reviews.
 pub const PATH: &str = "/validate";
-/// The outcome that is no reason.
+/// Outcome label of admitted objects.
 const ALLOWED: &str = "allowed";
-/// Longest review, in bytes: an object and what it was before, of at most 3 MiB each, and what is around them.
+/// Maximum review size in bytes: the new and old object at up to 3 MiB each, plus the envelope.
 const MAX_REVIEW_SIZE: usize = 7 << 20;
-/// Most reviews that are read at a time, apart from short ones.
+/// Maximum number of large reviews read concurrently.
 const MAX_LARGE_REVIEWS: usize = 4;
-/// Longest review that needs no turn, in bytes: there is room for one on each connection. Most are shorter, and so wait for nobody who is slow.
+/// Reviews up to this many bytes need no permit, since every connection can afford one. Most are
+/// this small, so slow clients cannot delay them.
 const SMALL_REVIEW_SIZE: u64 = 64 << 10;
 /// The read buffer of a connection and so the longest request head, in bytes. hyper's default is about 400 KiB.
 const READ_BUFFER_SIZE: usize = 32 << 10;
-/// Longest time for a handshake, and for a whole review: the API server waits no longer.
+/// Time allowed for a TLS handshake and for a whole review. The API server does not wait longer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time between two requests of a connection.
+/// Maximum time between requests on a connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// What answers requests.
+/// The webhook's request handler.
 pub struct Webhook {
     cluster: ClusterConfig,
     decisions: Mutex<BTreeMap<(ObjectKind, &'static str), u64>>,
     large_review_permits: Semaphore,
 }
 
-/// TLS with this certificate, also after it has changed.
+/// Builds a TLS acceptor that always uses the current certificate.
 ///
 /// # Errors
-/// When the library for TLS is not what this was built for.
+/// Fails if the crypto provider does not support the default TLS versions.
 pub fn acceptor(certificate: Arc<CertificateResolver>) -> Result<TlsAcceptor, rustls::Error> {
     let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()?
@@ -73,10 +74,7 @@ pub fn acceptor(certificate: Arc<CertificateResolver>) -> Result<TlsAcceptor, ru
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Listens on `address`.
-///
-/// # Errors
-/// Those of the kernel.
+/// Binds `address`, falling back from `[::]` to `0.0.0.0` on hosts without IPv6.
 pub async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     match TcpListener::bind(address).await {
         Err(error) => TcpListener::bind(ipv4_fallback(address, &error).ok_or(error)?).await,
@@ -84,13 +82,13 @@ pub async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     }
 }
 
-/// All addresses of a node that has no IPv6, if `address` was to be all and could not be had for that reason.
+/// Returns the IPv4 wildcard address if binding the IPv6 wildcard failed with `EAFNOSUPPORT`.
 fn ipv4_fallback(address: SocketAddr, error: &io::Error) -> Option<SocketAddr> {
     let applies = address.ip() == Ipv6Addr::UNSPECIFIED && Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT);
     applies.then(|| (Ipv4Addr::UNSPECIFIED, address.port()).into())
 }
 
-/// Serves until `ending`, and lets requests that have come be answered.
+/// Serves connections until `shutdown` resolves, then drains in-flight requests.
 pub async fn serve(listener: TcpListener, tls: TlsAcceptor, webhook: Arc<Webhook>, shutdown: impl Future<Output = ()>) {
     let (drain_tx, drain_rx) = watch::channel(());
     let mut accept_loop = AcceptPressure::default().accept_loop();
@@ -100,14 +98,14 @@ pub async fn serve(listener: TcpListener, tls: TlsAcceptor, webhook: Arc<Webhook
         tokio::select! {
             () = shutdown.as_mut() => break,
             () = connections.make_room() => {}
-            (stream, _) = accept_loop.next("the webhook's port", || listener.accept()), if connections.has_capacity() => {
+            (stream, _) = accept_loop.next("the webhook port", || listener.accept()), if connections.has_capacity() => {
                 connections.spawn(|last_active| serve_connection(stream, tls.clone(), Arc::clone(&webhook), drain_rx.clone(), last_active));
             }
         }
     }
     drop((listener, drain_tx));
     if timeout(REQUEST_TIMEOUT, connections.join_all()).await.is_err() {
-        tracing::warn!("some callers took too long; their connections are cut");
+        tracing::warn!("drain timed out; closing the remaining connections");
     }
 }
 
@@ -121,7 +119,7 @@ async fn serve_connection(
     let stream = match timeout(REQUEST_TIMEOUT, tls.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            tracing::info!(%error, "no handshake; if this was the API server, correct caBundle in the webhook's configuration");
+            tracing::info!(%error, "TLS handshake failed; if the client was the API server, check caBundle in the webhook configuration");
             return;
         }
         Err(_) => return,
@@ -139,24 +137,28 @@ async fn serve_connection(
     let mut conn = pin!(conn);
     let result = tokio::select! {
         result = conn.as_mut() => result,
-        // Its other end is dropped when the program has to end.
+        // The sender is dropped at shutdown.
         _ = drain_rx.changed() => {
             conn.as_mut().graceful_shutdown();
             conn.await
         }
     };
     if let Err(error) = result {
-        tracing::debug!(%error, "a connection broke off");
+        tracing::debug!(%error, "connection error");
     }
 }
 
 impl Webhook {
-    /// Judges by what this site calls things.
+    /// Creates a webhook that validates against `cluster`.
     #[must_use]
     pub fn new(cluster: ClusterConfig) -> Self {
         let outcomes = || RejectReason::all().map(RejectReason::as_str).chain([ALLOWED]);
         let zeros = ObjectKind::ALL.into_iter().flat_map(|kind| outcomes().map(move |outcome| ((kind, outcome), 0)));
-        Self { cluster, decisions: Mutex::new(zeros.collect()), large_review_permits: Semaphore::new(MAX_LARGE_REVIEWS) }
+        Self {
+            cluster,
+            decisions: Mutex::new(zeros.collect()),
+            large_review_permits: Semaphore::new(MAX_LARGE_REVIEWS),
+        }
     }
 
     async fn handle(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
@@ -182,7 +184,7 @@ impl Webhook {
         let verdict = match evaluation.await {
             Ok(Ok(verdict)) => verdict,
             Ok(Err(problem)) => {
-                tracing::warn!(?problem, "a review is not answered");
+                tracing::warn!(?problem, "failed to evaluate a review");
                 return text(StatusCode::BAD_REQUEST, problem);
             }
             Err(_) => return text(StatusCode::REQUEST_TIMEOUT, "the review took too long"),
@@ -196,7 +198,7 @@ impl Webhook {
     fn record(&self, Verdict { kind, object, rejection, .. }: &Verdict) {
         let outcome = rejection.as_ref().map_or(ALLOWED, |rejection| rejection.reason.as_str());
         if rejection.is_some() {
-            tracing::info!(kind = kind.as_str(), ?object, reason = outcome, "refused");
+            tracing::info!(kind = kind.as_str(), ?object, reason = outcome, "rejected");
         }
         *self.decisions.lock().unwrap_or_else(PoisonError::into_inner).entry((*kind, outcome)).or_default() += 1;
     }
@@ -205,7 +207,12 @@ impl Webhook {
         let mut snapshot = MetricsSnapshot::default();
         for ((kind, outcome), count) in &*self.decisions.lock().unwrap_or_else(PoisonError::into_inner) {
             let labels: [(&str, &dyn std::fmt::Display); 2] = [("kind", &kind.as_str()), ("outcome", outcome)];
-            snapshot.counter("nova_admission_decisions_total", "Objects that were judged.", &labels, *count);
+            snapshot.counter(
+                "nova_admission_decisions_total",
+                "Admission decisions by kind and outcome.",
+                &labels,
+                *count,
+            );
         }
         snapshot
     }
@@ -224,10 +231,10 @@ mod tests {
     #[test]
     fn falls_back_to_ipv4_wildcard() {
         let fallback = |address: &str, error: Errno| {
-            ipv4_fallback(address.parse().expect("an address"), &error.into()).map(|address| address.to_string())
+            ipv4_fallback(address.parse().unwrap(), &error.into()).map(|address| address.to_string())
         };
         assert_eq!(fallback("[::]:8443", Errno::AFNOSUPPORT).as_deref(), Some("0.0.0.0:8443"));
-        assert_eq!(fallback("[::1]:8443", Errno::AFNOSUPPORT), None, "somebody meant this address");
-        assert_eq!(fallback("[::]:8443", Errno::ADDRINUSE), None, "another program has the port");
+        assert_eq!(fallback("[::1]:8443", Errno::AFNOSUPPORT), None, "a specific address has no fallback");
+        assert_eq!(fallback("[::]:8443", Errno::ADDRINUSE), None, "other errors have no fallback");
     }
 }

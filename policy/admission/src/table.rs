@@ -1,4 +1,4 @@
-//! Which policy counts for each service of a cluster.
+//! Selects the effective policy for each service in a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::policy::{EndpointPolicy, KIND};
 
-/// The policies that count, by `<namespace>/<service>`. As JSON it is what whoever places pods reads:
+/// The effective policies by `<namespace>/<service>`. The component that places pods reads its JSON
+/// form:
 ///
 /// ```json
 /// {"shop/orders": {"name": "orders-socket", "uds_socket": "uds/app.sock"}}
@@ -18,17 +19,17 @@ use crate::policy::{EndpointPolicy, KIND};
 #[serde(transparent)]
 pub struct PolicyTable(pub BTreeMap<String, EffectivePolicy>);
 
-/// A policy that counts, with the names that `socket_policies` of a node's placements have.
+/// An effective policy. The field names match `socket_policies` in a node's placements.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EffectivePolicy {
-    /// Its name.
+    /// Name of the `EndpointPolicy`.
     pub name: String,
-    /// `<volume>/<file>` for each pod of the service that does not say otherwise itself.
+    /// `<volume>/<file>` for every pod of the service that does not override it.
     pub uds_socket: String,
 }
 
 impl PolicyTable {
-    /// Chooses among all policies of a cluster. Also says which do not count, and why.
+    /// Selects among all of a cluster's policies. Also returns a warning for each ignored policy.
     pub fn new<'a>(policies: impl IntoIterator<Item = &'a EndpointPolicy>) -> (Self, BTreeSet<String>) {
         let mut by_service = BTreeMap::<String, BTreeMap<&str, &str>>::new();
         let mut warnings = BTreeSet::new();
@@ -39,9 +40,9 @@ impl PolicyTable {
                     let service = format!("{namespace}/{}", delivery.service);
                     by_service.entry(service).or_default().insert(name, delivery.socket);
                 }
-                // It was made while the webhook was down.
+                // The policy was created while the webhook was down.
                 Err(rejection) => {
-                    warnings.insert(format!("{KIND} {namespace}/{name} does not count: {rejection}"));
+                    warnings.insert(format!("{KIND} {namespace}/{name} is ignored: {rejection}"));
                 }
             }
         }
@@ -54,7 +55,7 @@ impl PolicyTable {
             };
             for other in candidates.keys().filter(|name| **name != chosen) {
                 warnings.insert(format!(
-                    "{KIND} {other} does not count: {chosen} is for service {service} too; keep one of them"
+                    "{KIND} {other} is ignored: {chosen} also targets service {service}; remove one of them"
                 ));
             }
             table.insert(service, EffectivePolicy { name: chosen.to_owned(), uds_socket: socket.to_owned() });
@@ -62,10 +63,7 @@ impl PolicyTable {
         (Self(table), warnings)
     }
 
-    /// Puts the table in the place of a file, so that whoever reads it sees the old or the new one.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Atomically replaces the file at `path` with the table as JSON.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let temp_path = path.with_extension("new");
         let mut text = serde_json::to_vec(self)?;

@@ -1,12 +1,13 @@
-//! Follows the policies of a cluster: a list, and then its changes for as long as the API server tells them.
+//! Tracks a cluster's policies with the Kubernetes list-and-watch protocol.
 //!
 //! ```text
-//! list --> watch --ended as agreed--> watch --> ...
-//!   ^        '--anything else--> pause --.
-//!   '------------------------------------'
+//! list --> watch --server timeout--> watch --> ...
+//!   ^        '--any error--> backoff --.
+//!   '----------------------------------'
 //! ```
 //!
-//! While the API server cannot be asked, what it said last counts. A cluster that does not know the resource has no policies.
+//! While the API server is unreachable, the last known policies stay in effect. A cluster without
+//! the CRD has no policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -23,44 +24,43 @@ use crate::meta::Metadata;
 use crate::policy::{EndpointPolicy, GROUP, KIND, PLURAL, VERSION};
 use crate::table::PolicyTable;
 
-/// Pause before the API server is asked again, at first and at most.
+/// Minimum and maximum delay between watch attempts.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// Why policies are not followed at the moment.
+/// An error that interrupts the watch.
 #[derive(Debug, Error)]
 enum WatchError {
     #[error(transparent)]
     Api(#[from] ApiError),
-    #[error(
-        "the cluster does not know EndpointPolicy, so no service has one; apply the resource's definition if some should"
-    )]
+    #[error("the EndpointPolicy CRD is not installed, so no service has a policy; apply the CRD to use policies")]
     NoResource,
-    #[error("the API server's answer cannot be read: {0}")]
+    #[error("invalid response from the API server: {0}")]
     Malformed(#[from] serde_json::Error),
-    #[error("the API server has ended the watch: {0}")]
+    #[error("the API server ended the watch: {0}")]
     Ended(String),
-    #[error("what counts cannot be published: {0}")]
+    #[error("failed to publish the policy table: {0}")]
     Publish(io::Error),
 }
 
 /// Namespace and name of a policy.
 type Key = (String, String);
 
-/// Follows the policies of one cluster.
+/// Watches the policies of one cluster.
 pub struct PolicyWatcher<P> {
     api: ApiClient,
     publish: P,
-    /// By namespace and name; or why one cannot be read.
+    /// Each policy, or its parse error.
     policies: BTreeMap<Key, Result<EndpointPolicy, String>>,
-    /// What the API server has told us; none: ask for all of it.
+    /// The last resource version seen, or `None` if a new list is needed.
     version: Option<String>,
     published: Option<PolicyTable>,
-    /// What was logged, so that it is logged once.
+    /// Warnings already logged, to avoid repeating them.
     warnings: BTreeSet<String>,
     last_error: Option<String>,
 }
 
-/// Objects are read one by one, so that what somebody has written into one policy hides no other.
+/// A list response. Items are parsed individually, so that one malformed policy cannot hide the
+/// others.
 #[derive(Deserialize)]
 struct List {
     metadata: Metadata,
@@ -75,7 +75,8 @@ struct Event {
 }
 
 impl<P: FnMut(&PolicyTable) -> io::Result<()>> PolicyWatcher<P> {
-    /// `publish` gets what counts: once at the beginning, and then whenever it has changed. If it fails it is called again.
+    /// Creates a watcher that calls `publish` with the initial table and after every change. A
+    /// failed call is retried.
     pub fn new(api: ApiClient, publish: P) -> Self {
         Self {
             api,
@@ -88,7 +89,7 @@ impl<P: FnMut(&PolicyTable) -> io::Result<()>> PolicyWatcher<P> {
         }
     }
 
-    /// Follows for ever.
+    /// Runs the watch loop forever.
     pub async fn run(mut self) -> Infallible {
         let mut backoff = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
         loop {
@@ -104,7 +105,7 @@ impl<P: FnMut(&PolicyTable) -> io::Result<()>> PolicyWatcher<P> {
         }
     }
 
-    /// One watch, after a list if that is needed.
+    /// Runs one watch, preceded by a list if necessary.
     async fn watch_once(&mut self) -> Result<(), WatchError> {
         if self.version.is_none() {
             self.list().await?;
@@ -114,7 +115,7 @@ impl<P: FnMut(&PolicyTable) -> io::Result<()>> PolicyWatcher<P> {
             format!("watch=1&allowWatchBookmarks=true&timeoutSeconds={WATCH_SECONDS}&resourceVersion={version}");
         let mut events = self.api.get(&format!("{}?{query}", resource_path())).await?;
         if self.last_error.take().is_some() {
-            tracing::info!("{KIND} objects are followed again");
+            tracing::info!("resumed watching {KIND} objects");
         }
         while let Some(line) = events.next_line().await? {
             self.apply_event(serde_json::from_slice(&line)?)?;
@@ -173,15 +174,15 @@ fn key(object: &Value) -> Key {
     (metadata_field(object, "namespace"), metadata_field(object, "name"))
 }
 
-/// What the metadata of an object says.
+/// Returns a string field of an object's metadata.
 fn metadata_field(object: &Value, field: &str) -> String {
     object["metadata"][field].as_str().unwrap_or_default().to_owned()
 }
 
-/// A policy, or what to tell of one that is not written as policies are.
+/// Parses a policy, or returns the warning to log for it.
 fn parse_policy(object: &Value) -> Result<EndpointPolicy, String> {
     EndpointPolicy::deserialize(object).map_err(|error| {
         let (namespace, name) = key(object);
-        format!("{KIND} {namespace}/{name} does not count, since it cannot be read: {error}; correct or delete it")
+        format!("{KIND} {namespace}/{name} is ignored because it is malformed: {error}; correct or delete it")
     })
 }

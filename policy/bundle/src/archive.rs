@@ -1,4 +1,4 @@
-//! Reads and writes the gzip tar of a bundle, with limits against bombs.
+//! Reads and writes a bundle's gzipped tar archive, with limits against decompression bombs.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -10,10 +10,10 @@ use tar::EntryType;
 
 use super::{BundleError, MAX_COMPRESSED, MAX_ENTRIES, MAX_UNPACKED};
 
-/// Longest name of an entry.
+/// Maximum length of an entry name, in bytes.
 const MAX_NAME_LEN: usize = 512;
 
-/// Unpacks a bundle into name and bytes. Names are relative, without `./` in front.
+/// Unpacks a bundle into a map from name to contents. Names are relative, with no leading `./`.
 pub(super) fn unpack(bundle: &[u8]) -> Result<BTreeMap<String, Vec<u8>>, BundleError> {
     let tar = gunzip(bundle)?;
     let mut archive = tar::Archive::new(&tar[..]);
@@ -36,7 +36,7 @@ pub(super) fn unpack(bundle: &[u8]) -> Result<BTreeMap<String, Vec<u8>>, BundleE
         let mut content = Vec::new();
         entry.read_to_end(&mut content).map_err(archive_error)?;
         if u64::try_from(content.len()).ok() != Some(entry.size()) {
-            return Err(BundleError::Archive(format!("{name:?} is cut short")));
+            return Err(BundleError::Archive(format!("{name:?} is truncated")));
         }
         if files.insert(name.clone(), content).is_some() {
             return Err(BundleError::DuplicateEntry(name));
@@ -45,7 +45,7 @@ pub(super) fn unpack(bundle: &[u8]) -> Result<BTreeMap<String, Vec<u8>>, BundleE
     Ok(files)
 }
 
-/// Packs files into a bundle. The same files give the same bytes.
+/// Packs files into a bundle. The output is deterministic.
 pub(super) fn pack(files: &BTreeMap<String, Vec<u8>>) -> std::io::Result<Vec<u8>> {
     let mut builder = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, content) in files {
@@ -74,7 +74,7 @@ fn gunzip(bundle: &[u8]) -> Result<Vec<u8>, BundleError> {
         return Err(BundleError::TooLarge("64 MiB unpacked"));
     }
     if !decoder.into_inner().is_empty() {
-        return Err(BundleError::Archive("something behind the gzip stream".to_owned()));
+        return Err(BundleError::Archive("trailing data after the gzip stream".to_owned()));
     }
     Ok(tar)
 }
@@ -108,13 +108,13 @@ mod tests {
         header.set_cksum();
         let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
         for _ in 0..=usize::from(duplicate) {
-            gzip.write_all(header.as_bytes()).expect("memory");
+            gzip.write_all(header.as_bytes()).unwrap();
             let mut block = [0; 512];
             block[0] = b'x';
-            gzip.write_all(&block).expect("memory");
+            gzip.write_all(&block).unwrap();
         }
-        gzip.write_all(&[0; 1024]).expect("memory");
-        gzip.finish().expect("memory")
+        gzip.write_all(&[0; 1024]).unwrap();
+        gzip.finish().unwrap()
     }
 
     #[test]
@@ -136,9 +136,9 @@ mod tests {
         let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
         let block = vec![0; 1 << 20];
         for _ in 0..65 {
-            gzip.write_all(&block).expect("memory");
+            gzip.write_all(&block).unwrap();
         }
-        let bomb = gzip.finish().expect("memory");
+        let bomb = gzip.finish().unwrap();
         assert!(bomb.len() < 1 << 20);
         assert_eq!(unpack(&bomb), Err(BundleError::TooLarge("64 MiB unpacked")));
         assert_eq!(unpack(&vec![0; MAX_COMPRESSED + 1]), Err(BundleError::TooLarge("16 MiB compressed")));
@@ -154,8 +154,8 @@ mod tests {
     #[test]
     fn round_trips_deterministically() {
         let files = BTreeMap::from([("a/b".to_owned(), b"x".to_vec()), (".c".to_owned(), Vec::new())]);
-        let packed = pack(&files).expect("memory");
-        assert_eq!(packed, pack(&files).expect("memory"));
+        let packed = pack(&files).unwrap();
+        assert_eq!(packed, pack(&files).unwrap());
         assert_eq!(unpack(&packed), Ok(files));
     }
 }

@@ -1,62 +1,65 @@
-//! JSON as OPA hashes it: members sorted by UTF-8 bytes, no white space, number text kept, Go's string escapes.
+//! Canonical JSON as OPA hashes it: members sorted by UTF-8 bytes, no whitespace, numbers kept
+//! verbatim, and Go's string escapes.
 //!
-//! `serde_json` would change `1.0` and `1e3` and print U+2028 as it is, so hashes would differ. The parser is strict:
-//! one document, no duplicate members, bounded depth. What is evaluated later is the canonical text that was hashed.
+//! `serde_json` would reformat `1.0` and `1e3` and leave U+2028 unescaped, producing different
+//! hashes. The parser is strict: it accepts a single document with no duplicate members and bounded
+//! depth. Evaluation later uses the same canonical text that was hashed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use thiserror::Error;
 
-/// Deepest nesting accepted.
+/// Maximum nesting depth.
 pub const MAX_DEPTH: usize = 64;
 
-/// A JSON document with its numbers as they were written.
+/// A JSON value that preserves the source text of its numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Json {
     /// `null`
     Null,
     /// `true` or `false`
     Bool(bool),
-    /// The number's text.
+    /// A number, exactly as written.
     Number(String),
-    /// A string.
+    /// A string, with escapes decoded.
     String(String),
-    /// An array.
+    /// An array, in source order.
     Array(Vec<Json>),
-    /// An object; the order is the canonical one.
+    /// An object, with members in canonical order.
     Object(BTreeMap<String, Json>),
 }
 
-/// Why a text is not one strict JSON document.
+/// An error parsing a strict JSON document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("{message} at byte {offset}")]
 pub struct JsonError {
-    /// What is wrong.
+    /// A description of the error.
     pub message: &'static str,
-    /// Where.
+    /// The byte offset of the error.
     pub offset: usize,
 }
 
 impl Json {
-    /// Parses one document; a byte order mark in front is dropped, as OPA does.
+    /// Parses a single document. Like OPA, it skips a leading byte order mark.
     ///
     /// # Errors
-    /// When the text is not exactly one JSON document, repeats a member, or nests too deeply.
+    /// Fails on invalid JSON, trailing data, duplicate members, or nesting deeper than
+    /// [`MAX_DEPTH`].
     pub fn parse(bytes: &[u8]) -> Result<Self, JsonError> {
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-        let text =
-            std::str::from_utf8(bytes).map_err(|error| JsonError { message: "not UTF-8", offset: error.valid_up_to() })?;
+        let text = std::str::from_utf8(bytes)
+            .map_err(|error| JsonError { message: "invalid UTF-8", offset: error.valid_up_to() })?;
         let mut parser = Parser { text, offset: 0 };
         let value = parser.value(0)?;
         parser.skip_whitespace();
         if parser.offset != text.len() {
-            return Err(parser.error("something behind the document"));
+            return Err(parser.error("trailing data"));
         }
         Ok(value)
     }
 
-    /// The canonical text.
+    /// Serializes the value in canonical form.
     #[must_use]
     pub fn to_canonical(&self) -> String {
         let mut out = String::new();
@@ -64,7 +67,7 @@ impl Json {
         out
     }
 
-    /// A text without its quotes; anything else in canonical form.
+    /// Returns a string's contents without quotes, or the canonical form of any other value.
     #[must_use]
     pub fn to_plain(&self) -> String {
         match self {
@@ -105,7 +108,7 @@ impl Json {
     }
 }
 
-/// Go's `encoding/json` without HTML escaping.
+/// Escapes a string like Go's `encoding/json` with HTML escaping disabled.
 fn write_string(text: &str, out: &mut String) {
     out.push('"');
     for char in text.chars() {
@@ -155,7 +158,7 @@ impl Parser<'_> {
 
     fn value(&mut self, depth: usize) -> Result<Json, JsonError> {
         if depth > MAX_DEPTH {
-            return Err(self.error("too deep"));
+            return Err(self.error("nesting too deep"));
         }
         self.skip_whitespace();
         match self.peek() {
@@ -175,7 +178,7 @@ impl Parser<'_> {
                 return Ok(value);
             }
         }
-        Err(self.error("not a JSON value"))
+        Err(self.error("expected a JSON value"))
     }
 
     fn object(&mut self, depth: usize) -> Result<Json, JsonError> {
@@ -188,23 +191,23 @@ impl Parser<'_> {
         loop {
             self.skip_whitespace();
             if self.peek() != Some(b'"') {
-                return Err(self.error("not a member name"));
+                return Err(self.error("expected a member name"));
             }
             let name = self.string()?;
             self.skip_whitespace();
             if !self.eat(b':') {
-                return Err(self.error("no ':'"));
+                return Err(self.error("expected ':'"));
             }
             let value = self.value(depth + 1)?;
             if members.insert(name, value).is_some() {
-                return Err(self.error("a member twice"));
+                return Err(self.error("duplicate member"));
             }
             self.skip_whitespace();
             if self.eat(b'}') {
                 return Ok(Json::Object(members));
             }
             if !self.eat(b',') {
-                return Err(self.error("no ',' or '}'"));
+                return Err(self.error("expected ',' or '}'"));
             }
         }
     }
@@ -223,7 +226,7 @@ impl Parser<'_> {
                 return Ok(Json::Array(items));
             }
             if !self.eat(b',') {
-                return Err(self.error("no ',' or ']'"));
+                return Err(self.error("expected ',' or ']'"));
             }
         }
     }
@@ -252,7 +255,7 @@ impl Parser<'_> {
         while matches!(self.peek(), Some(b'0'..=b'9')) {
             self.offset += 1;
         }
-        if self.offset == start { Err(self.error("not a digit")) } else { Ok(()) }
+        if self.offset == start { Err(self.error("expected a digit")) } else { Ok(()) }
     }
 
     fn string(&mut self) -> Result<String, JsonError> {
@@ -260,7 +263,7 @@ impl Parser<'_> {
         let mut out = String::new();
         loop {
             let rest = &self.text[self.offset..];
-            let char = rest.chars().next().ok_or_else(|| self.error("a string without end"))?;
+            let char = rest.chars().next().ok_or_else(|| self.error("unterminated string"))?;
             match char {
                 '"' => {
                     self.offset += 1;
@@ -271,7 +274,7 @@ impl Parser<'_> {
                     let escaped = self.escape()?;
                     out.push(escaped);
                 }
-                '\u{0}'..='\u{1f}' => return Err(self.error("a bare control character")),
+                '\u{0}'..='\u{1f}' => return Err(self.error("unescaped control character")),
                 _ => {
                     out.push(char);
                     self.offset += char.len_utf8();
@@ -281,7 +284,7 @@ impl Parser<'_> {
     }
 
     fn escape(&mut self) -> Result<char, JsonError> {
-        let byte = self.peek().ok_or_else(|| self.error("a string without end"))?;
+        let byte = self.peek().ok_or_else(|| self.error("unterminated string"))?;
         self.offset += 1;
         Ok(match byte {
             b'"' | b'\\' | b'/' => char::from(byte),
@@ -291,11 +294,11 @@ impl Parser<'_> {
             b'r' => '\r',
             b't' => '\t',
             b'u' => self.unicode()?,
-            _ => return Err(self.error("not an escape")),
+            _ => return Err(self.error("invalid escape sequence")),
         })
     }
 
-    /// A lone surrogate becomes U+FFFD, as in Go.
+    /// Parses a `\u` escape. A lone surrogate becomes U+FFFD, as in Go.
     fn unicode(&mut self) -> Result<char, JsonError> {
         let high = self.hex4()?;
         if !(0xd800..0xdc00).contains(&high) {
@@ -316,7 +319,7 @@ impl Parser<'_> {
     fn hex4(&mut self) -> Result<u32, JsonError> {
         let digits = self.text.as_bytes().get(self.offset..self.offset + 4).unwrap_or_default();
         if digits.len() != 4 || !digits.iter().all(u8::is_ascii_hexdigit) {
-            return Err(self.error("not four hex digits"));
+            return Err(self.error("expected four hex digits"));
         }
         let value = digits.iter().fold(0, |value, digit| value << 4 | char::from(*digit).to_digit(16).unwrap_or(0));
         self.offset += 4;
@@ -369,7 +372,7 @@ mod tests {
             if let Ok(json) = Json::parse(text.as_bytes()) {
                 let canonical = json.to_canonical();
                 prop_assert_eq!(Json::parse(canonical.as_bytes()), Ok(json));
-                // Not as a value, which has no number as large as 9e999.
+                // `IgnoredAny`, because `serde_json::Value` cannot represent numbers such as 9e999.
                 prop_assert!(serde_json::from_str::<serde::de::IgnoredAny>(&canonical).is_ok());
             }
         }

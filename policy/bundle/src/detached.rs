@@ -1,4 +1,5 @@
-//! Detached JWS: `<header>..<signature>` over a text that both sides have and neither reads from the other.
+//! Detached JWS signatures (RFC 7515, appendix F): `<header>..<signature>` over a payload that the
+//! signer and verifier each obtain independently.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -8,28 +9,28 @@ use thiserror::Error;
 
 use super::{BundleError, SigningKey, VerifyKeys};
 
-/// Why a detached signature cannot be made or looked at.
+/// An error creating or parsing a detached signature.
 #[derive(Debug, Error)]
 pub enum DetachedError {
-    /// Not of the form.
-    #[error("not a signature of this kind: {0}")]
+    /// The text is not a detached JWS of the expected type.
+    #[error("malformed signature: {0}")]
     Malformed(&'static str),
-    /// Nobody trusts the key.
-    #[error("key {0} is not in the file of keys")]
+    /// The key ID is not among the trusted keys.
+    #[error("key {0} is not in the keys file")]
     UnknownKey(String),
-    /// The key in the file cannot be used.
-    #[error("key {0} of the file of keys cannot be used")]
+    /// The trusted key could not be loaded.
+    #[error("key {0} in the keys file is unusable")]
     Key(String, #[source] BundleError),
-    /// The key is of another kind than it must be.
-    #[error("key {0} is neither ES256 nor EdDSA, or not of the kind that its signature names")]
+    /// The key's algorithm is unsupported or differs from the signature's `alg`.
+    #[error("key {0} is neither ES256 nor EdDSA, or does not match the signature's algorithm")]
     Algorithm(String),
-    /// The signature could not be made.
-    #[error("nothing could be signed with key {0}")]
+    /// The signing operation failed.
+    #[error("failed to sign with key {0}")]
     Sign(String),
 }
 
 impl DetachedError {
-    /// The code for programs.
+    /// Returns the stable, machine-readable error code.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -50,7 +51,7 @@ struct Header {
     typ: String,
 }
 
-/// A signature, and the key that it says it is of.
+/// A parsed, not yet verified signature and the trusted key that it names.
 pub struct DetachedSignature<'a> {
     pub key_id: String,
     pub algorithm: Algorithm,
@@ -59,13 +60,14 @@ pub struct DetachedSignature<'a> {
     signature: &'a str,
 }
 
-/// Signs `payload`. `kind` sets it apart from every other thing that the same key may sign.
+/// Signs `payload`. `kind` becomes the `typ` header, which separates this signature from other uses
+/// of the same key.
 pub fn sign(kind: &str, payload: &[u8], key: &SigningKey, key_id: &str) -> Result<String, DetachedError> {
     if !matches!(key.algorithm(), "ES256" | "EdDSA") {
         return Err(DetachedError::Algorithm(key_id.to_owned()));
     }
     let header = Header { alg: key.algorithm().to_owned(), kid: key_id.to_owned(), typ: kind.to_owned() };
-    // Three texts always have a JSON form.
+    // Serializing three strings cannot fail.
     let header = URL_SAFE_NO_PAD.encode(serde_json::to_vec(&header).unwrap_or_default());
     let signature = key.sign(signing_input(&header, payload).as_bytes());
     let signature = signature.ok_or_else(|| DetachedError::Sign(key_id.to_owned()))?;
@@ -73,12 +75,13 @@ pub fn sign(kind: &str, payload: &[u8], key: &SigningKey, key_id: &str) -> Resul
 }
 
 impl<'a> DetachedSignature<'a> {
-    /// Reads a signature of this kind, and finds its key.
+    /// Parses a signature of type `kind` and looks up its key.
     pub fn parse(kind: &str, text: &'a str, keys: &VerifyKeys) -> Result<Self, DetachedError> {
-        let (header, signature) = text.split_once("..").ok_or(DetachedError::Malformed("no detached JWS"))?;
-        let decoded = URL_SAFE_NO_PAD.decode(header).ok().and_then(|bytes| serde_json::from_slice::<Header>(&bytes).ok());
+        let (header, signature) = text.split_once("..").ok_or(DetachedError::Malformed("not a detached JWS"))?;
+        let decoded =
+            URL_SAFE_NO_PAD.decode(header).ok().and_then(|bytes| serde_json::from_slice::<Header>(&bytes).ok());
         let decoded = decoded.filter(|header| header.typ == kind);
-        let Header { alg, kid, .. } = decoded.ok_or(DetachedError::Malformed("the header is not one of ours"))?;
+        let Header { alg, kid, .. } = decoded.ok_or(DetachedError::Malformed("invalid header or wrong type"))?;
         if !keys.contains(&kid) {
             return Err(DetachedError::UnknownKey(kid));
         }
@@ -90,12 +93,12 @@ impl<'a> DetachedSignature<'a> {
         Ok(Self { key_id: kid, algorithm, key, header, signature })
     }
 
-    /// Whether the key signed this payload.
+    /// Returns `true` if this is a valid signature over `payload`.
     pub fn verifies(&self, payload: &[u8]) -> bool {
         self.verifies_with_key_of(self, payload)
     }
 
-    /// Returns whether the key of `other` made this signature over `payload`.
+    /// Returns `true` if this is a valid signature over `payload` by the key of `other`.
     pub fn verifies_with_key_of(&self, other: &Self, payload: &[u8]) -> bool {
         let message = signing_input(self.header, payload);
         jsonwebtoken::crypto::verify(self.signature, message.as_bytes(), &other.key, other.algorithm).unwrap_or(false)

@@ -1,108 +1,109 @@
-//! Why a bundle is refused.
+//! Bundle verification errors.
 
 use thiserror::Error;
 
-/// Why a bundle is refused. The code of [`BundleError::reason`] is stable; the text is for people.
+/// An error that causes a bundle to be rejected. The codes from [`BundleError::reason`] are stable;
+/// the messages are not.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BundleError {
-    /// Over one of the size limits.
-    #[error("the bundle is over the limit of {0}")]
+    /// The bundle exceeds a size limit.
+    #[error("bundle exceeds the limit of {0}")]
     TooLarge(&'static str),
-    /// Not a complete gzip tar.
+    /// The bundle is not a complete gzipped tar archive.
     #[error("the bundle cannot be unpacked: {0}")]
     Archive(String),
-    /// An entry that is not a plain file, or whose name is not a plain relative path.
+    /// An entry is not a regular file, or its name is not a normalized relative path.
     #[error("entry {0:?}: {1}")]
     Entry(String, &'static str),
-    /// Two entries of one name.
-    #[error("entry {0:?} is there twice")]
+    /// Two entries have the same name.
+    #[error("duplicate entry {0:?}")]
     DuplicateEntry(String),
-    /// A delta bundle: its files are not covered by signatures.
-    #[error("delta bundles are refused: {0:?}")]
+    /// The bundle is a delta bundle, whose files are not covered by signatures.
+    #[error("delta bundles are not supported: {0:?}")]
     Delta(String),
-    /// No signature file.
+    /// The bundle has no signature file.
     #[error("the bundle is not signed: no .signatures.json")]
     Unsigned,
-    /// The signature file is not what it should be.
+    /// The signature file is malformed.
     #[error(".signatures.json: {0}")]
     SignaturesFile(String),
-    /// The token is not a JWT we read.
+    /// The signature token is not a supported JWT.
     #[error("the signature token cannot be read: {0}")]
     Token(String),
     /// The token names a key that is not configured.
     #[error("no verification key with id {0:?}")]
     UnknownKey(String),
-    /// The key is not of a kind we accept.
+    /// The key uses an unsupported algorithm.
     #[error("key {0:?} has algorithm {1:?}: use ES256, EdDSA or RS256")]
     KeyAlgorithm(String, String),
-    /// The key text cannot be read.
+    /// The key could not be parsed.
     #[error("key {0:?} cannot be read: {1}")]
     Key(String, String),
-    /// The token was made with another algorithm than the key's.
-    #[error("the token says another algorithm than its key has")]
+    /// The token's `alg` differs from the algorithm configured for its key.
+    #[error("token algorithm does not match its key")]
     AlgorithmMismatch,
-    /// The signature does not verify.
+    /// The signature is invalid.
     #[error("the signature does not verify with key {0:?}")]
     Signature(String),
-    /// Signed for another node.
-    #[error("signed for scope {actual:?}, this is {expected:?}")]
+    /// The bundle was signed for another node.
+    #[error("signed for scope {actual:?}, expected {expected:?}")]
     Scope {
         /// The scope of this node.
         expected: String,
         /// The scope in the token.
         actual: String,
     },
-    /// Past its expiry.
+    /// The bundle has expired.
     #[error("expired at {0} (Unix seconds)")]
     Expired(u64),
-    /// Signed for a time that has not come.
+    /// The bundle's validity period has not started.
     #[error("not valid before {0} (Unix seconds): check the clocks")]
     NotYetValid(u64),
-    /// A file that the signature does not list.
+    /// The bundle contains a file that the signature does not list.
     #[error("file {0:?} is not covered by the signature")]
     Unlisted(String),
-    /// A file that the signature lists and the bundle lacks.
+    /// The signature lists a file that the bundle does not contain.
     #[error("file {0:?} is signed but not in the bundle")]
     Missing(String),
-    /// A hash algorithm that is not SHA-256, SHA-384 or SHA-512.
+    /// A file is hashed with an algorithm other than SHA-256, SHA-384 or SHA-512.
     #[error("file {0:?} is hashed with {1:?}: use SHA-256, SHA-384 or SHA-512")]
     HashAlgorithm(String, String),
-    /// A file is not what was signed.
-    #[error("file {0:?} is not what was signed")]
+    /// A file's digest differs from the signed one.
+    #[error("file {0:?} does not match its signed digest")]
     Digest(String),
-    /// A file that must be one JSON document is not.
-    #[error("file {0:?} is not one strict JSON document: {1}")]
+    /// A structured file is not a single strict JSON document.
+    #[error("file {0:?} is not valid strict JSON: {1}")]
     Json(String, String),
-    /// The manifest is missing or wrong.
+    /// The manifest is missing or invalid.
     #[error(".manifest: {0}")]
     Manifest(String),
-    /// Another Rego version than 1.
-    #[error("Rego version {0} is refused: use 1")]
+    /// The bundle declares a Rego version other than 1.
+    #[error("Rego version {0} is not supported: use 1")]
     RegoVersion(i64),
-    /// A package or data path that the manifest's roots do not cover.
-    #[error("{0:?} lies outside the roots of the manifest")]
+    /// A package or data path is not covered by the manifest's roots.
+    #[error("{0:?} is outside the roots of the manifest")]
     OutsideRoots(String),
-    /// Two data files define one path.
+    /// Two data files define the same path.
     #[error("data path {0:?} is defined twice")]
     DataConflict(String),
-    /// A Rego module does not parse.
+    /// A Rego module has a syntax error.
     #[error("module {0:?} does not parse: {1}")]
     Module(String, String),
-    /// Data in a form we do not read.
-    #[error("file {0:?} is refused: data must be in data.json")]
+    /// A data file is in an unsupported format.
+    #[error("file {0:?} is not supported: data must be in data.json")]
     UnsupportedFile(String),
-    /// Not newer than the bundle that is active.
+    /// The bundle is not newer than the active one.
     #[error("serial {actual:?} is not newer than {active}")]
     OlderSerial {
         /// The serial of the bundle, if it has one.
         actual: Option<u64>,
-        /// The serial that is active.
+        /// The serial of the active bundle.
         active: u64,
     },
 }
 
 impl BundleError {
-    /// The code for logs, metrics and the command line's JSON.
+    /// Returns the stable error code used in logs, metrics and JSON output.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! Looks into a bundle without trusting it.
+//! Reads bundles without verifying their signatures.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,11 @@ use super::layout::{MANIFEST, SIGNATURES, check_names, is_structured, take_token
 use super::verify::{Claims, Contents, parse_json, read_contents};
 use super::{BundleError, Manifest, VerifiedBundle, archive};
 
-/// Reads a bundle without checking who made it: for looking into one by hand, never for serving.
+/// Loads a bundle without checking its signature. For manual inspection only; never use the result
+/// for enforcement.
 ///
 /// # Errors
-/// When the contents are not in order.
+/// Fails if the archive or its contents are malformed.
 pub fn dangerous_unverified_with(
     bundle: &[u8],
     check_modules: super::CheckModules,
@@ -32,29 +33,29 @@ pub fn dangerous_unverified_with(
     Ok(VerifiedBundle { manifest, data: Json::Object(data), modules, files, key_id: String::new(), expires, sha256 })
 }
 
-/// What a bundle says about itself, unverified: for people only.
+/// Unverified bundle metadata, for display only.
 #[derive(Debug, Clone, Serialize)]
 pub struct Inspection {
-    /// Manifest.
+    /// The parsed `.manifest`.
     pub manifest: Manifest,
-    /// Names and sizes.
+    /// File sizes in bytes, by name.
     pub files: BTreeMap<String, usize>,
-    /// Key id of the token.
+    /// The `kid` header of the signature token.
     pub key_id: Option<String>,
-    /// Algorithm of the token.
+    /// The `alg` header of the signature token.
     pub algorithm: Option<String>,
-    /// Scope of the token.
+    /// The `scope` claim of the signature token.
     pub scope: Option<String>,
-    /// Expiry of the token, in Unix seconds.
+    /// The `exp` claim of the signature token, in Unix seconds.
     pub expires: Option<u64>,
-    /// Hash of the whole file.
+    /// Hex-encoded SHA-256 of the compressed bundle.
     pub sha256: String,
 }
 
-/// Reads a bundle without verifying it.
+/// Reads a bundle's metadata without verifying it.
 ///
 /// # Errors
-/// When it is not a bundle at all.
+/// Fails if the archive or its manifest is missing or malformed.
 pub fn inspect(bundle: &[u8]) -> Result<Inspection, BundleError> {
     let mut files = archive::unpack(bundle)?;
     let sizes = files.iter().map(|(name, content)| (name.clone(), content.len())).collect();

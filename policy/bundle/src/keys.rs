@@ -1,4 +1,5 @@
-//! Keys that sign and verify bundles. The algorithm always comes from the key, never from a token.
+//! Bundle signing and verification keys. The algorithm always comes from the key, never from the
+//! token.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -18,34 +19,35 @@ use thiserror::Error;
 use super::BundleError;
 use super::token::BundleToken;
 
-/// Largest key file read.
+/// Maximum size of a key file, in bytes.
 const MAX_KEY_FILE_SIZE: u64 = 64 * 1024;
 
-/// Verification keys by id: `{kid: [algorithm, PEM]}`.
+/// Trusted verification keys by ID, stored as `{kid: [algorithm, PEM]}`.
 #[derive(Debug, Clone, Default)]
 pub struct VerifyKeys(BTreeMap<String, (String, String)>);
 
 impl VerifyKeys {
-    /// Reads the JSON form `{kid: [algorithm, PEM]}`.
+    /// Parses the JSON form `{kid: [algorithm, PEM]}`.
     ///
     /// # Errors
-    /// When the text is not of that form. Keys themselves are read when they are used.
+    /// Fails if `text` has a different shape. The keys themselves are not parsed until they are
+    /// used.
     pub fn from_json(text: &str) -> Result<Self, KeyError> {
         serde_json::from_str(text).map(Self).map_err(|error| KeyError::Malformed(error.to_string()))
     }
 
-    /// The JSON form of one key.
+    /// Serializes the keys in the form that [`Self::from_json`] accepts.
     #[must_use]
     pub fn to_json(&self) -> String {
         serde_json::to_string_pretty(&self.0).unwrap_or_default()
     }
 
-    /// Adds a key, or replaces the one of that id.
+    /// Adds a key, replacing any existing key with the same ID.
     pub fn insert(&mut self, id: impl Into<String>, algorithm: impl Into<String>, pem: impl Into<String>) {
         self.0.insert(id.into(), (algorithm.into(), pem.into()));
     }
 
-    /// Whether there is a key of this id.
+    /// Returns `true` if there is a key with this ID.
     #[must_use]
     pub fn contains(&self, id: &str) -> bool {
         self.0.contains_key(id)
@@ -63,54 +65,55 @@ impl VerifyKeys {
     }
 }
 
-/// A private key that signs bundles.
+/// A private key for signing bundles.
 pub struct SigningKey {
     pub(super) algorithm: Algorithm,
     pub(super) key: EncodingKey,
-    /// What its signatures are checked with; RSA keys only sign bundles and need none.
+    /// The matching public key. `None` for RSA keys, which only sign bundles and do not need it.
     public: Option<DecodingKey>,
 }
 
-/// Why a key cannot be used.
+/// An error loading or generating a key.
 #[derive(Debug, Error)]
 pub enum KeyError {
-    /// The file cannot be read.
+    /// The key file could not be read.
     #[error("{path}: cannot be read")]
     Read {
-        /// The file.
+        /// The path of the key file.
         path: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// Somebody else could read the key.
-    #[error("{path}: others can read this private key (mode {mode:04o}): chmod 600 it and think about replacing it")]
+    /// The private key is accessible to other users.
+    #[error("{path}: others can read this private key (mode {mode:04o}): run chmod 600 and consider replacing the key")]
     InsecureMode {
-        /// The file.
+        /// The path of the key file.
         path: String,
-        /// Its permissions.
+        /// The file's permission bits.
         mode: u32,
     },
-    /// Not a PKCS#8 key of a kind we use.
+    /// The key is not PKCS#8 PEM, or uses an unsupported algorithm.
     #[error("not a PKCS#8 PEM key for ES256, EdDSA (Ed25519) or RS256")]
     Unsupported,
-    /// Not `{kid: [algorithm, PEM]}`.
+    /// The keys file is not of the form `{kid: [algorithm, PEM]}`.
     #[error("not of the form {{\"kid\": [\"ES256\", \"-----BEGIN PUBLIC KEY-----...\"]}}: {0}")]
     Malformed(String),
-    /// The key could not be made.
-    #[error("the key could not be made")]
+    /// Key generation failed.
+    #[error("failed to generate a key")]
     Generate,
 }
 
 impl SigningKey {
-    /// Reads a PKCS#8 PEM file that only its owner can read.
+    /// Loads a PKCS#8 PEM file.
     ///
     /// # Errors
-    /// When the file is readable by others, or is not a key we can sign with.
+    /// Fails if the file is unreadable, is accessible to its group or others, or does not hold a
+    /// supported key.
     pub fn from_file(path: &Path) -> Result<Self, KeyError> {
         let display_path = path.display().to_string();
         let read_error = |source| KeyError::Read { path: display_path.clone(), source };
-        // Mode and content come from one open file, so that a swap between two opens cannot help anybody.
+        // Check the mode and read the contents through the same descriptor, to avoid a TOCTOU race.
         let file = files::open(path).map_err(|error| read_error(error.into()))?;
         let mode = file.metadata().map_err(read_error)?.mode() & 0o7777;
         if mode & 0o077 != 0 {
@@ -119,10 +122,10 @@ impl SigningKey {
         Self::from_pem(&files::read_bounded(file, MAX_KEY_FILE_SIZE).map_err(|error| read_error(error.into()))?)
     }
 
-    /// Reads PKCS#8 PEM text.
+    /// Parses a PKCS#8 PEM private key.
     ///
     /// # Errors
-    /// When it is not a key we can sign with.
+    /// Returns [`KeyError::Unsupported`] unless it is an ES256, EdDSA or RS256 key.
     pub fn from_pem(pem: &[u8]) -> Result<Self, KeyError> {
         let candidates = [
             (Algorithm::ES256, EncodingKey::from_ec_pem(pem)),
@@ -131,7 +134,7 @@ impl SigningKey {
         ];
         for (algorithm, key) in candidates {
             let Ok(key) = key else { continue };
-            // Signing once tells a P-384 key from a P-256 one here and not at publish time.
+            // A trial signature rejects a P-384 key now instead of at publish time.
             if jsonwebtoken::crypto::sign(b"probe", &key, algorithm).is_ok() {
                 return Ok(Self { algorithm, key, public: derive_public_key(algorithm, pem) });
             }
@@ -139,17 +142,18 @@ impl SigningKey {
         Err(KeyError::Unsupported)
     }
 
-    /// Signs `message`; the signature in base64url. None when it cannot be made.
+    /// Signs `message` and returns the base64url signature, or `None` on failure.
     pub(crate) fn sign(&self, message: &[u8]) -> Option<String> {
         jsonwebtoken::crypto::sign(message, &self.key, self.algorithm).ok()
     }
 
-    /// Whether this key signed a bundle. A key that cannot tell counts as the one that did.
+    /// Returns `true` if this key signed `token`. A key without a public half (RSA) always returns
+    /// `true`.
     pub fn has_signed(&self, token: &BundleToken) -> bool {
         self.public.as_ref().is_none_or(|public| token.is_signed_by(public, self.algorithm))
     }
 
-    /// The algorithm's JOSE name.
+    /// Returns the JOSE name of the key's algorithm.
     #[must_use]
     pub fn algorithm(&self) -> &'static str {
         match self.algorithm {
@@ -176,25 +180,25 @@ fn derive_public_key(algorithm: Algorithm, pem: &[u8]) -> Option<DecodingKey> {
     }
 }
 
-/// A fresh key pair as PEM texts.
+/// A newly generated key pair in PEM encoding.
 pub struct KeyPair {
-    /// Algorithm for the key file of verifiers.
+    /// The JOSE algorithm name, as written in the verifiers' keys file.
     pub algorithm: &'static str,
-    /// PKCS#8 private key.
+    /// The private key, in PKCS#8 format.
     pub private_pem: String,
-    /// Public key.
+    /// The public key, in SubjectPublicKeyInfo format.
     pub public_pem: String,
 }
 
 impl KeyPair {
-    /// Makes a key for ES256.
+    /// Generates a P-256 key pair for ES256.
     ///
     /// # Errors
-    /// When the system has no randomness.
+    /// Fails if the system random number generator is unavailable.
     pub fn es256() -> Result<Self, KeyError> {
         let generate_error = |_| KeyError::Generate;
-        let private =
-            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new()).map_err(generate_error)?;
+        let private = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
+            .map_err(generate_error)?;
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, private.as_ref())
             .map_err(|_| KeyError::Generate)?;
         let public = pair.public_key().as_der().map_err(generate_error)?;
@@ -205,10 +209,10 @@ impl KeyPair {
         })
     }
 
-    /// Makes an Ed25519 key for EdDSA.
+    /// Generates an Ed25519 key pair for EdDSA.
     ///
     /// # Errors
-    /// When the system has no randomness.
+    /// Fails if the system random number generator is unavailable.
     pub fn eddsa() -> Result<Self, KeyError> {
         let generate_error = |_| KeyError::Generate;
         let pair = Ed25519KeyPair::generate().map_err(generate_error)?;
@@ -243,20 +247,20 @@ mod tests {
 
     #[test]
     fn rejects_key_readable_by_others() {
-        let dir = tempfile::tempdir().expect("temp dir");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
-        std::fs::write(&path, KeyPair::es256().expect("key").private_pem).expect("write");
+        std::fs::write(&path, KeyPair::es256().unwrap().private_pem).unwrap();
         for mode in [0o644, 0o640, 0o604, 0o660] {
-            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("chmod");
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
             assert!(matches!(SigningKey::from_file(&path), Err(KeyError::InsecureMode { .. })), "{mode:o}");
         }
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).expect("chmod");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         assert!(SigningKey::from_file(&path).is_ok_and(|key| key.algorithm() == "ES256"));
     }
 
     #[test]
     fn accepts_only_private_keys() {
-        let eddsa = KeyPair::eddsa().expect("key");
+        let eddsa = KeyPair::eddsa().unwrap();
         assert!(SigningKey::from_pem(eddsa.private_pem.as_bytes()).is_ok_and(|key| key.algorithm() == "EdDSA"));
         assert!(SigningKey::from_pem(eddsa.public_pem.as_bytes()).is_err());
         assert!(SigningKey::from_pem(b"hello").is_err());

@@ -1,4 +1,4 @@
-//! Which files a bundle has, and what their names mean. Signer, verifier and the printed inspection agree on this.
+//! The file names of a bundle and their meaning, shared by signing, verification and inspection.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::BundleError;
 use super::canonical::Json;
 
-/// The signature file of a bundle.
 pub(super) const SIGNATURES: &str = ".signatures.json";
-/// The manifest of a bundle.
 pub(super) const MANIFEST: &str = ".manifest";
 
-/// One line of the signed file list.
+/// An entry in the signed file list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SignedFile {
     pub(super) name: String,
@@ -29,7 +27,8 @@ struct SignaturesFile {
     plugin: String,
 }
 
-/// Refuses what would make OPA treat the bundle as something else than a snapshot with one signature file.
+/// Rejects file names that would make OPA treat the bundle as anything other than a snapshot with
+/// one signature file.
 pub(super) fn check_names(files: &BTreeMap<String, Vec<u8>>) -> Result<(), BundleError> {
     for name in files.keys() {
         let base = base_name(name);
@@ -49,13 +48,14 @@ pub(super) fn check_names(files: &BTreeMap<String, Vec<u8>>) -> Result<(), Bundl
     Ok(())
 }
 
-/// Takes the one token out of the signature file.
+/// Removes the signature file from `files` and returns its single token.
 pub(super) fn take_token(files: &mut BTreeMap<String, Vec<u8>>) -> Result<String, BundleError> {
     let content = files.remove(SIGNATURES).ok_or(BundleError::Unsigned)?;
     let invalid = |message: String| BundleError::SignaturesFile(message);
     let json = Json::parse(&content).map_err(|error| invalid(error.to_string()))?;
-    let file: SignaturesFile = serde_json::from_str(&json.to_canonical()).map_err(|error| invalid(error.to_string()))?;
-    // "_default" is what `opa sign` writes for its own verifier.
+    let file: SignaturesFile =
+        serde_json::from_str(&json.to_canonical()).map_err(|error| invalid(error.to_string()))?;
+    // `opa sign` writes "_default" for its built-in verifier.
     if !matches!(file.plugin.as_str(), "" | "_default") {
         return Err(invalid("signature plugins are not supported".to_owned()));
     }
@@ -65,7 +65,8 @@ pub(super) fn take_token(files: &mut BTreeMap<String, Vec<u8>>) -> Result<String
     }
 }
 
-/// Files that OPA parses before it hashes them. YAML data is structured for OPA too; we refuse it altogether.
+/// Returns `true` for files that OPA parses before hashing. OPA also does this for YAML data, which
+/// we reject.
 pub(super) fn is_structured(name: &str) -> bool {
     matches!(base_name(name), "data.json" | ".manifest")
 }

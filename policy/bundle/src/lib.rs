@@ -1,10 +1,12 @@
-//! Signed OPA bundles: a gzip tar with `.manifest`, `data.json`, Rego and `.signatures.json`.
+//! Signed OPA bundles: a gzipped tar archive containing `.manifest`, `data.json`, Rego modules and
+//! `.signatures.json`.
 //!
 //! ```text
 //!   bytes --archive--> entries --token--> signed file list --digest--> same bytes --manifest--> roots --> VerifiedBundle
 //! ```
-//! Stricter than OPA where a fleet needs it: always signed, asymmetric keys and SHA-2 only, no delta bundles, no
-//! duplicate names or members, no dot segments, scope bound to the node, expiry checked, rollback refused.
+//! Verification is stricter than OPA's. A bundle must be signed with an asymmetric key, use SHA-2
+//! digests, and be scoped to the node. Delta bundles, duplicate names or JSON members, dot
+//! segments, expired bundles and rollbacks are rejected.
 
 mod archive;
 pub mod canonical;
@@ -28,9 +30,9 @@ pub use sign::{Claims, SignError, build};
 pub use token::extract_token;
 pub use verify::{CheckModules, VerifiedBundle, VerifyOptions, verify_with};
 
-/// Largest compressed bundle, in bytes.
+/// Maximum compressed size of a bundle, in bytes.
 pub const MAX_COMPRESSED: usize = 16 * 1024 * 1024;
-/// Largest bundle once unpacked, in bytes: a gzip bomb stops here.
+/// Maximum decompressed size of a bundle, in bytes. Guards against gzip bombs.
 pub const MAX_UNPACKED: usize = 64 * 1024 * 1024;
-/// Most entries of a bundle.
+/// Maximum number of archive entries in a bundle.
 pub const MAX_ENTRIES: usize = 4096;

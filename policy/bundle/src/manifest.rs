@@ -1,39 +1,39 @@
-//! The manifest of a bundle.
+//! Parsing and validation of a bundle's `.manifest`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::BundleError;
 
-/// What we read of `.manifest`. OPA's other members stay where they are and mean nothing here.
+/// The supported fields of an OPA `.manifest`. Other fields are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Revision, for people and logs.
+    /// A free-form revision string, for display and logs.
     #[serde(default)]
     pub revision: String,
-    /// Data paths this bundle owns.
+    /// The data paths that this bundle owns. Defaults to the entire tree.
     #[serde(default = "all_roots")]
     pub roots: Vec<String>,
-    /// Always 1.
+    /// The Rego version. Must be 1 if present.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rego_version: Option<i64>,
-    /// Versions of single files; none may differ from 1.
+    /// Per-file Rego versions. Each must be 1.
     #[serde(default, skip_serializing)]
     pub file_rego_versions: std::collections::BTreeMap<String, i64>,
-    /// Which entry points compiled modules have.
+    /// The compiled Wasm modules and their entry points.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub wasm: Vec<WasmModule>,
-    /// Ours: `serial`, `expires` and `only`.
+    /// Free-form metadata. nova-runtime uses `serial`, `expires` and `only`.
     #[serde(default)]
     pub metadata: Value,
 }
 
-/// A compiled module of the bundle.
+/// A compiled Wasm module in a bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WasmModule {
-    /// The rule, such as `nova/authz/decision`.
+    /// The rule that the module evaluates, such as `nova/authz/decision`.
     pub entrypoint: String,
-    /// The file.
+    /// The module's path within the bundle.
     pub module: String,
 }
 
@@ -42,7 +42,7 @@ fn all_roots() -> Vec<String> {
 }
 
 impl Manifest {
-    /// Reads the canonical text of a manifest.
+    /// Parses and validates a manifest from its canonical JSON.
     pub(super) fn parse(canonical: &str) -> Result<Self, BundleError> {
         let manifest: Self =
             serde_json::from_str(canonical).map_err(|error| BundleError::Manifest(error.to_string()))?;
@@ -53,11 +53,11 @@ impl Manifest {
         manifest.check_roots()?;
         for member in ["serial", "expires"] {
             if manifest.metadata.get(member).is_some_and(|value| value.as_u64().is_none()) {
-                return Err(BundleError::Manifest(format!("metadata.{member} is not a whole number")));
+                return Err(BundleError::Manifest(format!("metadata.{member} is not a non-negative integer")));
             }
         }
         if manifest.metadata.get("only").is_some_and(|value| !value.is_string()) {
-            return Err(BundleError::Manifest("metadata.only is not a text".to_owned()));
+            return Err(BundleError::Manifest("metadata.only is not a string".to_owned()));
         }
         Ok(manifest)
     }
@@ -72,36 +72,38 @@ impl Manifest {
         Ok(())
     }
 
-    /// Whether a data path (`a/b`) lies in a root.
+    /// Returns `true` if the data path (such as `a/b`) is within one of the roots.
     pub fn permits(&self, path: &str) -> bool {
         self.roots.iter().any(|root| covers(root, path))
     }
 
-    /// Whether a root lies below this data path, so that an object there may be only a way to it.
+    /// Returns `true` if `path` is an ancestor of a root, so an object there may be only an
+    /// intermediate node.
     pub(super) fn is_ancestor_of_root(&self, path: &str) -> bool {
         self.roots.iter().any(|root| covers(path, root))
     }
 
-    /// Monotonic serial of the bundle.
+    /// Returns the bundle's monotonically increasing serial.
     #[must_use]
     pub fn serial(&self) -> Option<u64> {
         self.metadata.get("serial").and_then(Value::as_u64)
     }
 
-    /// When the bundle expires, in Unix seconds.
+    /// Returns the bundle's expiry time, in Unix seconds.
     #[must_use]
     pub fn expires(&self) -> Option<u64> {
         self.metadata.get("expires").and_then(Value::as_u64)
     }
 
-    /// The workload that the bundle has rules of, for its own supervisor alone; none: it is for every supervisor of the node.
+    /// Returns the workload whose dedicated supervisor this bundle is for, or `None` if any
+    /// supervisor of the node may load it.
     #[must_use]
     pub fn only(&self) -> Option<&str> {
         self.metadata.get("only").and_then(Value::as_str)
     }
 }
 
-/// Whether `path` is `root` or below it, element by element.
+/// Returns `true` if `path` is `root` or a descendant of it, comparing whole segments.
 fn covers(root: &str, path: &str) -> bool {
     let root = root.trim_matches('/');
     let path = path.trim_matches('/');
@@ -128,7 +130,7 @@ mod tests {
         ] {
             assert_eq!(Manifest::parse(bad).map_err(|error| error.reason()), Err(reason), "{bad}");
         }
-        let manifest = Manifest::parse(r#"{"roots":["nova"],"metadata":{"serial":7}}"#).expect("valid");
+        let manifest = Manifest::parse(r#"{"roots":["nova"],"metadata":{"serial":7}}"#).unwrap();
         assert!(manifest.permits("nova/authz") && !manifest.permits("novax") && !manifest.permits(""));
         assert_eq!(manifest.serial(), Some(7));
     }

@@ -1,4 +1,4 @@
-//! Builds and signs a bundle.
+//! Builds and signs bundles.
 
 use std::collections::BTreeMap;
 
@@ -11,38 +11,38 @@ use super::canonical::Json;
 use super::layout::{SIGNATURES, SignedFile, is_structured};
 use super::{MAX_COMPRESSED, MAX_ENTRIES, MAX_UNPACKED, SigningKey, archive};
 
-/// Everything in a tar starts at a multiple of this.
+/// The tar block size, in bytes.
 const TAR_BLOCK_SIZE: usize = 512;
 
-/// What the token says beside the files.
+/// The claims of a bundle's signature token, other than the file list.
 #[derive(Debug, Clone, Default)]
 pub struct Claims<'a> {
-    /// Id of the signing key, for the token's header.
+    /// The signing key's ID, written to the `kid` header.
     pub key_id: &'a str,
-    /// Node the bundle is for; empty for none.
+    /// The node that the bundle is for, or empty for an unscoped bundle.
     pub scope: &'a str,
-    /// When it was signed, in Unix seconds.
+    /// The signing time, in Unix seconds.
     pub issued_at: u64,
-    /// When it expires, in Unix seconds.
+    /// The expiry time, in Unix seconds.
     pub expires: Option<u64>,
 }
 
-/// Why a bundle cannot be made.
+/// An error building a bundle.
 #[derive(Debug, Error)]
 pub enum SignError {
-    /// A file that must be JSON is not.
+    /// A structured file is not strict JSON.
     #[error("{0} is not strict JSON: {1}")]
     Json(String, #[source] super::canonical::JsonError),
-    /// Every verifier would refuse it.
+    /// The bundle exceeds a limit that every verifier enforces.
     #[error(
         "the bundle is larger than {0}, which no node accepts: narrow selectors, or place fewer workloads on the node"
     )]
     TooLarge(&'static str),
-    /// The signature could not be made.
-    #[error("the bundle could not be signed")]
+    /// The signing operation failed.
+    #[error("failed to sign the bundle")]
     Sign(#[source] jsonwebtoken::errors::Error),
-    /// Packing failed.
-    #[error("the bundle could not be packed")]
+    /// Writing the archive failed.
+    #[error("failed to pack the bundle")]
     Pack(#[source] std::io::Error),
 }
 
@@ -54,14 +54,15 @@ struct Payload<'a> {
     exp: Option<u64>,
     #[serde(skip_serializing_if = "str::is_empty")]
     scope: &'a str,
-    /// Older verifiers look here and not into the header.
+    /// Older verifiers read the key ID from here instead of the header.
     keyid: &'a str,
 }
 
-/// Signs `files` and packs them with the signature into a bundle.
+/// Signs `files` and packs them, with the signature file, into a bundle.
 ///
 /// # Errors
-/// When a JSON file is not strict JSON, or signing fails.
+/// Fails if a structured file is not strict JSON, the bundle would exceed a size limit, or signing
+/// fails.
 pub fn build(files: &BTreeMap<String, Vec<u8>>, key: &SigningKey, claims: &Claims<'_>) -> Result<Vec<u8>, SignError> {
     let mut listed = Vec::new();
     for (name, content) in files {
@@ -89,7 +90,7 @@ pub fn build(files: &BTreeMap<String, Vec<u8>>, key: &SigningKey, claims: &Claim
     Ok(bundle)
 }
 
-/// The limits of verifiers, on the archive of these files.
+/// Checks the unpacked size and entry count against the limits that verifiers enforce.
 fn check_size(files: &BTreeMap<String, Vec<u8>>) -> Result<(), SignError> {
     let padded = |content: &Vec<u8>| content.len().next_multiple_of(TAR_BLOCK_SIZE) + TAR_BLOCK_SIZE;
     if files.values().map(padded).sum::<usize>() + 2 * TAR_BLOCK_SIZE > MAX_UNPACKED {
@@ -101,7 +102,8 @@ fn check_size(files: &BTreeMap<String, Vec<u8>>) -> Result<(), SignError> {
     Ok(())
 }
 
-/// The bytes whose hash is signed: structured files in canonical form, everything else as it is.
+/// Returns the bytes to hash: the canonical form of a structured file, or the raw contents of any
+/// other.
 pub(super) fn hashed_bytes(name: &str, content: &[u8]) -> Result<Vec<u8>, super::canonical::JsonError> {
     if is_structured(name) {
         Json::parse(content).map(|json| json.to_canonical().into_bytes())

@@ -1,12 +1,16 @@
-//! Joins the data files of a bundle into one tree and checks it against the roots.
+//! Merges a bundle's data files into one tree and checks it against the manifest's roots.
 
 use std::collections::BTreeMap;
 
 use super::canonical::Json;
 use super::{BundleError, Manifest};
 
-/// Puts the document of `<path>/data.json` at its path.
-pub(super) fn insert_document(root: &mut BTreeMap<String, Json>, path: &[&str], document: Json) -> Result<(), BundleError> {
+/// Inserts the document from `<path>/data.json` at `path`.
+pub(super) fn insert_document(
+    root: &mut BTreeMap<String, Json>,
+    path: &[&str],
+    document: Json,
+) -> Result<(), BundleError> {
     let mut wrapped = document;
     for segment in path.iter().rev() {
         wrapped = Json::Object(BTreeMap::from([((*segment).to_owned(), wrapped)]));
@@ -31,8 +35,12 @@ fn merge(target: &mut BTreeMap<String, Json>, source: BTreeMap<String, Json>, pr
     Ok(())
 }
 
-/// Refuses data outside the manifest's roots.
-pub(super) fn check_roots(members: &BTreeMap<String, Json>, prefix: &str, manifest: &Manifest) -> Result<(), BundleError> {
+/// Rejects data outside the manifest's roots.
+pub(super) fn check_roots(
+    members: &BTreeMap<String, Json>,
+    prefix: &str,
+    manifest: &Manifest,
+) -> Result<(), BundleError> {
     for (name, value) in members {
         let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}/{name}") };
         if manifest.permits(&path) {

@@ -1,4 +1,4 @@
-//! Verifies a bundle. Nothing of it is used before everything about it is checked.
+//! Bundle verification. No part of a bundle is used until every check has passed.
 
 use std::collections::BTreeMap;
 
@@ -12,30 +12,31 @@ use super::canonical::Json;
 use super::layout::{MANIFEST, SignedFile, check_names, is_structured, take_token};
 use super::{BundleError, Manifest, VerifyKeys, archive, tree};
 
-/// Clocks of signer and node may differ by this much, in seconds.
+/// Tolerated clock skew between the signer and the node, in seconds.
 const MAX_CLOCK_SKEW: u64 = 60;
 
 /// Validates Rego modules, given as `(file name, source)`. Supplied by the caller so that this crate needs no Rego parser.
 pub type CheckModules = fn(&[(String, String)], &Manifest) -> Result<(), BundleError>;
 
-/// What a bundle is checked against.
+/// The requirements that a bundle must meet.
 #[derive(Debug, Clone)]
 pub struct VerifyOptions<'a> {
-    /// Keys we trust.
+    /// The trusted verification keys.
     pub keys: &'a VerifyKeys,
-    /// The key that must have signed; `None` lets the token choose among `keys`.
+    /// The key that must have signed the bundle. If `None`, the token selects one of `keys`.
     pub key_id: Option<&'a str>,
-    /// Node id; the token must carry the same scope.
+    /// The node ID, which the token's `scope` claim must equal.
     pub scope: &'a str,
-    /// Now, in Unix seconds.
+    /// The current time, in Unix seconds.
     pub now: u64,
-    /// How long past its expiry a bundle still counts, in seconds. 0 except when a running node keeps what it has.
+    /// Seconds for which an expired bundle is still accepted. Zero unless a running node is keeping
+    /// its current bundle.
     pub stale_grace: u64,
-    /// The serial that is active: only a greater one is accepted.
+    /// The serial of the active bundle. If set, only a greater serial is accepted.
     pub newer_than: Option<u64>,
 }
 
-/// A bundle that passed every check.
+/// A bundle that has passed verification.
 #[derive(Debug, Clone)]
 pub struct VerifiedBundle {
     pub manifest: Manifest,
@@ -48,41 +49,42 @@ pub struct VerifiedBundle {
 }
 
 impl VerifiedBundle {
-    /// Its manifest.
+    /// Returns the bundle's manifest.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Id of the key that signed it.
+    /// Returns the ID of the key that signed the bundle.
     #[must_use]
     pub fn key_id(&self) -> &str {
         &self.key_id
     }
 
-    /// When it expires, in Unix seconds: the earlier one of the token's `exp` and the manifest's `metadata.expires`.
+    /// Returns the expiry time in Unix seconds: the earlier of the token's `exp` and the manifest's
+    /// `metadata.expires`.
     #[must_use]
     pub fn expires(&self) -> Option<u64> {
         self.expires
     }
 
-    /// Hash of the whole file, hex.
+    /// Returns the hex-encoded SHA-256 of the compressed bundle.
     #[must_use]
     pub fn sha256(&self) -> &str {
         &self.sha256
     }
 
-    /// The joined data documents in canonical form.
+    /// Returns the merged data documents as canonical JSON.
     #[must_use]
     pub fn data_json(&self) -> String {
         self.data.to_canonical()
     }
 }
 
-/// Verifies a bundle.
+/// Verifies a bundle's signature, file digests, contents, validity period and serial.
 ///
 /// # Errors
-/// See [`BundleError`]; nothing of a refused bundle may be used.
+/// Returns the first failed check. No part of a rejected bundle may be used.
 pub fn verify_with(
     bundle: &[u8],
     options: &VerifyOptions<'_>,
@@ -128,25 +130,25 @@ impl Claims {
     }
 }
 
-/// Times in tokens may have a fraction; it is cut off.
+/// Parses a JWT `NumericDate`, truncating any fraction.
 fn parse_timestamp(claim: &str, number: Option<&Number>) -> Result<Option<u64>, BundleError> {
     let Some(number) = number else { return Ok(None) };
     let text = number.to_string();
     let integer_part = text.split('.').next().unwrap_or_default();
-    integer_part.parse().map(Some).map_err(|_| BundleError::Token(format!("{claim} is not a time")))
+    integer_part.parse().map(Some).map_err(|_| BundleError::Token(format!("{claim} is not a valid timestamp")))
 }
 
 fn check_token(token: &str, options: &VerifyOptions<'_>) -> Result<(String, Claims), BundleError> {
     let token_error = |error: jsonwebtoken::errors::Error| BundleError::Token(error.to_string());
     let header = decode_header(token).map_err(token_error)?;
     if header.crit.is_some() {
-        return Err(BundleError::Token("it has critical headers".to_owned()));
+        return Err(BundleError::Token("critical headers are not supported".to_owned()));
     }
     let key_id = match options.key_id {
         Some(id) => id.to_owned(),
         None => match header.kid {
             Some(id) => id,
-            // The claim is read before the signature is checked only to find the key that must check it.
+            // This unverified claim is used only to select the key that then verifies the token.
             None => jsonwebtoken::dangerous::insecure_decode::<Claims>(token).map_err(token_error)?.claims.keyid,
         },
     };
@@ -168,7 +170,7 @@ fn check_token(token: &str, options: &VerifyOptions<'_>) -> Result<(String, Clai
     Ok((key_id, claims))
 }
 
-/// Checks every file against the signed list and returns the canonical text of the structured ones.
+/// Checks every file against the signed list and returns the parsed structured files.
 fn check_files(
     files: &BTreeMap<String, Vec<u8>>,
     listed: &[SignedFile],

@@ -1,5 +1,6 @@
-//! How long 10,000 rules over 1,000 workloads take for all of 100 nodes, from text to data:
-//!     cargo run --release -p nova-policy --example compile_speed
+//! Measures parsing and compiling 10,000 rules over 1,000 workloads for 100 nodes.
+//!
+//! Run with `cargo run --release -p nova-policy --example compile_speed`.
 
 use std::fmt::Write;
 use std::time::Instant;

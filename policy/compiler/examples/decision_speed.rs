@@ -1,10 +1,10 @@
-//! What one decision takes on each engine, at 1,000 workloads with 20 rules each on one node:
-//! `cargo run --release -p nova-policy --features wasm --example decision_speed [-- PATH-OF-OPA]`.
+//! Measures decision latency for each engine, with 1,000 workloads of 20 rules each on one node.
 //!
-//! Prints a table with one row for each engine.
+//! Run with `cargo run --release -p nova-policy --features wasm --example decision_speed [--
+//! PATH-TO-OPA]`. Prints one table row per engine.
 
 #[path = "../tests/opa/client.rs"]
-#[allow(dead_code, reason = "the tests use more of it")]
+#[allow(dead_code, reason = "shared with the tests, which use the rest of it")]
 mod client;
 
 use std::path::Path;
@@ -25,7 +25,8 @@ use serde_json::{Map, Value, json};
 use self::client::{OpaClient, RemoteEngine};
 
 const WORKLOADS: usize = 1_000;
-/// Of the 20 rules of a workload: 12 to other workloads, 5 to names outside, 1 wildcard, 2 ranges.
+/// Workload-to-workload rules per workload. Its other 8 rules are 5 external hosts, 1 wildcard and
+/// 2 CIDR ranges.
 const PEERS: usize = 12;
 const INPUTS: usize = 10_000;
 const ROUNDS: usize = 3;
@@ -34,7 +35,7 @@ const NOW: u64 = 1_800_000_000;
 fn main() -> anyhow::Result<()> {
     let data = data()?;
     let inputs = inputs()?;
-    println!("| engine | p50 | p99 | mean | load | machine of a thread |\n|---|---:|---:|---:|---:|---:|");
+    println!("| engine | p50 | p99 | mean | load | per-thread instance |\n|---|---:|---:|---:|---:|---:|");
     for engine in [EngineKind::Rego, EngineKind::Wasm] {
         let bundle = sign(&data, engine)?;
         let before = resident_mb()?;
@@ -135,15 +136,19 @@ fn load(bundle: &[u8], node: &str) -> anyhow::Result<Policy> {
 
 fn sign(data: &NodeData, engine: EngineKind) -> anyhow::Result<Vec<u8>> {
     let key = SigningKey::from_pem(key_pair()?.private_pem.as_bytes())?;
-    Ok(build_bundle_with_engine(data, engine, &PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 })?)
+    Ok(build_bundle_with_engine(
+        data,
+        engine,
+        &PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 },
+    )?)
 }
 
 fn key_pair() -> anyhow::Result<&'static KeyPair> {
     static PAIR: std::sync::OnceLock<Option<KeyPair>> = std::sync::OnceLock::new();
-    PAIR.get_or_init(|| KeyPair::eddsa().ok()).as_ref().context("no key")
+    PAIR.get_or_init(|| KeyPair::eddsa().ok()).as_ref().context("failed to generate a key pair")
 }
 
-/// Resident memory in MB.
+/// Returns the resident set size in MB.
 fn resident_mb() -> anyhow::Result<i64> {
     let text = std::fs::read_to_string("/proc/self/statm")?;
     let pages: i64 = text.split(' ').nth(1).context("statm")?.parse()?;
@@ -154,7 +159,7 @@ fn spiffe_id(workload: usize) -> String {
     format!("spiffe://n/t/t/w/w{workload}")
 }
 
-/// Who `workload` may call.
+/// Returns the destination of the given rule of `workload`.
 fn callee(workload: usize, rule: usize) -> usize {
     (workload * 7 + rule * 83 + 1) % WORKLOADS
 }
@@ -170,7 +175,7 @@ fn rule(workload: usize, rule: usize) -> Value {
     })
 }
 
-/// The data of a node with all workloads on it, as the compiler would write it.
+/// Builds the data for a node that hosts all workloads, as the compiler would.
 fn data() -> anyhow::Result<NodeData> {
     let (mut egress, mut workloads) = (Map::new(), Map::new());
     let mut peers: Vec<Map<String, Value>> = vec![Map::new(); WORKLOADS];
@@ -200,9 +205,9 @@ fn data() -> anyhow::Result<NodeData> {
     }))?)
 }
 
-/// Requests in both directions, seven of ten allowed, in an order that no cache likes.
+/// Builds ingress and egress requests, 70% of them allowed, in a cache-unfriendly order.
 fn inputs() -> anyhow::Result<Vec<Input>> {
-    let path = |text: &str| CanonicalPath::parse(text.as_bytes()).context("a path");
+    let path = |text: &str| CanonicalPath::parse(text.as_bytes()).context("invalid path");
     let (good, segments, bad) = (path("/v1/orders/42")?, path("/v1/77/detail")?, path("/v2/orders/42")?);
     let mut inputs = Vec::new();
     for number in 0..INPUTS {

@@ -1,5 +1,7 @@
-//! Today's `allowed_callers` maps as rules. They know callee and caller and nothing else, so the rules are as wide: the
-//! whole port, no `http` block. Narrowing them is the next step, by hand.
+//! Converts legacy `allowed_callers` maps to rules.
+//!
+//! The maps only name callees and callers, so each rule opens the whole port and has no `http`
+//! block. The rules should then be narrowed by hand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -10,13 +12,13 @@ use thiserror::Error;
 
 use crate::rules::MAX_RULES;
 
-/// Callee to its callers.
+/// A map from each callee to its allowed callers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowedCallers(BTreeMap<String, Vec<String>>);
 
-/// The file is not such a map.
+/// An error parsing an `allowed_callers` map.
 #[derive(Debug, Error)]
-#[error("not a map of callees to lists of callers: write {{\"callee\": [\"caller\"]}}")]
+#[error("invalid caller map: expected {{\"callee\": [\"caller\"]}}")]
 pub struct ParseCallersError(#[from] serde_json::Error);
 
 #[derive(Deserialize)]
@@ -27,10 +29,10 @@ enum CallersFile {
 }
 
 impl AllowedCallers {
-    /// Reads the map, alone or under `allowed_callers`.
+    /// Parses a map that is either at the top level or under `allowed_callers`.
     ///
     /// # Errors
-    /// When the text is no such map.
+    /// Fails unless `text` is a JSON object whose values are lists of strings.
     pub fn from_json(text: &str) -> Result<Self, ParseCallersError> {
         Ok(match serde_json::from_str(text)? {
             CallersFile::Wrapped { allowed_callers } => Self(allowed_callers),
@@ -39,10 +41,10 @@ impl AllowedCallers {
     }
 }
 
-/// The rules, as a rules file: one per pair, in the order of the names.
+/// Generates a rules file with one rule per pair, sorted by callee and caller.
 ///
 /// # Errors
-/// Every name in it that cannot stand in a rule.
+/// Returns a message for each invalid name, and one if there are too many pairs.
 pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Result<String, Vec<String>> {
     let mut diagnostics = Vec::new();
     record_error(&mut diagnostics, TenantId::new(tenant));
@@ -56,7 +58,7 @@ pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Res
         }
     }
     if pairs.len() > MAX_RULES {
-        diagnostics.push(format!("{} pairs, a rules file holds {MAX_RULES}", pairs.len()));
+        diagnostics.push(format!("{} pairs exceed the limit of {MAX_RULES} rules per file", pairs.len()));
     }
     if !diagnostics.is_empty() {
         return Err(diagnostics);
@@ -64,7 +66,8 @@ pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Res
     Ok(format_rules(&pairs, tenant, port))
 }
 
-/// A caller by its id, or by its SPIFFE ID in our layout.
+/// Parses a caller given as a workload ID, or as a SPIFFE ID with the path
+/// `/t/<tenant>/w/<workload>`.
 fn parse_caller(caller: &str, tenant: &str) -> Result<WorkloadId, String> {
     let Some(rest) = caller.strip_prefix("spiffe://") else {
         return WorkloadId::new(caller).map_err(|error| error.to_string());
@@ -72,7 +75,7 @@ fn parse_caller(caller: &str, tenant: &str) -> Result<WorkloadId, String> {
     let id = SpiffeId::new(caller).map_err(|error| error.to_string())?;
     let path = rest.strip_prefix(id.trust_domain()).unwrap_or_default();
     let name = path.strip_prefix(&format!("/t/{tenant}/w/"));
-    let name = name.ok_or_else(|| format!("{caller:?} is no workload of tenant {tenant}"))?;
+    let name = name.ok_or_else(|| format!("{caller:?} is not a workload of tenant {tenant}"))?;
     WorkloadId::new(name).map_err(|error| error.to_string())
 }
 
@@ -86,7 +89,8 @@ fn format_rules(pairs: &BTreeSet<(String, String)>, tenant: &str, port: &str) ->
     let mut used = BTreeSet::new();
     for (index, (callee, caller)) in pairs.iter().enumerate() {
         let preferred_id = format!("{caller}-to-{callee}");
-        // Two long names may not fit into an id, and `a-to` and `b` may spell what `a` and `to-b` do.
+        // Long names may exceed the ID limit, and IDs may collide: (`a-to`, `b`) yields the same
+        // one as (`a`, `to-b`).
         let id = match RuleId::new(preferred_id.as_str()) {
             Ok(id) if used.insert(preferred_id) => id.to_string(),
             _ => format!("imported-{index}"),
@@ -107,16 +111,17 @@ mod tests {
     #[test]
     fn reports_all_invalid_names() {
         assert!(AllowedCallers::from_json("[]").is_err() && AllowedCallers::from_json("{\"a\": \"b\"}").is_err());
-        let callers = AllowedCallers::from_json(r#"{"Service": ["x"], "service-a": ["x y", "spiffe://n/t/u/w/x", "*"]}"#);
-        let diagnostics = generate_rules(&callers.expect("a map"), "t", "https").expect_err("bad names");
+        let callers =
+            AllowedCallers::from_json(r#"{"Service": ["x"], "service-a": ["x y", "spiffe://n/t/u/w/x", "*"]}"#);
+        let diagnostics = generate_rules(&callers.unwrap(), "t", "https").unwrap_err();
         assert_eq!(diagnostics.len(), 4, "{diagnostics:?}");
     }
 
     #[test]
     fn preserves_caller_pairs() {
         let map = r#"{"allowed_callers": {"service-a": ["x", "spiffe://n/t/t/w/x", "new"], "new": ["service-a"]}}"#;
-        let rules = generate_rules(&AllowedCallers::from_json(map).expect("a map"), "t", "https").expect("rules");
-        let compiled = data(&rules, CASE_WORKLOADS, "node-1").expect("they compile");
+        let rules = generate_rules(&AllowedCallers::from_json(map).unwrap(), "t", "https").unwrap();
+        let compiled = data(&rules, CASE_WORKLOADS, "node-1").unwrap();
         let peers: Vec<_> = compiled.ingress["service-a"]["https"].peer.keys().collect();
         assert_eq!(peers, ["spiffe://n/t/t/w/new", "spiffe://n/t/t/w/x"]);
         assert!(compiled.egress["service-a"].exact.contains_key("new.t.nova:443"));
@@ -127,7 +132,7 @@ mod tests {
     fn generates_unique_rule_ids() {
         let long = "a".repeat(60);
         let map = format!(r#"{{"b-to-c": ["a"], "c": ["a-to-b", "{long}"]}}"#);
-        let rules = generate_rules(&AllowedCallers::from_json(&map).expect("a map"), "t", "https").expect("rules");
+        let rules = generate_rules(&AllowedCallers::from_json(&map).unwrap(), "t", "https").unwrap();
         assert!(
             rules.contains("id: a-to-b-to-c,")
                 && rules.contains("id: imported-1,")

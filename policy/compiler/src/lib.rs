@@ -1,4 +1,5 @@
-//! Who may talk to whom: rules, compiler, signed bundles, decisions and their explanations.
+//! Authorization policy: the rule language, its compiler, signed bundles, and decisions with
+//! explanations.
 //!
 //! ```text
 //!   rules.yaml + endpoints.yaml --compile--> NodeData --publish--> signed bundle
@@ -6,8 +7,8 @@
 //!   Input --Evaluator::decide--> Decision <--Policy::load-- VerifiedBundle <--verify
 //! ```
 //!
-//! The decision core (`path`, `host`, `input`, `engine`, `explain`) has no tokio, no clock and no logging; whoever calls
-//! it passes the time in.
+//! The decision core (`path`, `host`, `input`, `engine`, `explain`) does not use Tokio, a clock or
+//! logging. Callers pass in the current time.
 
 pub mod compile;
 pub mod import;

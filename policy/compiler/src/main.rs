@@ -1,6 +1,7 @@
-//! `nova-policy`: checks rules, compiles and signs bundles, looks into them and explains decisions.
+//! `nova-policy`: checks rules, compiles, signs and inspects bundles, and explains decisions.
 //!
-//! Exit codes: 0 done or allowed, 1 an error, 2 refused (a bundle, or a decision that denies), 3 mistakes in the files.
+//! Exit codes: 0 success or allowed, 1 error, 2 bundle rejected or request denied, 3 invalid input
+//! files.
 
 mod cli;
 

@@ -1,4 +1,4 @@
-//! From rules and workloads to a signed bundle, in one call.
+//! Builds a signed bundle from rules and workloads.
 
 use std::collections::BTreeMap;
 
@@ -12,20 +12,20 @@ use thiserror::Error;
 use crate::compile::{self, CompileOptions, SourceText, test_vectors};
 use crate::rules::PemLoader;
 
-/// Its name in a bundle.
+/// Path of [`REGO`] within a bundle.
 const REGO_FILE: &str = "nova/authz.rego";
 
-/// What the nodes decide with.
+/// The engine that nodes use for a bundle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum EngineKind {
-    /// The Rego itself, in regorus. All threads share the data.
+    /// Rego on regorus. All threads share the data.
     #[default]
     Rego,
-    /// What OPA compiled it to. Faster and steadier; every thread holds its own copy of the data.
+    /// OPA-compiled Wasm. Faster and more predictable, but each thread holds a copy of the data.
     Wasm,
 }
 
-/// Whether a file of this name has a meaning in a bundle.
+/// Returns whether a file with this name is significant in a bundle.
 #[must_use]
 pub fn is_bundle_file(name: &str) -> bool {
     let base = name.rsplit('/').next().unwrap_or(name);
@@ -33,38 +33,39 @@ pub fn is_bundle_file(name: &str) -> bool {
     reserved.contains(&name) || base == "data.json" || base.ends_with(".rego")
 }
 
-/// How to sign a bundle.
+/// Signing key and metadata for a bundle.
 pub struct PublishOptions<'a> {
-    /// The key.
+    /// Private key that signs the bundle.
     pub key: &'a SigningKey,
-    /// Its id at the verifiers.
+    /// ID under which verifiers know the key.
     pub key_id: &'a str,
-    /// Greater than that of every bundle published before.
+    /// Serial number. Must exceed that of every earlier bundle.
     pub serial: u64,
-    /// Now, in Unix seconds.
+    /// Current time in Unix seconds.
     pub now: u64,
-    /// How long the bundle is good, in seconds.
+    /// Validity period in seconds.
     pub expires_in: u64,
 }
 
-/// Why nothing was published.
+/// An error publishing a bundle.
 #[derive(Debug, Error)]
 pub enum PublishError {
-    /// The files have mistakes.
+    /// The rules or workloads are invalid.
     #[error("{0}")]
     Diagnostics(Report),
     /// Building or signing failed.
     #[error(transparent)]
     Sign(#[from] SignError),
-    /// The data could not be written as JSON.
-    #[error("the data could not be written as JSON")]
+    /// JSON serialization failed.
+    #[error("failed to serialize policy data as JSON")]
     Json(#[from] serde_json::Error),
 }
 
-/// Compiles, bundles and signs.
+/// Compiles rules and workloads into a signed bundle.
 ///
 /// # Errors
-/// The mistakes of the files, or a failure to sign.
+/// Returns [`PublishError::Diagnostics`] for invalid files, or [`PublishError::Sign`] if signing
+/// fails.
 pub fn publish(
     rules: SourceText<'_>,
     workloads: SourceText<'_>,
@@ -76,19 +77,23 @@ pub fn publish(
     build_bundle(&data, publish_options)
 }
 
-/// Bundles and signs compiled data. The scope of the bundle is the data's node.
+/// Builds a signed bundle from compiled data, scoped to the data's node.
 ///
 /// # Errors
-/// When signing fails.
+/// Returns [`PublishError::Sign`] if building or signing fails.
 pub fn build_bundle(data: &NodeData, options: &PublishOptions<'_>) -> Result<Vec<u8>, PublishError> {
     build_bundle_with_engine(data, EngineKind::default(), options)
 }
 
-/// Bundles and signs compiled data for a chosen way to evaluate it.
+/// Builds a signed bundle from compiled data for the given engine.
 ///
 /// # Errors
-/// When signing fails.
-pub fn build_bundle_with_engine(data: &NodeData, engine: EngineKind, options: &PublishOptions<'_>) -> Result<Vec<u8>, PublishError> {
+/// Returns [`PublishError::Sign`] if building or signing fails.
+pub fn build_bundle_with_engine(
+    data: &NodeData,
+    engine: EngineKind,
+    options: &PublishOptions<'_>,
+) -> Result<Vec<u8>, PublishError> {
     let expires = options.now.saturating_add(options.expires_in);
     let mut manifest = serde_json::json!({
         "revision": format!("{}@{}", data.node, options.serial),
@@ -105,7 +110,7 @@ pub fn build_bundle_with_engine(data: &NodeData, engine: EngineKind, options: &P
         (VECTORS_FILE.to_owned(), serde_json::to_vec(&test_vectors(data))?),
     ]);
     if engine == EngineKind::Wasm {
-        // Named exactly as the entry of the archive: OPA compares the two as texts.
+        // Must equal the archive entry's name exactly, because OPA compares them as strings.
         manifest["wasm"] = serde_json::json!([{ "entrypoint": WASM_ENTRY_POINT, "module": WASM_FILE }]);
         files.insert(WASM_FILE.to_owned(), WASM.to_vec());
     }

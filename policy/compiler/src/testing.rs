@@ -1,6 +1,7 @@
-//! Helpers of the unit tests: rules and workloads to a loaded policy, through a real signed bundle.
+//! Unit test helpers that turn rules and workloads into a loaded policy by way of a real signed
+//! bundle.
 
-#![allow(clippy::panic, reason = "a test that cannot go on")]
+#![allow(clippy::panic, reason = "tests abort by panicking")]
 
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys, VerifyOptions};
 use nova_daemon::report::Report;
@@ -17,7 +18,7 @@ pub(crate) const NOW: u64 = 1_800_000_000;
 pub(crate) const CASE_RULES: &str = include_str!("../tests/data/decision-rules.yaml");
 pub(crate) const CASE_WORKLOADS: &str = include_str!("../tests/data/decision-workloads.yaml");
 
-/// Compiles for a node; PEM files are the test CA whatever their name.
+/// Compiles the data for one node. Every PEM file name resolves to the test CA.
 pub(crate) fn data(rules: &str, workloads: &str, node: &str) -> Result<NodeData, Report> {
     let load = |_: &str| Ok(include_bytes!("../tests/data/partner-ca.pem").to_vec());
     let options = CompileOptions { node: node.to_owned(), lab: false };
@@ -31,28 +32,28 @@ pub(crate) fn load_policy(data: &NodeData) -> Policy {
     load_policy_with(data, EngineKind::Rego)
 }
 
-/// The same for a chosen engine.
+/// Like [`load_policy`], with a chosen evaluation engine.
 pub(crate) fn load_policy_with(data: &NodeData, evaluation: EngineKind) -> Policy {
-    let pair = KeyPair::eddsa().expect("a key");
-    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key");
+    let pair = KeyPair::eddsa().unwrap();
+    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
     let publish = PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
-    let bundle = build_bundle_with_engine(data, evaluation, &publish).expect("a bundle");
+    let bundle = build_bundle_with_engine(data, evaluation, &publish).unwrap();
     let mut keys = VerifyKeys::default();
     keys.insert("k", pair.algorithm, pair.public_pem);
     let options =
         VerifyOptions { keys: &keys, key_id: Some("k"), scope: &data.node, now: NOW, stale_grace: 0, newer_than: None };
-    Policy::load(verify(&bundle, &options).expect("it verifies")).expect("it loads")
+    Policy::load(verify(&bundle, &options).unwrap()).unwrap()
 }
 
-/// The policy of rules and workloads for a node.
+/// Compiles and loads the policy for one node.
 pub(crate) fn policy(rules: &str, workloads: &str, node: &str) -> Policy {
     match data(rules, workloads, node) {
         Ok(data) => load_policy(&data),
-        Err(report) => panic!("the rules have mistakes:\n{report}"),
+        Err(report) => panic!("the rules are invalid:\n{report}"),
     }
 }
 
-/// A rule with as many paths as it may have, of the kind that takes engines longest.
+/// Returns a rule with the maximum number of paths, of the kind that is slowest to evaluate.
 pub(crate) fn largest_rule() -> String {
     let paths: Vec<String> = (0..MAX_PATHS).map(|number| format!("'/repos/*/*/op{number}/*'")).collect();
     format!(

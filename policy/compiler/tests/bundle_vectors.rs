@@ -1,4 +1,5 @@
-//! The published bundle vectors: every bundle gets the recommended verdict, every hash row our hash or a refusal.
+//! Runs the published OPA bundle test vectors: each bundle must get the recommended verdict, and
+//! each hash vector must either match or be rejected.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -93,11 +94,12 @@ fn matches_recommended_verdicts() {
 
 #[test]
 fn loads_bundle_built_by_opa() {
-    // Made with `opa build -b . --signing-key key.pem --signing-alg ES256 --claims-file claims.json` of OPA 1.22.3.
+    // Built by OPA 1.22.3 with `opa build -b . --signing-key key.pem --signing-alg ES256
+    // --claims-file claims.json`.
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
-    let keys = std::fs::read_to_string(data.join("opa-built-keys.json")).expect("keys");
-    let keys = VerifyKeys::from_json(&keys).expect("keys");
-    let bytes = std::fs::read(data.join("opa-built.tar.gz")).expect("bundle");
+    let keys = std::fs::read_to_string(data.join("opa-built-keys.json")).unwrap();
+    let keys = VerifyKeys::from_json(&keys).unwrap();
+    let bytes = std::fs::read(data.join("opa-built.tar.gz")).unwrap();
     let options = VerifyOptions {
         keys: &keys,
         key_id: Some("k1"),
@@ -106,7 +108,7 @@ fn loads_bundle_built_by_opa() {
         stale_grace: 0,
         newer_than: None,
     };
-    let policy = nova_engine::engine::Policy::load(verify(&bytes, &options).expect("verifies")).expect("loads");
+    let policy = nova_engine::engine::Policy::load(verify(&bytes, &options).unwrap()).unwrap();
     assert!(policy.has_workload("service-a"));
     let other_node = VerifyOptions { scope: "node-2", ..options };
     assert_eq!(verify(&bytes, &other_node).map_err(|error| error.reason()).err(), Some("scope_mismatch"));
@@ -117,10 +119,10 @@ fn file_hashes_match_opa() {
     let vectors: Vec<HashVector> = read_json("hash-vectors.json");
     let mut compared = 0;
     for vector in vectors.iter().filter(|vector| vector.alg == "SHA-256") {
-        let content = STANDARD.decode(&vector.content_b64).expect("base64");
+        let content = STANDARD.decode(&vector.content_b64).unwrap();
         let file_name = vector.path.rsplit('/').next().unwrap_or_default();
         let bytes = match file_name {
-            // Refused in a bundle whatever their hash.
+            // YAML data files are rejected regardless of their hash.
             "data.yaml" => continue,
             "data.json" | ".manifest" => match Json::parse(&content) {
                 Ok(json) => json.to_canonical().into_bytes(),
@@ -134,5 +136,5 @@ fn file_hashes_match_opa() {
         assert_eq!(hex::encode(digest::digest(&digest::SHA256, &bytes)), vector.hash, "{}", vector.note);
         compared += 1;
     }
-    assert!(compared >= 20, "only {compared} rows compared");
+    assert!(compared >= 20, "only {compared} vectors compared");
 }

@@ -1,11 +1,11 @@
-//! The command line from outside: what operators and other programs rely on.
+//! Black-box tests of the `nova-policy` CLI: output formats and exit codes.
 
 use std::path::Path;
 use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::cli_support::{build, exit_code, data_path, fixture, json, run, verify, run_line};
+use crate::cli_support::{build, data_path, exit_code, fixture, json, run, run_line, verify};
 
 #[test]
 fn verify_reports_rejection_reason() {
@@ -13,9 +13,9 @@ fn verify_reports_rejection_reason() {
     let dir = dir.path();
     let good = verify(dir, "b.tar.gz", "--scope node-1 --self-test");
     assert_eq!((exit_code(&good), &json(&good)["accepted"]), (Some(0), &Value::Bool(true)), "{good:?}");
-    let serial = json(&good)["serial"].as_u64().expect("a serial");
-    let bundle = std::fs::read(dir.join("b.tar.gz")).expect("the bundle");
-    std::fs::write(dir.join("cut.tar.gz"), &bundle[..bundle.len() / 2]).expect("written");
+    let serial = json(&good)["serial"].as_u64().unwrap();
+    let bundle = std::fs::read(dir.join("b.tar.gz")).unwrap();
+    std::fs::write(dir.join("cut.tar.gz"), &bundle[..bundle.len() / 2]).unwrap();
     for (file, extra_args, expected) in [
         ("b.tar.gz", "--scope node-2", "scope_mismatch"),
         ("b.tar.gz", "--scope node-1 --now 9999999999", "expired"),
@@ -26,7 +26,7 @@ fn verify_reports_rejection_reason() {
         let output = verify(dir, file, extra_args);
         assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some(expected)), "{output:?}");
     }
-    // Usage and unreadable files are errors, not refusals.
+    // Usage errors and unreadable files exit with 1, unlike a rejected bundle.
     for args in ["bundle verify", "bundle verify nothing.tar.gz --keys keys.json", "nonsense"] {
         let output = run(dir, &args.split(' ').collect::<Vec<_>>());
         assert_eq!(exit_code(&output), Some(1), "{output:?}");
@@ -47,7 +47,11 @@ fn decide_and_explain_print_text_and_json() {
     for command in ["decide", "explain"] {
         let pair = ["--pair", "x -> service-a:443 GET /v1/orders/42"];
         let both = run(dir, &[&[command, "--json", "--bundle", "b.tar.gz"][..], &pair].concat());
-        assert_eq!(json(&both).as_array().map(Vec::len), Some(2), "one document for both ends: {both:?}");
+        assert_eq!(
+            json(&both).as_array().map(Vec::len),
+            Some(2),
+            "expected one JSON document covering both directions: {both:?}"
+        );
     }
     let explained = run(dir, &["explain", "--bundle", "b.tar.gz", "--input", input]);
     let text = String::from_utf8_lossy(&explained.stdout).into_owned();
@@ -59,7 +63,7 @@ fn decide_and_explain_print_text_and_json() {
         "wanted GET, POST  got DELETE",
         "ok   path",
     ] {
-        assert!(text.contains(expected), "wanted {expected:?} in\n{text}");
+        assert!(text.contains(expected), "expected {expected:?} in\n{text}");
     }
     let other = input.replace("service-a.t.nova", "b.t.nova");
     let explained = run(dir, &["explain", "--json", "--bundle", "b.tar.gz", "--input", &other]);
@@ -73,8 +77,8 @@ fn decide_and_explain_print_text_and_json() {
 fn accepts_any_trust_domain_when_unset() {
     let dir = fixture();
     let dir = dir.path();
-    let workloads = std::fs::read_to_string(dir.join("endpoints.yaml")).expect("the workloads");
-    std::fs::write(dir.join("endpoints.yaml"), workloads.replace("trust_domain: n\n", "")).expect("written");
+    let workloads = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
+    std::fs::write(dir.join("endpoints.yaml"), workloads.replace("trust_domain: n\n", "")).unwrap();
     assert_eq!(exit_code(&build(dir, "any.tar.gz")), Some(0));
     let input = r#"{"direction":"ingress","phase":"request","target":"service-a","port":"https","peer":"spiffe://prod.example/t/t/w/x","peer_ca":"spiffe","src_ip":"10.64.3.20","method":"GET","path":"/v1/orders/42"}"#;
     for (bundle, expected) in [("any.tar.gz", Some(0)), ("b.tar.gz", Some(2))] {
@@ -89,10 +93,10 @@ fn accepts_any_trust_domain_when_unset() {
 fn invalid_rules_fail_lint_and_build() {
     let dir = fixture();
     let dir = dir.path();
-    let before = std::fs::read(dir.join("b.tar.gz")).expect("the bundle");
-    let rules = std::fs::read_to_string(dir.join("rules.yaml")).expect("the rules");
+    let before = std::fs::read(dir.join("b.tar.gz")).unwrap();
+    let rules = std::fs::read_to_string(dir.join("rules.yaml")).unwrap();
     let rules = rules.replace("port: postgres", "port: mysql").replace("/v1/charges", "/v1/ch*");
-    std::fs::write(dir.join("rules.yaml"), rules).expect("written");
+    std::fs::write(dir.join("rules.yaml"), rules).unwrap();
     let args = ["lint", "--rules", "rules.yaml", "--workloads", "endpoints.yaml"];
     let linted = run(dir, &args);
     let text = String::from_utf8_lossy(&linted.stdout).into_owned();
@@ -101,9 +105,9 @@ fn invalid_rules_fail_lint_and_build() {
     let linted = run(dir, &[&args[..], &["--json"]].concat());
     assert_eq!(json(&linted)["problems"].as_array().map(Vec::len), Some(2));
     assert_eq!(exit_code(&build(dir, "b.tar.gz")), Some(3));
-    assert_eq!(std::fs::read(dir.join("b.tar.gz")).expect("the bundle"), before);
-    let names: Vec<_> = std::fs::read_dir(dir).expect("the folder").flatten().map(|entry| entry.file_name()).collect();
-    assert_eq!(names.len(), 6, "nothing is left behind: {names:?}");
+    assert_eq!(std::fs::read(dir.join("b.tar.gz")).unwrap(), before);
+    let names: Vec<_> = std::fs::read_dir(dir).unwrap().flatten().map(|entry| entry.file_name()).collect();
+    assert_eq!(names.len(), 6, "failed build left files behind: {names:?}");
 }
 
 #[test]
@@ -116,10 +120,10 @@ fn build_rejects_too_expensive_bundle() {
         format!("- {{id: r{rule}, tenant: t, {pair}, http: {{paths: [{}]}}}}\n", paths.join(", "))
     };
     let rules: Vec<String> = (0..8).map(rule).collect();
-    std::fs::write(dir.join("rules.yaml"), rules.concat()).expect("written");
+    std::fs::write(dir.join("rules.yaml"), rules.concat()).unwrap();
     let rejected = build(dir, "large.tar.gz");
     let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
-    assert!(exit_code(&rejected) == Some(1) && stderr.contains("no node would activate this bundle"), "{stderr}");
+    assert!(exit_code(&rejected) == Some(1) && stderr.contains("bundle failed its self-test"), "{stderr}");
     assert!(stderr.contains("thousands of rules") && !dir.join("large.tar.gz").exists(), "{stderr}");
 }
 
@@ -127,7 +131,7 @@ fn build_rejects_too_expensive_bundle() {
 fn increments_serial_and_protects_keys() {
     let dir = fixture();
     let dir = dir.path();
-    let serial = |dir: &Path| json(&verify(dir, "b.tar.gz", "--scope node-1"))["serial"].as_u64().expect("a serial");
+    let serial = |dir: &Path| json(&verify(dir, "b.tar.gz", "--scope node-1"))["serial"].as_u64().unwrap();
     let first = serial(dir);
     assert_eq!(exit_code(&build(dir, "b.tar.gz")), Some(0));
     assert!(serial(dir) > first);
@@ -137,9 +141,9 @@ fn increments_serial_and_protects_keys() {
         run(dir, &["keygen", "-o", "k2.pem", "--public", "keys.json", "--key-id", "k2", "--algorithm", "eddsa"]);
     assert_eq!(exit_code(&second), Some(0), "{second:?}");
     assert_eq!(exit_code(&verify(dir, "b.tar.gz", "--scope node-1")), Some(0), "both keys are valid");
-    let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(dir.join("key.pem")).expect("the key"));
+    let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(dir.join("key.pem")).unwrap());
     assert_eq!(mode & 0o777, 0o600);
-    std::process::Command::new("chmod").args(["644", "key.pem"]).current_dir(dir).status().expect("chmod");
+    std::process::Command::new("chmod").args(["644", "key.pem"]).current_dir(dir).status().unwrap();
     let rejected = build(dir, "b.tar.gz");
     assert_eq!(exit_code(&rejected), Some(1));
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("chmod 600"), "{rejected:?}");
@@ -149,10 +153,10 @@ fn increments_serial_and_protects_keys() {
 fn signs_directory_and_canonicalizes_path() {
     let dir = fixture();
     let dir = dir.path();
-    std::fs::create_dir_all(dir.join("in/nova")).expect("a folder");
-    std::fs::write(dir.join("in/.manifest"), r#"{"revision":"r","roots":["nova"]}"#).expect("written");
-    std::fs::write(dir.join("in/data.json"), r#"{"nova":{"a":1.0}}"#).expect("written");
-    std::fs::write(dir.join("in/nova/a.rego"), "package nova.a\n").expect("written");
+    std::fs::create_dir_all(dir.join("in/nova")).unwrap();
+    std::fs::write(dir.join("in/.manifest"), r#"{"revision":"r","roots":["nova"]}"#).unwrap();
+    std::fs::write(dir.join("in/data.json"), r#"{"nova":{"a":1.0}}"#).unwrap();
+    std::fs::write(dir.join("in/nova/a.rego"), "package nova.a\n").unwrap();
     let signed =
         run(dir, &["bundle", "sign", "in", "--scope", "n", "--key", "key.pem", "--key-id", "k1", "-o", "s.tar.gz"]);
     assert_eq!(exit_code(&signed), Some(0), "{signed:?}");
@@ -173,12 +177,17 @@ fn rejects_empty_or_invalid_in_use_file() {
     for (text, expected) in [
         ("", "is empty"),
         ("\n\n", "is empty"),
-        // An event of the log in OPA's form has another layout: it must not count as a call that nobody makes.
+        // OPA decision log events have a different layout and must not be read as evidence that a
+        // rule is unused.
         (event, "line 1: neither an audit line"),
     ] {
-        std::fs::write(dir.join("in-use"), text).expect("written");
-        let output = run_line(dir, "review --live live.tar.gz --next calm.tar.gz --keys bundle-keys.json --in-use in-use");
-        assert!(exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected), "{text:?}: {output:?}");
+        std::fs::write(dir.join("in-use"), text).unwrap();
+        let output =
+            run_line(dir, "review --live live.tar.gz --next calm.tar.gz --keys bundle-keys.json --in-use in-use");
+        assert!(
+            exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected),
+            "{text:?}: {output:?}"
+        );
     }
 }
 
@@ -186,7 +195,7 @@ fn rejects_empty_or_invalid_in_use_file() {
 fn keygen_requires_force_to_replace_key() {
     let dir = fixture();
     let dir = dir.path();
-    let before = std::fs::read_to_string(dir.join("keys.json")).expect("keys");
+    let before = std::fs::read_to_string(dir.join("keys.json")).unwrap();
     for (args, expected) in [
         ("keygen -o other.pem --public keys.json --key-id k1", "would become unverifiable"),
         ("keygen -o key.pem --public keys.json --key-id k2", "would become unverifiable"),
@@ -196,10 +205,13 @@ fn keygen_requires_force_to_replace_key() {
         ("keygen -o other.pem --public more.json --key-id=k1\u{e9}", "--key-id k1"),
     ] {
         let output = run_line(dir, args);
-        assert!(exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected), "{args}: {output:?}");
+        assert!(
+            exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected),
+            "{args}: {output:?}"
+        );
         assert!(!dir.join("other.pem").exists() && !dir.join("both.pem").exists(), "{args}");
     }
-    assert_eq!(std::fs::read_to_string(dir.join("keys.json")).expect("keys"), before);
+    assert_eq!(std::fs::read_to_string(dir.join("keys.json")).unwrap(), before);
     let forced = run_line(dir, "keygen -o other.pem --public keys.json --key-id k1 --force");
     assert_eq!(exit_code(&forced), Some(0), "{forced:?}");
 }
@@ -215,25 +227,29 @@ fn build_validates_node_and_serial() {
         run_line(dir, &args)
     };
     for (node, extra_args, expected) in [
-        ("", "", "node.id of the supervisor"),
-        ("Node_1", "", "node.id of the supervisor"),
-        ("node-1", " --serial 18446744073709551615", "leaves no room"),
+        ("", "", "the supervisor's node.id"),
+        ("Node_1", "", "the supervisor's node.id"),
+        ("node-1", " --serial 18446744073709551615", "exceeds the maximum"),
     ] {
         let output = build(node, extra_args);
-        assert!(exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected), "{node}: {output:?}");
+        assert!(
+            exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected),
+            "{node}: {output:?}"
+        );
         assert!(!dir.join("n.tar.gz").exists());
     }
     let misspelt = build("nod-1", "");
-    assert_eq!(exit_code(&misspelt), Some(0), "a node may be empty");
+    assert_eq!(exit_code(&misspelt), Some(0), "a node may have no workloads");
     assert!(String::from_utf8_lossy(&misspelt.stderr).contains("no workload on node nod-1"), "{misspelt:?}");
     assert!(build("node-1", "").stderr.is_empty());
 }
 
-/// A bundle for node-1 as `name`, of the folder's rules with one text replaced, and signed by `key`.
+/// Builds bundle `name` for node-1 from the rules in `dir`, with `from` replaced by `to`, and signs
+/// it with `key`.
 fn publish(dir: &Path, name: &str, key: &str, serial: u64, (from, to): (&str, &str)) {
-    let rules = std::fs::read_to_string(dir.join("rules.yaml")).expect("the rules");
+    let rules = std::fs::read_to_string(dir.join("rules.yaml")).unwrap();
     assert!(rules.contains(from), "{from:?}");
-    std::fs::write(dir.join("next.yaml"), rules.replace(from, to)).expect("written");
+    std::fs::write(dir.join("next.yaml"), rules.replace(from, to)).unwrap();
     let args = format!(
         "bundle build --rules next.yaml --workloads endpoints.yaml --node node-1 --key {key}.pem --key-id {key} --serial {serial} -o {name}"
     );
@@ -245,8 +261,8 @@ const NO_CHANGE: (&str, &str) = ("x-to-a", "x-to-a");
 const ADD_PATH: (&str, &str) = ("paths: [\"/v1/charges\"]", "paths: [\"/v1/charges\", \"/v1/refunds\"]");
 const ADD_DELETE_METHOD: (&str, &str) = ("methods: [GET, POST]", "methods: [GET, POST, DELETE]");
 
-/// A folder with `live` (serial 5), what may replace it, and three keys: `author`, who signs bundles, `boss`, who
-/// approves, and `guest`, who does neither.
+/// Creates a directory with the `live` bundle (serial 5), two candidate successors and three keys:
+/// `author` signs bundles, `boss` approves changes and `guest` is trusted for neither.
 fn review_fixture() -> tempfile::TempDir {
     let dir = fixture();
     let path = dir.path();
@@ -285,7 +301,7 @@ fn review_exits_3_on_risky_change() {
     let text = run_line(dir, "review --live live.tar.gz --next held.tar.gz --keys bundle-keys.json");
     let text = String::from_utf8_lossy(&text.stdout).into_owned();
     assert!(text.starts_with("HELD: ") && text.contains("after:  DELETE, GET, POST"), "{text}");
-    // What is no pair of bundles in order is refused.
+    // Bundles that are out of serial order or fail verification are rejected.
     for (live, next, extra_args, expected) in [
         ("held", "live", KEY_ARGS, "older_serial"),
         ("live", "held", "--keys guests.json", "unknown_key"),
@@ -308,12 +324,16 @@ fn approval_requires_verified_bundles() {
     let rejected = review(dir, "live", "held", "--approval approval.json --approvers approvers.json");
     assert_eq!(exit_code(&rejected), Some(1), "{rejected:?}");
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("add --keys FILE"), "{rejected:?}");
-    // With keys that do not know the author, neither.
+    // Both commands also fail if the key set lacks the author's key.
     for output in [
         approve(dir, "live", "held", "--keys guests.json --key boss.pem --key-id boss"),
         review(dir, "live", "held", "--keys guests.json --approval approval.json --approvers approvers.json"),
     ] {
-        assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some("unknown_key")), "{output:?}");
+        assert_eq!(
+            (exit_code(&output), json(&output)["reason"].as_str()),
+            (Some(2), Some("unknown_key")),
+            "{output:?}"
+        );
     }
 }
 
@@ -321,7 +341,7 @@ fn approval_requires_verified_bundles() {
 fn binds_approval_to_approver_and_change() {
     let dir = review_fixture();
     let dir = dir.path();
-    // The author, under his own and under another name.
+    // The author cannot approve their own change, even under another key id.
     for id in ["author", "boss"] {
         let output = approve(dir, "live", "held", &format!("{KEY_ARGS} --key author.pem --key-id {id}"));
         assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some("author")), "{output:?}");
@@ -332,7 +352,7 @@ fn binds_approval_to_approver_and_change() {
     assert_eq!(exit_code(&approve(dir, "live", "held", APPROVER_ARGS)), Some(0));
     let good = review(dir, "live", "held", APPROVAL_ARGS);
     assert_eq!((exit_code(&good), json(&good)["approved_by"].as_str()), (Some(0), Some("boss")), "{good:?}");
-    // Live moves on, or another bundle comes: it counts no more.
+    // The approval is void once either the live or the next bundle changes.
     publish(dir, "moved.tar.gz", "author", 6, NO_CHANGE);
     publish(dir, "other.tar.gz", "author", 8, ADD_DELETE_METHOD);
     for (live, next, approvers, expected) in [
@@ -343,33 +363,55 @@ fn binds_approval_to_approver_and_change() {
     ] {
         let extra_args = format!("{KEY_ARGS} --approval approval.json --approvers {approvers}.json");
         let output = review(dir, live, next, &extra_args);
-        assert_eq!((exit_code(&output), json(&output)["approval_refused"]["reason"].as_str()), (Some(3), Some(expected)), "{output:?}");
+        assert_eq!(
+            (exit_code(&output), json(&output)["approval_refused"]["reason"].as_str()),
+            (Some(3), Some(expected)),
+            "{output:?}"
+        );
     }
-    std::fs::write(dir.join("approval.json"), "{}").expect("written");
+    std::fs::write(dir.join("approval.json"), "{}").unwrap();
     let output = review(dir, "live", "held", APPROVAL_ARGS);
-    assert_eq!((exit_code(&output), json(&output)["approval_refused"]["reason"].as_str()), (Some(3), Some("bad_form")), "{output:?}");
+    assert_eq!(
+        (exit_code(&output), json(&output)["approval_refused"]["reason"].as_str()),
+        (Some(3), Some("bad_form")),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn verify_matches_test_vectors() {
     let vectors = data_path("opa-bundle-vectors");
-    let dir = tempfile::tempdir().expect("a folder");
-    let cases = std::fs::read_to_string(vectors.join("cases.json")).expect("cases");
-    let cases: Vec<Value> = serde_json::from_str(&cases).expect("JSON");
+    let dir = tempfile::tempdir().unwrap();
+    let cases = std::fs::read_to_string(vectors.join("cases.json")).unwrap();
+    let cases: Vec<Value> = serde_json::from_str(&cases).unwrap();
     assert!(cases.len() > 25, "{}", cases.len());
     for case in &cases {
         let field = |name: &str| case[name].as_str().unwrap_or_else(|| panic!("{name}: {case}"));
-        std::fs::write(dir.path().join("keys.json"), case["keys"].to_string()).expect("written");
+        std::fs::write(dir.path().join("keys.json"), case["keys"].to_string()).unwrap();
         let file = vectors.join(field("bundle")).display().to_string();
         let keys = ["--keys", "keys.json", "--key-id", field("keyid")];
         let claims = ["--scope", field("scope"), "--now", "1800000000"];
         let output = run(dir.path(), &[&["bundle", "verify", &file][..], &keys, &claims].concat());
         let report = json(&output);
         if case["recommended_accept"] == true {
-            assert_eq!((exit_code(&output), &report["accepted"]), (Some(0), &true.into()), "{}: {output:?}", field("name"));
+            assert_eq!(
+                (exit_code(&output), &report["accepted"]),
+                (Some(0), &true.into()),
+                "{}: {output:?}",
+                field("name")
+            );
         } else {
-            assert_eq!((exit_code(&output), &report["accepted"]), (Some(2), &false.into()), "{}: {output:?}", field("name"));
-            assert!(report["reason"].as_str().is_some_and(|reason| !reason.is_empty()), "{}: {output:?}", field("name"));
+            assert_eq!(
+                (exit_code(&output), &report["accepted"]),
+                (Some(2), &false.into()),
+                "{}: {output:?}",
+                field("name")
+            );
+            assert!(
+                report["reason"].as_str().is_some_and(|reason| !reason.is_empty()),
+                "{}: {output:?}",
+                field("name")
+            );
         }
     }
 }
@@ -383,7 +425,7 @@ fn eval_reads_argument_file_or_stdin() {
     let dir = dir.path();
     let input =
         r#"{"direction":"egress","phase":"opaque","source":"service-a","dest_host":"db.t.nova","dest_port":5432}"#;
-    std::fs::write(dir.join("input.json"), input).expect("written");
+    std::fs::write(dir.join("input.json"), input).unwrap();
     for input_arg in [input, "input.json"] {
         let output = run(dir, &["eval", "--bundle", "b.tar.gz", "--input", input_arg]);
         assert_eq!((exit_code(&output), json(&output)["rule_id"].as_str()), (Some(0), Some("a-to-db")), "{output:?}");
@@ -394,10 +436,10 @@ fn eval_reads_argument_file_or_stdin() {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .expect("the program starts");
+        .unwrap();
     let denied_input = input.replace("db.t.nova", "elsewhere.t.nova");
-    child.stdin.take().expect("its input").write_all(denied_input.as_bytes()).expect("written");
-    let output = child.wait_with_output().expect("it ends");
+    child.stdin.take().unwrap().write_all(denied_input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
     assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some("no_grant")), "{output:?}");
     for bad in ["{}", "nothing.json", r#"{"direction":"sideways"}"#] {
         let output = run(dir, &["eval", "--bundle", "b.tar.gz", "--input", bad]);
@@ -407,7 +449,7 @@ fn eval_reads_argument_file_or_stdin() {
 
 #[test]
 fn path_prints_canonical_form_or_reason() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     for (target, expected) in [
         ("/", Ok("/")),
         ("/v1/%6frders?x=1", Ok("/v1/orders?x=1")),
@@ -430,7 +472,11 @@ fn path_prints_canonical_form_or_reason() {
         match expected {
             Ok(path) => assert_eq!((exit_code(&output), text.as_str()), (Some(0), path), "{target}"),
             Err(reason) => {
-                assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some(reason)), "{target}: {output:?}");
+                assert_eq!(
+                    (exit_code(&output), json(&output)["reason"].as_str()),
+                    (Some(2), Some(reason)),
+                    "{target}: {output:?}"
+                );
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What the command line reads and writes: only regular files are read and replaced, and nothing waits for ever.
+//! CLI file handling: only regular files are read or replaced, and no command blocks on a FIFO.
 
 use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::Mode;
 
-use crate::cli_support::{build, exit_code, fixture, run, verify, run_line};
+use crate::cli_support::{build, exit_code, fixture, run, run_line, verify};
 
 fn create_fifo(dir: &Path, name: &str) -> PathBuf {
     let path = dir.join(name);
-    nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).expect("a pipe");
+    nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).unwrap();
     path
 }
 
 fn is_fifo(path: &Path) -> bool {
-    path.symlink_metadata().expect("still there").file_type().is_fifo()
+    path.symlink_metadata().unwrap().file_type().is_fifo()
 }
 
-/// Every command that writes a file, without the name of the file.
+/// Every command that writes a file, up to but excluding the output path.
 const WRITE_COMMANDS: [&str; 5] = [
     "compile --rules rules.yaml --workloads endpoints.yaml --node node-1 -o",
     "bundle build --rules rules.yaml --workloads endpoints.yaml --node node-1 --key key.pem --key-id k1 -o",
@@ -29,9 +29,9 @@ const WRITE_COMMANDS: [&str; 5] = [
 
 fn write_fixture() -> tempfile::TempDir {
     let dir = fixture();
-    std::fs::write(dir.path().join("map.json"), r#"{"a":["b"]}"#).expect("written");
-    std::fs::create_dir(dir.path().join("in")).expect("a folder");
-    std::fs::write(dir.path().join("in/.manifest"), r#"{"revision":"r","roots":["nova"]}"#).expect("written");
+    std::fs::write(dir.path().join("map.json"), r#"{"a":["b"]}"#).unwrap();
+    std::fs::create_dir(dir.path().join("in")).unwrap();
+    std::fs::write(dir.path().join("in/.manifest"), r#"{"revision":"r","roots":["nova"]}"#).unwrap();
     dir
 }
 
@@ -43,8 +43,8 @@ fn never_replaces_fifo_or_symlink() {
     for command in WRITE_COMMANDS {
         let output = run_line(root, &format!("{command} out"));
         let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        // keygen reads the file of public keys first: a pipe is none.
-        let expected = if command.starts_with("keygen") { "not a regular file" } else { "nobody reads the pipe" };
+        // `keygen` first reads the existing public key file, which must be a regular file.
+        let expected = if command.starts_with("keygen") { "not a regular file" } else { "has no reader" };
         assert!(exit_code(&output) == Some(1) && message.contains(expected), "{command}: {output:?}");
         assert!(is_fifo(&path), "{command}");
     }
@@ -53,21 +53,21 @@ fn never_replaces_fifo_or_symlink() {
             .read(true)
             .custom_flags(nix::fcntl::OFlag::O_NONBLOCK.bits())
             .open(&path)
-            .expect("opened");
+            .unwrap();
         assert_eq!(exit_code(&run_line(root, &format!("{command} out"))), Some(0), "{command}");
         let mut content = Vec::new();
-        reader.read_to_end(&mut content).expect("what was written");
+        reader.read_to_end(&mut content).unwrap();
         assert!(!content.is_empty() && is_fifo(&path), "{command}");
     }
     let output = run_line(root, "keygen --public keys.json --force --key-id k2 -o out");
     assert!(exit_code(&output) == Some(1) && is_fifo(&path), "{output:?}");
     for (link, target, expected) in [("to-file", "b.tar.gz", Some(0)), ("to-nothing", "none", Some(1))] {
-        std::os::unix::fs::symlink(target, root.join(link)).expect("a link");
+        std::os::unix::fs::symlink(target, root.join(link)).unwrap();
         assert_eq!(exit_code(&build(root, link)), expected, "{link}");
         assert!(root.join(link).is_symlink(), "{link}");
     }
     assert!(!root.join("none").exists());
-    assert_eq!(exit_code(&build(root, "in")), Some(1), "a folder");
+    assert_eq!(exit_code(&build(root, "in")), Some(1), "output path is a directory");
 }
 
 #[test]
@@ -77,14 +77,14 @@ fn writes_only_payload_to_stdout() {
     for command in WRITE_COMMANDS {
         let output = run_line(root, &format!("{command} -"));
         assert!(exit_code(&output) == Some(0) && !output.stdout.is_empty(), "{command}: {output:?}");
-        // This one is a pipe, and must stay the test's.
+        // `/dev/stdout` is the test's pipe here, and must be written to rather than replaced.
         if !command.starts_with("keygen") {
             let output = run_line(root, &format!("{command} /dev/stdout"));
             assert!(exit_code(&output) == Some(0) && !output.stdout.is_empty(), "{command}: {output:?}");
         }
     }
     let bundle = run_line(root, &format!("{} -", WRITE_COMMANDS[1]));
-    std::fs::write(root.join("s.tar.gz"), &bundle.stdout).expect("written");
+    std::fs::write(root.join("s.tar.gz"), &bundle.stdout).unwrap();
     assert_eq!(exit_code(&verify(root, "s.tar.gz", "--scope node-1")), Some(0), "{bundle:?}");
     let rejected = run_line(root, "keygen -o - --public keys.json --key-id k2");
     assert!(exit_code(&rejected) == Some(1) && rejected.stdout.is_empty(), "{rejected:?}");
@@ -114,8 +114,8 @@ fn rejects_non_regular_input_files() {
             let message = String::from_utf8_lossy(&output.stderr).into_owned();
             assert!(exit_code(&output) == Some(1) && message.contains("not a regular file"), "{command}: {output:?}");
         }
-        let rules = std::fs::read_to_string(root.join("rules.yaml")).expect("the rules");
-        std::fs::write(root.join("bad.yaml"), rules.replace("partner-ca.pem", bad)).expect("written");
+        let rules = std::fs::read_to_string(root.join("rules.yaml")).unwrap();
+        std::fs::write(root.join("bad.yaml"), rules.replace("partner-ca.pem", bad)).unwrap();
         let output = run_line(root, "lint --rules bad.yaml --workloads endpoints.yaml");
         let message = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(exit_code(&output) == Some(3) && message.contains("not a regular file"), "{output:?}");
@@ -127,24 +127,32 @@ fn sign_rejects_non_bundle_files() {
     let dir = write_fixture();
     let root = dir.path();
     let sign = |dir: &str| run(root, &["bundle", "sign", dir, "--key", "key.pem", "--key-id", "k1", "-o", "s"]);
-    std::fs::create_dir(root.join("rules")).expect("a folder");
-    std::fs::copy(root.join("rules.yaml"), root.join("rules/data.json")).expect("copied");
-    for (file, expected) in [("key.pem", "key.pem is no part of a bundle"), ("notes.txt", "notes.txt is no part")] {
-        std::fs::write(root.join("in").join(file), "x").expect("written");
+    std::fs::create_dir(root.join("rules")).unwrap();
+    std::fs::copy(root.join("rules.yaml"), root.join("rules/data.json")).unwrap();
+    for (file, expected) in
+        [("key.pem", "key.pem is not a bundle file"), ("notes.txt", "notes.txt is not a bundle file")]
+    {
+        std::fs::write(root.join("in").join(file), "x").unwrap();
         let output = sign("in");
         let message = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(exit_code(&output) == Some(1) && message.contains(expected), "{output:?}");
-        std::fs::remove_file(root.join("in").join(file)).expect("removed");
+        std::fs::remove_file(root.join("in").join(file)).unwrap();
     }
     for (file, content, expected) in [("data.json", r#"{"other":1}"#, "in: "), ("a.rego", "package other\n", "in: ")] {
-        std::fs::write(root.join("in").join(file), content).expect("written");
+        std::fs::write(root.join("in").join(file), content).unwrap();
         let output = sign("in");
         let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(exit_code(&output) == Some(1) && message.contains(expected), "what no node takes: {output:?}");
-        std::fs::remove_file(root.join("in").join(file)).expect("removed");
+        assert!(
+            exit_code(&output) == Some(1) && message.contains(expected),
+            "invalid bundle content should be rejected: {output:?}"
+        );
+        std::fs::remove_file(root.join("in").join(file)).unwrap();
     }
-    std::fs::remove_file(root.join("in/.manifest")).expect("removed");
+    std::fs::remove_file(root.join("in/.manifest")).unwrap();
     let output = sign("in");
-    assert!(exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains("no .manifest"), "{output:?}");
+    assert!(
+        exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains("no .manifest"),
+        "{output:?}"
+    );
     assert!(!root.join("s").exists());
 }

@@ -1,4 +1,4 @@
-//! `nova-policy profile` from a log to a file that nodes take.
+//! Tests of `nova-policy profile`, from an audit log to a signed seccomp profile.
 
 use std::path::Path;
 use std::process::Output;
@@ -9,9 +9,9 @@ use crate::cli_support::{exit_code, json, run, run_line};
 
 const SIGN_ARGS: &str = "--key release.pem --key-id release --owners owners.json --security security.json";
 
-/// Keys of a release, an owner and somebody who answers for security, and the log of a recorded app.
+/// Creates a directory with release, owner and security keys and the syscall log of a recorded app.
 fn profile_fixture() -> tempfile::TempDir {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     for (id, public) in [("release", "keys.json"), ("olga", "owners.json"), ("sven", "security.json")] {
         let output = run_line(dir.path(), &format!("keygen -o {id}.pem --public {public} --key-id {id}"));
         assert_eq!(exit_code(&output), Some(0), "{output:?}");
@@ -24,7 +24,7 @@ fn profile_fixture() -> tempfile::TempDir {
     };
     // execve, listen, chroot, mount
     let log = [record(59, "recorded"), record(50, "recorded"), record(161, "recorded"), record(165, "never_allowed")];
-    std::fs::write(dir.path().join("log"), log.map(|record| record.to_string()).join("\n")).expect("written");
+    std::fs::write(dir.path().join("log"), log.map(|record| record.to_string()).join("\n")).unwrap();
     dir
 }
 
@@ -65,9 +65,9 @@ fn signing_requires_both_approvals() {
     assert_eq!((exit_code(&rejected), reason(&rejected).as_str()), (Some(2), "unknown_key"), "{rejected:?}");
     let proposed = run_line(dir, "profile propose --log log --workload web --serial 2 -o next.json");
     assert_eq!(exit_code(&proposed), Some(0), "{proposed:?}");
-    let sha256 = json(&verified)["sha256"].as_str().expect("a hash").to_owned();
+    let sha256 = json(&verified)["sha256"].as_str().unwrap().to_owned();
     let resign = "profile sign next.json --from signed.json --keys keys.json --key release.pem --key-id release -o next-signed.json";
-    assert_eq!(exit_code(&run_line(dir, resign)), Some(0), "nothing new");
+    assert_eq!(exit_code(&run_line(dir, resign)), Some(0), "a profile without additions needs no approval");
     let revoked = run_line(dir, &format!("{resign} --revoked {sha256}"));
     assert_eq!((exit_code(&revoked), reason(&revoked).as_str()), (Some(2), "mismatch"), "{revoked:?}");
     let unchanged = run_line(dir, "profile diff web.json --from signed.json");

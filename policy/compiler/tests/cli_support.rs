@@ -1,34 +1,34 @@
-//! What the tests of the command line share.
+//! Helpers for the CLI tests.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::Value;
 
-/// A file of the tests' data.
+/// Returns the path of a file in `tests/data`.
 pub(crate) fn data_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name)
 }
 
-/// Runs the program in a folder.
+/// Runs `nova-policy` in `dir`.
 pub(crate) fn run(dir: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nova-policy"));
-    command.current_dir(dir).args(args).output().expect("the program starts")
+    command.current_dir(dir).args(args).output().unwrap()
 }
 
-/// Standard output as JSON.
+/// Parses stdout as JSON. On failure, returns the whole output as a string so that assertions show
+/// it.
 pub(crate) fn json(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Value::String(format!("{output:?}")))
 }
 
-/// The exit code.
 pub(crate) fn exit_code(output: &Output) -> Option<i32> {
     output.status.code()
 }
 
-/// A folder with rules, workloads, a key and a bundle for node-1.
+/// Creates a directory with rules, workloads, a signing key and a bundle for node-1.
 pub(crate) fn fixture() -> tempfile::TempDir {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     for (from, to) in [
         ("decision-rules.yaml", "rules.yaml"),
         ("decision-workloads.yaml", "endpoints.yaml"),
@@ -43,19 +43,19 @@ pub(crate) fn fixture() -> tempfile::TempDir {
     dir
 }
 
-/// Builds the bundle of the folder's rules.
+/// Builds a bundle from the rules in `dir`.
 pub(crate) fn build(dir: &Path, output: &str) -> Output {
     let args = "bundle build --rules rules.yaml --workloads endpoints.yaml --node node-1 --key key.pem --key-id k1 -o";
     run(dir, &args.split(' ').chain([output]).collect::<Vec<_>>())
 }
 
-/// Verifies a bundle with the folder's keys.
+/// Verifies a bundle against the keys in `dir`.
 pub(crate) fn verify(dir: &Path, file: &str, extra_args: &str) -> Output {
     let args = format!("bundle verify {file} --keys keys.json --key-id k1 {extra_args}");
     run(dir, &args.split_whitespace().collect::<Vec<_>>())
 }
 
-/// Runs words in the folder.
+/// Runs `nova-policy` with whitespace-separated arguments.
 pub(crate) fn run_line(dir: &Path, args: &str) -> Output {
     run(dir, &args.split_whitespace().collect::<Vec<_>>())
 }

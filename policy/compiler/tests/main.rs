@@ -1,4 +1,4 @@
-//! Integration tests of nova-policy.
+//! Integration tests for `nova-policy`.
 
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 

@@ -1,4 +1,4 @@
-//! The answer of a decision.
+//! Policy decisions and their reasons.
 
 use std::sync::Arc;
 
@@ -6,31 +6,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::path::Ambiguity;
 
-/// What policy says about one input. `reason` and `rule_id` go into the audit record as they are.
-#[must_use = "a decision that nobody reads decides nothing"]
+/// The policy decision for one input. `reason` and `rule_id` are copied verbatim into the audit
+/// record.
+#[must_use = "a policy decision must be enforced"]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// Whether it may pass.
+    /// Whether the connection or request may proceed.
     pub allow: bool,
-    /// It passes only because every rule of the pair is in audit mode.
+    /// Set if it is allowed only because every rule of the pair is in audit mode.
     #[serde(rename = "audit")]
     pub would_deny: bool,
-    /// The rule that granted it; empty when none did and in the connect phase.
+    /// ID of the granting rule. Empty if there is none, and in the connect phase.
     pub rule_id: Arc<str>,
-    /// Name of the credential to inject; empty when there is none. Policy grants it; whether a node has it, and the caller's
-    /// pod may use it, is for the node to say.
+    /// Name of the credential to inject, or empty for none. The node still checks that it has the
+    /// credential and that the calling pod may use it.
     pub credential: Arc<str>,
-    /// Why.
+    /// Reason code, consistent with `allow`.
     pub reason: DecisionReason,
 }
 
 impl Decision {
-    /// A refusal.
+    /// Creates a denial with the given reason.
     pub fn deny(reason: DecisionReason) -> Self {
         Self { allow: false, would_deny: false, rule_id: "".into(), credential: "".into(), reason }
     }
 
-    /// An engine's answer, if it is one an engine may give: a reason of its own, and `allow` as that reason has it.
+    /// Validates a decision returned by an engine: engines must be allowed to produce its reason,
+    /// and `allow` must agree with it.
     pub(crate) fn validate_engine_output(self) -> Option<Self> {
         DecisionReason::from_engine(self.reason.as_str()).filter(|reason| reason.allows() == self.allow)?;
         Some(self)
@@ -48,37 +50,37 @@ impl From<Ambiguity> for DecisionReason {
     }
 }
 
-/// Why a decision came out as it did: a closed set, metric label and audit field at once.
+/// The reason for a decision. A closed set, used as both a metric label and an audit field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DecisionReason {
-    /// A rule grants it.
+    /// A rule matched.
     Rule,
-    /// The pair has a rule, so it may connect.
+    /// The pair has at least one rule, so the connection is allowed.
     Connect,
-    /// No rule grants it, but all rules of the pair are in audit mode.
+    /// No rule matched, but all rules of the pair are in audit mode.
     WouldDeny,
     /// The pair has no rule.
     NoGrant,
     /// The pair has rules, but none for this method and path.
     L7Mismatch,
-    /// The path has an escaped slash, and no rule of the pair accepts one. Nothing else is looked at then: servers read such
-    /// a path in two ways.
+    /// The path has an encoded slash and no rule of the pair allows one. This overrides other
+    /// checks, because servers interpret such paths inconsistently.
     EscapedSlash,
-    /// The same for an escape that is escaped itself.
+    /// The path is double-encoded and no rule of the pair allows that.
     EscapedPercent,
-    /// The same for an empty segment.
+    /// The path has an empty segment and no rule of the pair allows one.
     EmptySegment,
     /// The path is valid only as a literal key, and no rule of the pair has `literal_paths`.
     BadPath,
-    /// The pair has only rules with an `http` block; uninspected bytes need one without.
+    /// All rules of the pair have an `http` block, but an opaque stream needs one without.
     NeedsOpaqueGrant,
-    /// The engine failed, ran out of its budget, or answered something that is not a decision.
+    /// The engine failed, exceeded its budget or returned an invalid decision.
     EngineError,
 }
 
 impl DecisionReason {
-    /// The code for logs and metrics.
+    /// Returns the code used in logs and metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -96,12 +98,12 @@ impl DecisionReason {
         }
     }
 
-    /// Whether a decision with this reason allows; an engine that says otherwise has failed.
+    /// Returns whether this reason implies `allow`.
     pub fn allows(self) -> bool {
         matches!(self, Self::Rule | Self::Connect | Self::WouldDeny)
     }
 
-    /// The reasons a policy engine may give, by code.
+    /// Parses a reason code, accepting only those that an engine may return.
     pub(crate) fn from_engine(code: &str) -> Option<Self> {
         [
             Self::Rule,

@@ -26,9 +26,9 @@ use nova_bundle::{BundleError, VerifiedBundle, VerifyOptions};
 
 pub use self::engine::{Evaluator, LoadError, Policy};
 
-/// The static Rego of every bundle.
+/// The static Rego policy included in every bundle.
 pub const REGO: &str = include_str!("../../rego/authz.rego");
-/// The same Rego, compiled by OPA: `cargo xtask policy-wasm`.
+/// [`REGO`] compiled by OPA. Regenerate it with `cargo xtask policy-wasm`.
 pub const WASM: &[u8] = include_bytes!("../../rego/policy.wasm");
 
 /// Verifies a bundle's signature, scope, validity period and contents, and parses its Rego modules.

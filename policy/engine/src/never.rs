@@ -1,30 +1,32 @@
-//! Requests that are refused whatever the rules say, before they are asked.
+//! Rejects forbidden HTTP methods and invalid method overrides before policy is evaluated.
 
 use std::borrow::Cow;
 use std::ops::Deref;
 
 use thiserror::Error;
 
-/// Methods that are never carried, also in lower case, which some servers do not mind: CONNECT asks for a tunnel, the others
-/// send back what the request held, credentials too.
+/// Methods that are never proxied. CONNECT requests a tunnel; TRACE and TRACK echo the request,
+/// including credentials.
+///
+/// Compared case-insensitively, because some servers accept lower case.
 const FORBIDDEN_METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
 
 /// Methods that an override may name. A closed list keeps arbitrary header and query values out of the audit log.
 const OVERRIDABLE: [&str; 8] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "MERGE"];
 
-/// Why no rule is asked.
+/// The reason that a request is rejected before policy evaluation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum MethodError {
-    /// A method that is never carried.
-    #[error("CONNECT, TRACE and TRACK are refused whatever the rules say, before they are asked")]
+    /// The method is CONNECT, TRACE or TRACK.
+    #[error("CONNECT, TRACE and TRACK are always rejected, before rules are evaluated")]
     Forbidden,
     /// A method override names an unknown method, or several.
-    #[error("a method override (x-http-method-override, _method) must name one of {}, whatever the rules say", OVERRIDABLE.join(", "))]
+    #[error("a method override (x-http-method-override, _method) must name one of {}, regardless of the rules", OVERRIDABLE.join(", "))]
     Override,
 }
 
 impl MethodError {
-    /// The code for programs.
+    /// Returns the machine-readable error code.
     #[must_use]
     pub fn code(self) -> &'static str {
         match self {
@@ -34,10 +36,10 @@ impl MethodError {
     }
 }
 
-/// Checks method and query of a request.
+/// Validates a request's method and any method override in its query string.
 ///
 /// # Errors
-/// Why it is refused.
+/// Returns [`MethodError`] if the method is forbidden or the override is invalid.
 pub fn check(method: &str, query: Option<&str>) -> Result<(), MethodError> {
     if FORBIDDEN_METHODS.iter().any(|forbidden| method.eq_ignore_ascii_case(forbidden)) {
         return Err(MethodError::Forbidden);
@@ -45,11 +47,13 @@ pub fn check(method: &str, query: Option<&str>) -> Result<(), MethodError> {
     method_override(method, [], query.unwrap_or_default()).map(drop)
 }
 
-/// Returns the method, in upper case, that a framework may execute instead of `method`. It is named by the values of
-/// the [override headers](is_override) or by a query parameter such as `_method`.
+/// Returns the method, in upper case, that a framework may execute instead of `method`.
+///
+/// It is taken from the [override headers](is_override_header) or from a query parameter such as
+/// `_method`.
 ///
 /// # Errors
-/// Returns [`Never::Override`] if the overrides disagree, or one names an unknown method.
+/// Returns [`MethodError::Override`] if the overrides disagree, or one names an unknown method.
 pub fn method_override<'a>(
     method: &str,
     headers: impl IntoIterator<Item = &'a [u8]>,
@@ -58,7 +62,7 @@ pub fn method_override<'a>(
     let parameters = query.split(['&', ';']).filter_map(|parameter| {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         let name = percent_decode(name).to_ascii_lowercase();
-        // PHP passes over spaces in front, and reads no further than a NUL.
+        // PHP skips leading spaces and stops at a NUL.
         let name = name.split('\0').next().unwrap_or_default().trim_start_matches([' ', '+']);
         is_override_parameter(&NormalizedName::new(name)).then(|| percent_decode(value))
     });
@@ -66,19 +70,28 @@ pub fn method_override<'a>(
     let mut overrides = values.filter(|value| !value.eq_ignore_ascii_case(method));
     let Some(first) = overrides.next() else { return Ok(None) };
     let known = OVERRIDABLE.into_iter().find(|known| first.eq_ignore_ascii_case(known));
-    known.filter(|known| overrides.all(|value| value.eq_ignore_ascii_case(known))).map(Some).ok_or(MethodError::Override)
+    known
+        .filter(|known| overrides.all(|value| value.eq_ignore_ascii_case(known)))
+        .map(Some)
+        .ok_or(MethodError::Override)
 }
 
-/// A name in lower case with everything but letters and digits as `-`: CGI, WSGI, Rack and PHP make one variable of `-` and
-/// `_`, and some servers make one of every such byte.
+/// A lowercase name with every non-alphanumeric character replaced by `-`.
+///
+/// CGI, WSGI, Rack and PHP map `-` and `_` to the same variable, and some servers do so for all
+/// such characters.
 pub struct NormalizedName<'a>(Cow<'a, str>);
 
 impl<'a> NormalizedName<'a> {
-    /// `name` is in lower case, as names of headers are here.
+    /// Normalizes `name`, which must already be lowercase.
     #[must_use]
     pub fn new(name: &'a str) -> Self {
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';
-        Self(if name.contains(is_separator) { Cow::Owned(name.replace(is_separator, "-")) } else { Cow::Borrowed(name) })
+        Self(if name.contains(is_separator) {
+            Cow::Owned(name.replace(is_separator, "-"))
+        } else {
+            Cow::Borrowed(name)
+        })
     }
 }
 
@@ -90,18 +103,20 @@ impl Deref for NormalizedName<'_> {
     }
 }
 
-/// Headers that make frameworks act on another method than the one that was decided, by their [`Spelling`].
+/// Returns whether a header, given as a [`NormalizedName`], makes frameworks execute a method other
+/// than the authorized one.
 #[must_use]
 pub fn is_override_header(name: &str) -> bool {
     matches!(name, "x-http-method-override" | "x-http-method" | "x-method-override")
 }
 
-/// Parameters of a query that do the same: `_method`, `_HttpMethod` and `$httpMethod`, and the headers' names.
+/// Returns whether a normalized query parameter is an override: `_method`, `_HttpMethod`,
+/// `$httpMethod` or an override header name.
 fn is_override_parameter(name: &str) -> bool {
     matches!(name, "-method" | "-httpmethod") || is_override_header(name)
 }
 
-/// Escapes decoded once; what is no escape stays.
+/// Percent-decodes once, leaving invalid escapes unchanged.
 fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -154,7 +169,11 @@ mod tests {
             ("GET", "_method"),
             ("PUT", "_method=+PUT"),
         ] {
-            assert_eq!(method_override("GET", [header.as_bytes()], query), Err(MethodError::Override), "{header} {query}");
+            assert_eq!(
+                method_override("GET", [header.as_bytes()], query),
+                Err(MethodError::Override),
+                "{header} {query}"
+            );
         }
     }
 }

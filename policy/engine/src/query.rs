@@ -1,7 +1,8 @@
-//! Pairs as people write them, `x -> service-a GET /v1/orders`, and the decision inputs that they mean on one node.
+//! Parses queries such as `x -> service-a GET /v1/orders` and expands them into the policy inputs
+//! of one node.
 //!
-//! A pair has two ends, so it may mean two decisions: the caller's supervisor decides where the call may go, the callee's
-//! who may come. Whichever end lives on the node of the bundle is asked.
+//! A query can involve two decisions: egress on the caller's supervisor and ingress on the
+//! callee's. Only the ends that run on the bundle's node are evaluated.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
@@ -17,19 +18,19 @@ use crate::never::{self, MethodError};
 use crate::path::{CanonicalPath, PathError};
 use crate::{reference, suggest};
 
-/// The port of a destination outside that is written without one.
+/// Default port for external destinations.
 const DEFAULT_PORT: u16 = 443;
-/// Stands for the address of a caller where no rule asks for it.
+/// Placeholder for the caller's address when no rule depends on it.
 const ANY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// A pair, read but not yet looked up in a bundle.
+/// A parsed query that has not yet been resolved against a bundle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Query {
     from: Caller,
-    /// Where the caller comes from.
+    /// The caller's IP address, if given.
     source_ip: Option<IpAddr>,
     to: String,
-    /// A number or the name of a port.
+    /// A port number or name.
     port: Option<String>,
     operation: Operation,
 }
@@ -48,61 +49,63 @@ enum Operation {
     Request(String, CanonicalPath),
 }
 
-/// Why a text is no pair, or means nothing on this node.
+/// An error parsing a query or resolving it on this node.
 #[derive(Debug, Error)]
 pub enum QueryError {
-    /// Not of the form.
+    /// The syntax is invalid.
     #[error(
-        "a pair is written \"x -> service-a GET /v1/orders\", \"x -> api.example.com:443\" or \"x -> db:5432 opaque\""
+        "expected a pair such as \"x -> service-a GET /v1/orders\", \"x -> api.example.com:443\" or \"x -> \
+         db:5432 opaque\""
     )]
     Syntax,
-    /// The path cannot be asked about.
-    #[error("the path is refused before policy is asked")]
+    /// The request path is invalid.
+    #[error("the path is rejected before policy is evaluated")]
     Path(#[source] PathError),
-    /// No rule is asked about it.
+    /// The method or method override is rejected before policy evaluation.
     #[error(transparent)]
     Method(#[from] MethodError),
-    /// The destination is no host.
+    /// The destination is neither a workload nor a valid host.
     #[error("{0:?} is neither a workload nor a host")]
     Host(String, #[source] HostError),
-    /// The caller is neither a workload nor an identity nor an address.
-    #[error("{0:?} is neither a workload, nor a SPIFFE ID, nor an address")]
+    /// The caller is not a workload, SPIFFE ID or IP address.
+    #[error("{0:?} is not a workload, SPIFFE ID or IP address")]
     Caller(String),
-    /// The port must be named.
-    #[error("name the port of {to}: {}", format_choices(.known))]
+    /// The destination port is ambiguous or unknown.
+    #[error("specify the port of {to}: {}", format_choices(.known))]
     Port {
-        /// Where to.
+        /// The destination as written in the query.
         to: String,
-        /// Ports that the bundle knows of it.
+        /// The destination's ports in the bundle.
         known: Vec<String>,
     },
-    /// Its address would decide.
+    /// The decision depends on the caller's address, which is unknown.
     #[error(
-        "rules of {to} ask where the caller comes from, and the address of {from} is not known here: write \"{from}@ADDRESS -> ...\""
+        "rules for {to} depend on the caller's address, and the address of {from} is unknown: use \
+         \"{from}@ADDRESS -> ...\""
     )]
     Address {
-        /// Who calls.
+        /// The caller as written in the query.
         from: String,
-        /// Where to.
+        /// The destination as written in the query.
         to: String,
     },
-    /// Neither end lives here.
-    #[error("neither end of the pair is in the bundle of node {0:?}: ask the node where one of them runs")]
+    /// Neither the caller nor the callee runs on this node.
+    #[error("neither end of the pair is in the bundle of node {0:?}: query a node that runs one of them")]
     NotOnNode(String),
-    /// Neither end lives here, but a workload with nearly the name of one does.
+    /// Neither end runs on this node, but a similarly named workload does.
     #[error("there is no workload {name} in the bundle of node {node:?}: did you mean {suggestion}?")]
     Unknown {
-        /// The name.
+        /// The unknown workload name.
         name: String,
-        /// The workload that does.
+        /// The most similar workload name on the node.
         suggestion: String,
-        /// Where.
+        /// ID of the bundle's node.
         node: String,
     },
 }
 
 fn format_choices(known: &[String]) -> String {
-    if known.is_empty() { "the bundle knows none".to_owned() } else { format!("one of {}", known.join(", ")) }
+    if known.is_empty() { "the bundle lists none".to_owned() } else { format!("one of {}", known.join(", ")) }
 }
 
 impl FromStr for Query {
@@ -135,7 +138,7 @@ impl FromStr for Query {
     }
 }
 
-/// `[::1]:443`, `host:443`, `service-a:https`, or no port.
+/// Splits `[::1]:443`, `host:443` or `service-a:https` into host and optional port.
 fn split_port(to: &str) -> (&str, Option<&str>) {
     if let Some((host, rest)) = to.strip_prefix('[').and_then(|inner| inner.split_once(']')) {
         return (host, rest.strip_prefix(':'));
@@ -146,10 +149,13 @@ fn split_port(to: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Who calls, and from where: `x`, `x@10.64.0.3`, `spiffe://...@10.64.0.3`, `10.64.0.3`.
+/// Parses the caller and its optional address: `x`, `x@10.64.0.3`, `spiffe://...@10.64.0.3` or
+/// `10.64.0.3`.
 fn parse_caller(text: &str) -> Result<(Caller, Option<IpAddr>), QueryError> {
     let (identity, source_ip) = match text.rsplit_once('@') {
-        Some((identity, source_ip)) => (identity, Some(source_ip.parse().map_err(|_| QueryError::Caller(text.to_owned()))?)),
+        Some((identity, source_ip)) => {
+            (identity, Some(source_ip.parse().map_err(|_| QueryError::Caller(text.to_owned()))?))
+        }
         None => (text, None),
     };
     match (parse_identity(identity)?, source_ip) {
@@ -175,11 +181,14 @@ fn parse_identity(text: &str) -> Result<Caller, QueryError> {
 }
 
 impl Query {
-    /// What the node of this policy is asked about the pair: the caller's question first. `addresses` knows those of
-    /// workloads; where rules ask for the caller's, the callee is asked about each of them.
+    /// Returns the inputs that this policy's node would evaluate, egress first.
+    ///
+    /// `addresses` looks up a workload's IP addresses. If rules depend on the caller's address,
+    /// there is one ingress input for each.
     ///
     /// # Errors
-    /// When neither end lives on the node, or the port or an address that decides is not clear.
+    /// Fails if neither end runs on the node, or if the port or a required address cannot be
+    /// determined.
     pub fn inputs(&self, policy: &Policy, addresses: &dyn Fn(&str) -> Vec<IpAddr>) -> Result<Vec<Input>, QueryError> {
         let data = policy.data();
         let mut inputs = Vec::new();
@@ -195,7 +204,8 @@ impl Query {
         {
             let number = inputs.first().and_then(Input::dest_port);
             let port = self.ingress_port(target, number, data)?;
-            let input_for = |address| self.apply_operation(Input::ingress_connect(target, port.as_str(), &peer, address));
+            let input_for =
+                |address| self.apply_operation(Input::ingress_connect(target, port.as_str(), &peer, address));
             let source_ips = self.source_ips(data, &input_for(ANY_ADDRESS), addresses)?;
             inputs.extend(source_ips.into_iter().map(input_for));
         }
@@ -207,12 +217,15 @@ impl Query {
         let mut names = from.into_iter().chain([&self.to]).map(|name| workload_id(name, data));
         let node = data.node.clone();
         match names.find_map(|name| Some((name, suggest::workload(name, data)?))) {
-            Some((name, suggestion)) => QueryError::Unknown { name: name.to_owned(), suggestion: suggestion.to_owned(), node },
+            Some((name, suggestion)) => {
+                QueryError::Unknown { name: name.to_owned(), suggestion: suggestion.to_owned(), node }
+            }
             None => QueryError::NotOnNode(node),
         }
     }
 
-    /// Where the callee sees the call come from. `input` is what it is asked, from anywhere.
+    /// Returns the caller addresses to evaluate. `input` is the ingress input with a placeholder
+    /// address.
     fn source_ips(
         &self,
         data: &NodeData,
@@ -257,7 +270,7 @@ impl Query {
     fn egress_input(&self, source: &str, data: &NodeData) -> Result<Input, QueryError> {
         let host = Host::parse(&self.to).map_err(|error| QueryError::Host(self.to.clone(), error))?;
         let mut ports = known_ports(&self.to, data);
-        // Where the source has rules for one port only, that one is meant.
+        // If the source has rules for only one port, default to it.
         let granted: Vec<(String, u16)> = granted_ports(source, &self.to, data);
         if self.port.is_none() && granted.len() == 1 {
             ports = granted;
@@ -267,7 +280,9 @@ impl Query {
         let port = match self.port.as_deref() {
             Some(text) => match parse_port(text) {
                 Ok(port) => port,
-                Err(_) => ports.iter().find(|(name, _)| name == text).map(|(_, number)| *number).ok_or_else(port_error)?,
+                Err(_) => {
+                    ports.iter().find(|(name, _)| name == text).map(|(_, number)| *number).ok_or_else(port_error)?
+                }
             },
             None => match ports.as_slice() {
                 [] => DEFAULT_PORT,
@@ -278,7 +293,8 @@ impl Query {
         Ok(Input::egress_connect(source, &host, port))
     }
 
-    /// The port by name; `number` is what the caller's end was asked about.
+    /// Resolves the name of the ingress port. `number` is the port used in the egress input, if
+    /// any.
     fn ingress_port(&self, target: &str, number: Option<u16>, data: &NodeData) -> Result<String, QueryError> {
         let mut known: Vec<String> =
             data.ingress.get(target).into_iter().flat_map(|ports| ports.keys().cloned()).collect();
@@ -293,7 +309,8 @@ impl Query {
                     numbered.iter().find(|(_, number)| Some(*number) == by_number).map(|(name, _)| name.clone());
                 match (named, by_number, known.as_slice()) {
                     (Some(name), ..) => Ok(name),
-                    // Nobody on this node calls it, so its number is not in the bundle; but there is only one.
+                    // The bundle lacks the port number because no local workload calls it, but
+                    // there is only one port.
                     (None, Some(_), [only]) => Ok(only.clone()),
                     (None, Some(_), _) => Err(QueryError::Port { to: target.to_owned(), known }),
                     (None, None, _) => Ok(text.to_owned()),
@@ -308,7 +325,7 @@ impl Query {
         }
     }
 
-    /// The caller as the callee sees it; none for a workload whose identity this bundle does not know.
+    /// Returns the caller's identity as seen by the callee, or `None` if it cannot be determined.
     fn peer(&self, target: &str, data: &NodeData) -> Option<Peer> {
         match &self.from {
             Caller::Address(_) => Some(Peer::Anonymous),
@@ -321,7 +338,7 @@ impl Query {
     }
 }
 
-/// The workload id in `x` or `x.t.nova`.
+/// Extracts the workload ID from `x` or `x.t.nova`.
 fn workload_id<'n>(name: &'n str, data: &NodeData) -> &'n str {
     match name.strip_suffix(".nova").and_then(|rest| rest.rsplit_once('.')) {
         Some((workload, tenant)) if data.workloads.get(workload).is_none_or(|entry| entry.tenant == tenant) => workload,
@@ -329,7 +346,7 @@ fn workload_id<'n>(name: &'n str, data: &NodeData) -> &'n str {
     }
 }
 
-/// Names and numbers of a workload's ports, as far as the bundle has them.
+/// Returns the names and numbers of a workload's ports that appear in the bundle.
 fn known_ports(to: &str, data: &NodeData) -> Vec<(String, u16)> {
     let mut ports: Vec<(String, u16)> =
         data.targets.keys().flat_map(|source| granted_ports(source, to, data)).collect();
@@ -341,7 +358,7 @@ fn known_ports(to: &str, data: &NodeData) -> Vec<(String, u16)> {
     ports
 }
 
-/// Ports of `to` that rules of `source` lead to.
+/// Returns the ports of `to` that rules of `source` target.
 fn granted_ports(source: &str, to: &str, data: &NodeData) -> Vec<(String, u16)> {
     let mut ports = Vec::new();
     for target in data.targets.get(source).into_iter().flat_map(|rules| rules.values()).flatten() {
@@ -356,7 +373,8 @@ fn granted_ports(source: &str, to: &str, data: &NodeData) -> Vec<(String, u16)> 
     ports
 }
 
-/// The identity of a workload: of this node, or of a peer that some rule of `target` names.
+/// Returns a workload's SPIFFE ID from the node's workloads or the rules of `target`, or else
+/// derives it from the target's tenant.
 fn workload_identity(workload: &str, target: &str, data: &NodeData) -> Option<SpiffeId> {
     if let Some(entry) = data.workloads.get(workload) {
         return Some(entry.spiffe_id.clone());
@@ -369,7 +387,7 @@ fn workload_identity(workload: &str, target: &str, data: &NodeData) -> Option<Sp
     from_rules.or_else(|| SpiffeId::new(format!("spiffe://{}/t/{tenant}/w/{workload}", data.trust_domain)).ok())
 }
 
-/// The external CA whose peers this identity would be among.
+/// Returns the external CA that has a rule for this identity.
 fn external_ca_for(id: &str, target: &str, data: &NodeData) -> Option<String> {
     if id.strip_prefix("spiffe://").is_some_and(|rest| rest.split('/').next() == Some(data.trust_domain.as_str())) {
         return None;

@@ -1,5 +1,7 @@
-//! The same decision without an engine, from the typed data. `explain` prints its steps, the compiler computes the
-//! expectations of a bundle's self-test with it, and a property test holds it against the engine.
+//! The reference evaluator: computes decisions directly from the typed data, without an engine.
+//!
+//! `explain` prints its steps, the compiler uses it for the expected results of a bundle's
+//! self-test, and a property test compares it with the engine.
 
 use std::net::IpAddr;
 
@@ -8,7 +10,7 @@ use crate::data::{ExternalPeers, NodeData};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase, is_local_ca};
 
-/// The rules of the input's pair, lowest rank first.
+/// Returns the rules that apply to the input's source and destination pair, in rank order.
 pub fn candidates<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
     let found = match input.direction() {
         Direction::Egress => egress_rules(data, input),
@@ -21,7 +23,7 @@ pub fn candidates<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
     rules
 }
 
-/// What the candidates say about the request.
+/// Decides `input` given its [`candidates`].
 pub fn decide(candidates: &[&RuleEntry], input: &Input) -> Decision {
     let mut usable = candidates.iter().filter(|rule| all_hold(ConditionScope::Supervisor, rule, input));
     match input.phase() {
@@ -36,17 +38,19 @@ pub fn decide(candidates: &[&RuleEntry], input: &Input) -> Decision {
         },
         Phase::Request => match usable.find(|rule| all_hold(ConditionScope::Request, rule, input)) {
             Some(rule) => allow_by(rule),
-            None => condition_denial(candidates, input).map_or_else(|| decide_mismatch(candidates, input), Decision::deny),
+            None => {
+                condition_denial(candidates, input).map_or_else(|| decide_mismatch(candidates, input), Decision::deny)
+            }
         },
     }
 }
 
-/// The reason that a condition has of its own for denying the input to all of these rules.
+/// Returns a condition-specific reason if none of `rules` accepts the input.
 fn condition_denial(rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
     condition::ALL.iter().find_map(|condition| condition.denial_reason(rules, input))
 }
 
-/// The rules in the lists that the input leads to.
+/// Looks up the egress rules for the input's destination.
 fn egress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> {
     let egress = data.egress.get(input.workload())?;
     let host = input.dest_host()?;
@@ -67,7 +71,7 @@ fn egress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEnt
     Some(rules)
 }
 
-/// Whether the answer to an input of ingress is another one for callers from elsewhere.
+/// Returns whether the decision for an ingress input can depend on the caller's address.
 pub(crate) fn depends_on_source_ip(data: &NodeData, input: &Input) -> bool {
     let port = || data.ingress.get(input.workload())?.get(input.port()?);
     let has_ranges = port().is_some_and(|port| !port.cidr.is_empty());
@@ -97,7 +101,7 @@ fn ingress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEn
     Some(rules)
 }
 
-/// The rules of an external CA for the names of this peer.
+/// Appends the rules of an external CA that match any of the peer's names.
 fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut Vec<&'d RuleEntry>) {
     if let Some(peer) = input.peer() {
         rules.extend(peers.exact.get(peer).into_iter().flatten());
@@ -114,11 +118,13 @@ fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut V
     }
 }
 
-/// What an engine's answer comes to where a condition has a reason of its own to deny. The Rego of a bundle may be older than that
-/// condition and know nothing of it; its rules never meant such inputs, and none of them says that it accepts one.
+/// Overrides an engine's decision with any condition-specific denial.
+///
+/// A bundle's Rego may predate a condition and ignore it. Its rules were never meant to allow such
+/// inputs, and none of them opts in.
 pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, input: &Input) -> Decision {
     use DecisionReason as Reason;
-    // What no rule at all accepts is what some rule would have to accept.
+    // If an empty rule set raises no denial, the input needs no opt-in.
     if matches!(decision.reason, Reason::NoGrant | Reason::EngineError) || condition_denial(&[], input).is_none() {
         return decision;
     }
@@ -138,10 +144,14 @@ fn allow_by(rule: &RuleEntry) -> Decision {
     }
 }
 
-/// No rule matched: let it through only when the whole pair is in audit mode and could grant, no credential is at stake,
-/// and the request does not turn into uninspected bytes.
+/// Decides a request that no rule matched.
+///
+/// It is allowed only if every rule of the pair is in audit mode, is usable by this supervisor and
+/// injects no credential, and the request is not an upgrade to an opaque stream.
 fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
-    let is_audit_only = |rule: &&RuleEntry| rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Supervisor, rule, input);
+    let is_audit_only = |rule: &&RuleEntry| {
+        rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Supervisor, rule, input)
+    };
     let audit = input.upgrade().is_none() && candidates.iter().all(is_audit_only);
     match candidates.first().filter(|_| audit) {
         Some(rule) => Decision {

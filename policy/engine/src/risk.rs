@@ -1,4 +1,4 @@
-//! What can be wrong with a change.
+//! The risks that a review can report.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -6,23 +6,23 @@ use std::fmt;
 use aws_lc_rs::digest;
 use serde::Serialize;
 
-/// Longest text of a cell; a list of paths may be long.
+/// Maximum length in bytes of a risk's description. Path lists can be long.
 const MAX_TEXT_LEN: usize = 300;
 
-/// Every kind with its name from one list, so that no table of kinds can miss one.
+/// Defines the risk kinds and their names from a single list, so that no table can miss one.
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
-        /// Kinds of risks: a closed set.
+        /// The closed set of risk kinds.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Kind {
             $($(#[$doc])* $kind,)*
         }
 
         impl Kind {
-            /// All of them.
+            /// All variants, in declaration order.
             pub const ALL: &[Self] = &[$(Self::$kind),*];
 
-            /// Its name, as in JSON.
+            /// Returns the name used in JSON.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self {
@@ -34,63 +34,63 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// A destination outside that was not there, and a credential goes to it.
+    /// A new external destination receives a credential.
     NewExternalCredential = "new_external_credential",
-    /// A destination with a wildcard.
+    /// A new destination has a wildcard host.
     WildcardHost = "wildcard_host",
-    /// A path with a wildcard, or no `http` block at all.
+    /// A new path has a wildcard, or a new rule has no `http` block.
     WildcardPath = "wildcard_path",
-    /// A method that writes, for a pair that had none like it.
+    /// A pair gains a write method that it did not have.
     NewWriteMethod = "new_write_method",
-    /// Somebody new on a port whose bytes nobody looks at.
+    /// A new peer can reach a port whose traffic is not inspected.
     NewTcpPeer = "new_tcp_peer",
-    /// Requests that may turn into bytes that nobody looks at.
+    /// Requests may upgrade to an uninspected stream.
     UpgradeAdded = "upgrade_added",
-    /// Paths with an escaped slash, which some servers read as longer paths.
+    /// Paths may contain encoded slashes, which some servers treat as separators.
     EncodedSlashAdded = "encoded_slash_added",
-    /// Paths with an escape that is escaped itself, which some servers decode twice.
+    /// Paths may be double-encoded, which some servers decode twice.
     EncodedPercentAdded = "encoded_percent_added",
-    /// Paths with empty segments, which some servers merge.
+    /// Paths may contain empty segments, which some servers merge.
     EmptySegmentsAdded = "empty_segments_added",
-    /// Paths with dot segments, which any server but an object store resolves.
+    /// Paths may contain dot segments, which servers other than object stores resolve.
     LiteralPathsAdded = "literal_paths_added",
-    /// A rule that is gone although it is in use.
+    /// A rule that is in use was removed.
     RuleRemoved = "rule_removed",
-    /// Would-be denials of a live pair pass from now on.
+    /// An existing pair starts allowing would-be denials.
     AuditOn = "audit_on",
-    /// Would-be denials of a live pair are refused from now on.
+    /// An existing pair starts enforcing denials.
     AuditOff = "audit_off",
-    /// A new pair in audit mode: it lets through what no rule names.
+    /// A new pair is in audit mode, which allows requests that match no rule.
     NewAuditPair = "new_audit_pair",
-    /// Labels of a workload: selectors of other bundles follow them.
+    /// A workload's labels changed, which affects selectors in other bundles.
     LabelsChanged = "labels_changed",
-    /// Number, mode or protocol of a port.
+    /// A port's number, mode or protocol changed.
     PortChanged = "port_changed",
-    /// Certificates behind the name of a CA, or the CA of a destination.
+    /// A CA's certificates or a destination's CA changed.
     CaChanged = "ca_changed",
-    /// What the supervisor does about TLS towards a destination.
+    /// The TLS mode for a destination changed.
     TlsChanged = "tls_changed",
-    /// The parent proxy of a destination.
+    /// The parent proxy for a destination changed.
     RouteChanged = "route_changed",
-    /// A pair that was checked per request may exchange anything.
+    /// A pair that was authorized per request may now exchange arbitrary bytes.
     HttpBlockDropped = "http_block_dropped",
-    /// A larger range of addresses, as source, as destination or as what a name may resolve to.
+    /// A source, destination or resolvable address range grew.
     WiderRange = "wider_range",
-    /// A larger set of callers under one CA or issuer.
+    /// The set of callers under one CA or issuer grew.
     WiderPeer = "wider_peer",
-    /// Another credential for a pair, or one where there was none.
+    /// A pair's credential was added or changed.
     CredentialChanged = "credential_changed",
-    /// What a credential's name stands for.
+    /// A credential's definition changed.
     CredentialDefinition = "credential_definition",
-    /// The identity of a workload, or an identity of an unusual form.
+    /// A workload's identity changed or has an unusual form.
     IdentityChanged = "identity_changed",
-    /// Another of the rules that were there wins, and carries something else.
+    /// A different existing rule now wins, and its settings differ.
     RuleOrder = "rule_order",
-    /// The Rego, the wasm or the manifest.
+    /// The Rego, Wasm or manifest changed.
     PolicyCode = "policy_code",
-    /// The layout of the data.
+    /// The data schema version changed.
     SchemaChanged = "schema_changed",
-    /// A difference that this build has no row for.
+    /// A difference that this build cannot classify.
     UnknownDifference = "unknown_difference",
 }
 
@@ -106,22 +106,24 @@ impl fmt::Display for Kind {
     }
 }
 
-/// One risk. Texts are for people; the order of fields is the order of sorting.
+/// A risk found by a review. The strings are human-readable, and field order defines the sort
+/// order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Risk {
-    /// What kind.
+    /// Category of the risk.
     pub kind: Kind,
-    /// Pair, workload or file.
+    /// The affected pair, workload or file.
     pub pair: String,
-    /// Rule; empty when it is not about one.
+    /// ID of the affected rule, or empty if there is none.
     pub rule: String,
-    /// What was.
+    /// The state in the live bundle.
     pub before: String,
-    /// What would be.
+    /// The state in the next bundle.
     pub after: String,
 }
 
-/// Risks found so far. One change shows at the caller, at the callee and under every alias; it is one risk.
+/// Deduplicates risks, since one change shows up at the caller, at the callee and under every
+/// alias.
 #[derive(Default)]
 pub struct RiskSet(BTreeSet<Risk>);
 
@@ -138,8 +140,15 @@ impl RiskSet {
         self.0.insert(Risk { kind, pair: pair.into(), rule: rule.to_owned(), before, after });
     }
 
-    /// Adds a risk unless both sides are the same.
-    pub fn add_if_changed(&mut self, kind: Kind, pair: &str, rule: &str, before: Option<String>, after: Option<String>) {
+    /// Adds a risk if `before` and `after` differ.
+    pub fn add_if_changed(
+        &mut self,
+        kind: Kind,
+        pair: &str,
+        rule: &str,
+        before: Option<String>,
+        after: Option<String>,
+    ) {
         if before != after {
             let text = |side: Option<String>| side.unwrap_or_else(|| "(none)".to_owned());
             self.add(kind, pair, rule, text(before), text(after));
@@ -151,12 +160,13 @@ impl RiskSet {
     }
 }
 
-/// A text that may be empty, for people.
+/// Returns `text`, or `(none)` if it is empty.
 pub fn or_none(text: &str) -> String {
     if text.is_empty() { "(none)".to_owned() } else { text.to_owned() }
 }
 
-/// Cut texts keep a digest, so that the hash over the risks still stands for the whole of them.
+/// Truncates long text and appends its digest, so that the hash of the risks still covers all of
+/// it.
 fn truncate(text: String) -> String {
     if text.len() <= MAX_TEXT_LEN {
         return text;

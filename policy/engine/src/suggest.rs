@@ -1,4 +1,4 @@
-//! What was most likely meant by a name that a bundle does not know.
+//! "Did you mean" suggestions for names that are not in a bundle.
 
 use std::net::IpAddr;
 
@@ -6,13 +6,14 @@ use nova_daemon::spelling::nearest;
 
 use crate::data::NodeData;
 
-/// The workload of the node with nearly this name; `None`: it has this very one, or none is close.
+/// Suggests a workload on this node. Returns `None` if `name` exists or nothing is similar.
 pub(crate) fn workload<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
     let known: Vec<&str> = data.workloads.keys().map(String::as_str).collect();
     nearest(name, &known).filter(|nearest| *nearest != name)
 }
 
-/// The host with nearly this name that a rule leads to; `None`: one leads to this very host, or none is close.
+/// Suggests a host that some rule targets. Returns `None` if `name` is already known or nothing is
+/// similar.
 pub(crate) fn host<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
     let matches_wildcard =
         || data.egress.values().flat_map(|egress| &egress.suffix).any(|entry| name.ends_with(&entry.suffix));
@@ -21,11 +22,13 @@ pub(crate) fn host<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
         return None;
     }
     let authorities = data.egress.values().flat_map(|egress| egress.exact.keys());
-    let known: Vec<&str> = authorities.filter_map(|authority| authority.rsplit_once(':')).map(|(host, _)| host).collect();
+    let known: Vec<&str> =
+        authorities.filter_map(|authority| authority.rsplit_once(':')).map(|(host, _)| host).collect();
     nearest(name, &known).filter(|nearest| *nearest != name)
 }
 
-/// The workload with nearly this caller's name that rules let come to `target`; `None`: the caller is known, or none is close.
+/// Suggests an allowed caller of `target`. Returns `None` if the caller is known or nothing is
+/// similar.
 pub(crate) fn caller<'d>(id: &str, target: &str, data: &'d NodeData) -> Option<&'d str> {
     let name = workload_id(id).filter(|name| !data.workloads.contains_key(*name))?;
     let peers = data.ingress.get(target)?.values().flat_map(|port| port.peer.keys());
@@ -33,7 +36,7 @@ pub(crate) fn caller<'d>(id: &str, target: &str, data: &'d NodeData) -> Option<&
     nearest(name, &known).filter(|nearest| *nearest != name)
 }
 
-/// The workload of an identity of ours.
+/// Extracts the workload ID from a local SPIFFE ID.
 fn workload_id(id: &str) -> Option<&str> {
     id.rsplit_once("/w/").map(|(_, name)| name)
 }

@@ -1,14 +1,14 @@
-//! Bytes as messages. Everything is bounded before it is kept.
+//! Message decoding. Every length is checked against its limit before allocating.
 
 use super::encode::kind;
 use super::{
-    MAX_ARGUMENT_BYTES, MAX_ARGUMENTS, SyscallResponse, MalformedMessageError, PendingCall, MAX_FILES, MAX_FILTER_INSTRUCTIONS, ExecFile, MAX_PATHS, LaunchPlan,
-    SyscallRequest, ExecTarget, MAX_TEXT_LEN,
+    ExecFile, ExecTarget, LaunchPlan, MAX_ARGUMENT_BYTES, MAX_ARGUMENTS, MAX_FILES, MAX_FILTER_INSTRUCTIONS, MAX_PATHS,
+    MAX_TEXT_LEN, MalformedMessageError, PendingCall, SyscallRequest, SyscallResponse,
 };
 
-/// Length of a `struct sock_filter`.
+/// Size of a `struct sock_filter`, in bytes.
 const INSTRUCTION_LEN: usize = 8;
-/// Filters of one plan.
+/// Maximum number of filters in a plan.
 const MAX_FILTERS: usize = 8;
 
 struct Reader<'a>(&'a [u8]);
@@ -53,7 +53,11 @@ impl<'a> Reader<'a> {
         if length > max_len { Err(MalformedMessageError) } else { self.take(length).map(<[u8]>::to_vec) }
     }
 
-    fn list<T>(&mut self, max_count: usize, read: impl Fn(&mut Self) -> Result<T, MalformedMessageError>) -> Result<Vec<T>, MalformedMessageError> {
+    fn list<T>(
+        &mut self,
+        max_count: usize,
+        read: impl Fn(&mut Self) -> Result<T, MalformedMessageError>,
+    ) -> Result<Vec<T>, MalformedMessageError> {
         let count = usize::from(self.u16()?);
         if count > max_count { Err(MalformedMessageError) } else { (0..count).map(|_| read(self)).collect() }
     }
@@ -64,10 +68,10 @@ impl<'a> Reader<'a> {
 }
 
 impl SyscallRequest {
-    /// Reads a message, without its length in front.
+    /// Decodes a message body (without the length header).
     ///
     /// # Errors
-    /// When it is not exactly one question.
+    /// Fails unless `message` is exactly one valid request.
     pub fn decode(message: &[u8]) -> Result<Self, MalformedMessageError> {
         let mut reader = Reader(message);
         let request = match reader.u8()? {
@@ -103,23 +107,28 @@ fn decode_exec_target(reader: &mut Reader<'_>) -> Result<ExecTarget, MalformedMe
     })?;
     let arguments = reader.list(MAX_ARGUMENTS, |reader| reader.text(MAX_ARGUMENT_BYTES))?;
     let within_limit = arguments.iter().map(Vec::len).sum::<usize>() <= MAX_ARGUMENT_BYTES;
-    // The last part of a message: those of older guests end before it.
+    // The loader is the last field, and older guests omit it.
     let has_loader = !reader.0.is_empty();
     let loader = if has_loader { reader.text(MAX_TEXT_LEN)? } else { Vec::new() };
-    if within_limit && has_loader != loader.is_empty() { Ok(ExecTarget { files, arguments, loader }) } else { Err(MalformedMessageError) }
+    if within_limit && has_loader != loader.is_empty() {
+        Ok(ExecTarget { files, arguments, loader })
+    } else {
+        Err(MalformedMessageError)
+    }
 }
 
 impl SyscallResponse {
-    /// Reads a message, without its length in front.
+    /// Decodes a message body (without the length header).
     ///
     /// # Errors
-    /// When it is not exactly one answer.
+    /// Fails unless `message` is exactly one valid response.
     pub fn decode(message: &[u8]) -> Result<Self, MalformedMessageError> {
         let mut reader = Reader(message);
         let (kind, id) = (reader.u8()?, reader.u64()?);
         let response = match kind {
             kind::PLAN => {
-                let filters = reader.list(MAX_FILTERS, |reader| reader.text(MAX_FILTER_INSTRUCTIONS * INSTRUCTION_LEN))?;
+                let filters =
+                    reader.list(MAX_FILTERS, |reader| reader.text(MAX_FILTER_INSTRUCTIONS * INSTRUCTION_LEN))?;
                 if filters.iter().any(|filter| filter.is_empty() || filter.len() % INSTRUCTION_LEN != 0) {
                     return Err(MalformedMessageError);
                 }

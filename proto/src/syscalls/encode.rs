@@ -1,8 +1,8 @@
-//! Messages as bytes.
+//! Message encoding.
 
-use super::{SyscallResponse, PendingCall, ExecFile, HEADER_LEN, LaunchPlan, SyscallRequest, ExecTarget};
+use super::{ExecFile, ExecTarget, HEADER_LEN, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse};
 
-/// Kinds of messages: the first byte.
+/// Values of a message's leading kind byte.
 pub(super) mod kind {
     pub(in crate::syscalls) const START: u8 = 1;
     pub(in crate::syscalls) const CALL: u8 = 2;
@@ -12,7 +12,7 @@ pub(super) mod kind {
     pub(in crate::syscalls) const VERDICT: u8 = 18;
 }
 
-/// Bytes that grow, with their length in front once they are whole.
+/// A message builder that fills in the length header on completion.
 struct Writer(Vec<u8>);
 
 impl Writer {
@@ -27,7 +27,8 @@ impl Writer {
         self
     }
 
-    /// Cuts what is longer than a length can say; nobody makes such a text.
+    /// Appends a length-prefixed string, truncated to `u16::MAX` bytes. Callers stay below that
+    /// limit.
     fn text(mut self, text: &[u8]) -> Self {
         let length = u16::try_from(text.len()).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_be_bytes());
@@ -50,7 +51,7 @@ impl Writer {
 }
 
 impl SyscallRequest {
-    /// The whole message.
+    /// Encodes the request, including its length header.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
@@ -91,7 +92,7 @@ fn encode_call(call: &PendingCall) -> Vec<u8> {
 }
 
 impl SyscallResponse {
-    /// The whole message.
+    /// Encodes the response, including its length header.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {

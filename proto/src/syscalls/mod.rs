@@ -1,152 +1,169 @@
-//! What passes between a guest and the node's syscall supervisor: which filter a program starts under, and whether a call that the
-//! filter does not allow by itself may go on.
+//! The protocol between a guest and the node's syscall supervisor.
+//!
+//! The guest requests the seccomp filters to start a program under, and a verdict for each syscall
+//! that those filters do not allow outright.
 //!
 //! ```text
-//! guest --> node    a hello of kind `Syscalls`, then questions        offset 0              4
-//! node --> guest    answers, in any order                                    length n (u32) message (n bytes)
+//! guest --> node    a `Syscalls` hello, then requests     offset 0              4
+//! node --> guest    responses, in any order                      length n (u32) message (n bytes)
 //! ```
 //!
-//! Numbers are big endian. A message begins with a byte for its kind; texts are a length (u16) and bytes, which need not be UTF-8. Ids are
-//! the guest's, and mean nothing to the node but which question an answer is for. Whatever does not fit exactly is refused, and the
-//! connection ends: a guest's calls then fail. So a guest tells what older nodes do not read only after [`READS_LOADERS`].
+//! Integers are big endian. A message starts with a kind byte. Strings are a `u16` length followed
+//! by bytes that need not be UTF-8. The guest chooses the IDs; the node only echoes them to match
+//! responses to requests.
+//!
+//! Any malformed message closes the connection, which fails the guest's pending syscalls. A guest
+//! therefore sends fields that older nodes cannot parse only after it has received
+//! [`LOADER_SUPPORTED`].
 
 mod decode;
 mod encode;
 pub mod never;
 
-/// Length of the fixed part, in bytes.
+/// Length of the message header, in bytes.
 pub const HEADER_LEN: usize = 4;
-/// Longest message, in bytes.
+/// Maximum message length, in bytes.
 pub const MAX_MESSAGE_LEN: usize = 64 * 1024;
-/// Longest text, in bytes: the kernel's longest path.
+/// Maximum string length, in bytes (`PATH_MAX`).
 pub const MAX_TEXT_LEN: usize = 4096;
-/// Most arguments of a program that are told; of all of them no more than [`ARGUMENT_BYTES_MAX`].
+/// Maximum number of program arguments reported. Their total size is limited by
+/// [`MAX_ARGUMENT_BYTES`].
 pub const MAX_ARGUMENTS: usize = 64;
-/// Most bytes of arguments that are told.
+/// Maximum total size of the reported arguments, in bytes.
 pub const MAX_ARGUMENT_BYTES: usize = 8 * 1024;
 /// Ends an argument that was shortened, or stands for omitted arguments.
 pub const TRUNCATED: &[u8] = b"...";
-/// Most files of one start: the program, and an interpreter for each `#!` line that the kernel follows.
+/// Maximum number of files in one exec: the program, plus an interpreter for each `#!` line that
+/// the kernel follows.
 pub const MAX_FILES: usize = 6;
-/// Longest filter, in instructions: the kernel's.
+/// Maximum filter length, in instructions (`BPF_MAXINSNS`).
 pub const MAX_FILTER_INSTRUCTIONS: usize = 4096;
-/// Most paths that a plan may name.
+/// Maximum number of paths in a [`LaunchPlan`].
 pub const MAX_PATHS: usize = 256;
-/// What a node says first if it reads [`Start::loader`]: a verdict that nobody asked for, since ids of guests begin with 1. Older guests pass
-/// over it; older nodes do not say it.
+/// The first message from a node that supports [`ExecTarget::loader`].
+///
+/// It is an unsolicited verdict with ID 0, which guests never use. Older guests ignore it and older
+/// nodes do not send it.
 pub const LOADER_SUPPORTED: SyscallResponse = SyscallResponse::Verdict { id: 0, errno: 0 };
 
-/// What a guest asks or tells.
+/// A request or report from the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SyscallRequest {
-    /// A program of the app wants to start. [`Answer::Plan`] says under which filter.
+    /// The app is about to start a program. [`SyscallResponse::Plan`] provides its filters.
     Start {
-        /// The answer has the same.
+        /// The request ID, echoed in the response.
         id: u64,
         /// `AUDIT_ARCH_*` of the guest.
         arch: u32,
     },
-    /// A call waits in the kernel. [`Answer::Verdict`] says what becomes of it.
+    /// A syscall is blocked on a seccomp notification, awaiting a [`SyscallResponse::Verdict`].
     Call(PendingCall),
-    /// Calls that failed in the guest while the node was not responding.
+    /// A report of syscalls that the guest failed without a verdict from the node.
     Denied {
-        /// `AUDIT_ARCH_*`
+        /// The `AUDIT_ARCH_*` value of the syscall.
         arch: u32,
-        /// Number of the call.
+        /// The syscall number.
         number: u32,
-        /// Whether the node did not answer in time; otherwise the call is never allowed, or what it starts cannot be looked at.
+        /// `true` if the node did not respond in time; `false` if the syscall is never allowed or
+        /// its exec target could not be inspected.
         timed_out: bool,
-        /// How often, since it was last told.
+        /// Number of occurrences since the previous report.
         count: u64,
     },
 }
 
-/// A call that waits.
+/// A syscall that is awaiting a verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingCall {
-    /// The answer has the same.
+    /// The request ID, echoed in the response.
     pub id: u64,
-    /// The thread, as the guest's first namespace numbers it.
+    /// The thread ID in the guest's initial PID namespace.
     pub thread: u32,
-    /// `AUDIT_ARCH_*`
+    /// The `AUDIT_ARCH_*` value of the syscall.
     pub arch: u32,
-    /// Number of the call on that architecture.
+    /// The syscall number on that architecture.
     pub number: u32,
-    /// Its registers.
+    /// The six argument registers.
     pub registers: [u64; 6],
-    /// What it would start, for `execve` and `execveat`.
+    /// The program to be executed, for `execve` and `execveat`.
     pub exec: Option<ExecTarget>,
 }
 
-/// What `execve` would start.
+/// The program that an `execve` would run.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct ExecTarget {
-    /// The file that is named, then the interpreter of its `#!` line, and so on. Empty: no file could be found.
+    /// The named file, followed by the chain of `#!` interpreters. Empty if no file was found.
     pub files: Vec<ExecFile>,
-    /// The arguments of the call, as many as are told.
+    /// The program's arguments, truncated to the protocol's limits.
     pub arguments: Vec<Vec<u8>>,
-    /// The dynamic loader that the kernel executes with the last file: its path in the app's root, without links. Empty: there is none, or
-    /// the node does not read it.
+    /// The dynamic loader that the kernel runs for the last file, as a symlink-free path in the
+    /// app's root. Empty if there is none or the node does not support this field.
     pub loader: Vec<u8>,
 }
 
-/// A file as the guest has found and read it.
+/// An executable file, as resolved and hashed by the guest.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ExecFile {
-    /// Its path in the app's root, without links. Empty: it has none, as a file in memory.
+    /// The symlink-free path in the app's root. Empty if the file has no path, such as a memfd.
     pub path: Vec<u8>,
-    /// SHA-256 of what is in it; `None`: it cannot be read.
+    /// SHA-256 of the contents, or `None` if the file is unreadable.
     pub sha256: Option<[u8; 32]>,
 }
 
-/// What the node answers.
+/// A response from the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SyscallResponse {
-    /// How a program starts.
+    /// The program may start under the given plan.
     Plan {
-        /// That of the question.
+        /// The ID of the request.
         id: u64,
-        /// What it runs under.
+        /// The restrictions to apply.
         plan: LaunchPlan,
     },
-    /// It must not start, and why, for people.
+    /// The program must not start.
     NoPlan {
-        /// That of the question.
+        /// The ID of the request.
         id: u64,
-        /// Why.
+        /// A human-readable explanation.
         reason: String,
     },
-    /// What becomes of a call.
+    /// The verdict for a pending syscall.
     Verdict {
-        /// That of the question.
+        /// The ID of the request.
         id: u64,
-        /// 0: it goes on. Otherwise it fails with this error.
+        /// Zero lets the syscall continue; any other value fails it with that errno.
         errno: u16,
     },
 }
 
-/// What a program runs under.
+/// The restrictions that a program runs under.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LaunchPlan {
-    /// Filters to install one after the other, each a row of `struct sock_filter` in the byte order of the guest. The last one gets the listener.
+    /// Seccomp filters to install in order, each an array of `struct sock_filter` in the guest's
+    /// byte order. The last one gets the notification listener.
     pub filters: Vec<Vec<u8>>,
-    /// Files and folders in which programs may be executed; empty: no limit but the node's answers.
+    /// Files and directories from which programs may be executed. If empty, only the node's
+    /// verdicts restrict execution.
     pub executable_paths: Vec<Vec<u8>>,
-    /// Milliseconds that its calls may wait beyond the guest's own deadline, because the node asks people.
+    /// Additional milliseconds that a syscall may wait beyond the guest's own timeout, to allow for
+    /// human approval.
     pub hold_ms: u32,
 }
 
-/// A message is not what the layout allows.
+/// The error returned when decoding a malformed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a message about syscalls")]
+#[error("malformed syscall protocol message")]
 pub struct MalformedMessageError;
 
-/// How many bytes of message follow the fixed part.
+/// Parses a header and returns the length of the message that follows.
 ///
 /// # Errors
-/// When there would be none or too many.
+/// Fails if the length is zero or exceeds [`MAX_MESSAGE_LEN`].
 pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, MalformedMessageError> {
-    usize::try_from(u32::from_be_bytes(header)).ok().filter(|length| (1..=MAX_MESSAGE_LEN).contains(length)).ok_or(MalformedMessageError)
+    usize::try_from(u32::from_be_bytes(header))
+        .ok()
+        .filter(|length| (1..=MAX_MESSAGE_LEN).contains(length))
+        .ok_or(MalformedMessageError)
 }
 
 /// Shortens the longest arguments to a common length, so that all of them fit into `max_bytes`. A shortened argument ends in
@@ -195,9 +212,9 @@ mod tests {
         })
     }
 
-    /// What is read from the whole message.
+    /// Checks the header of `message` and returns its body.
     fn body(message: &[u8]) -> &[u8] {
-        let (header, body) = message.split_first_chunk::<HEADER_LEN>().expect("a head");
+        let (header, body) = message.split_first_chunk::<HEADER_LEN>().unwrap();
         assert_eq!(parse_header(*header), Ok(body.len()));
         body
     }
@@ -223,7 +240,11 @@ mod tests {
         for response in [
             SyscallResponse::Plan {
                 id: 1,
-                plan: LaunchPlan { filters: vec![vec![1; 16], vec![2; 8]], executable_paths: vec![b"/usr".to_vec()], hold_ms: 7 },
+                plan: LaunchPlan {
+                    filters: vec![vec![1; 16], vec![2; 8]],
+                    executable_paths: vec![b"/usr".to_vec()],
+                    hold_ms: 7,
+                },
             },
             SyscallResponse::NoPlan { id: 2, reason: "no profile".to_owned() },
             SyscallResponse::Verdict { id: 3, errno: 1 },
@@ -245,9 +266,12 @@ mod tests {
         assert!(decode_exec(MAX_FILES, MAX_ARGUMENTS, MAX_ARGUMENT_BYTES / MAX_ARGUMENTS).is_ok());
         assert!(decode_exec(MAX_FILES + 1, 0, 0).is_err() && decode_exec(0, MAX_ARGUMENTS + 1, 0).is_err());
         assert!(decode_exec(0, 2, MAX_ARGUMENT_BYTES / 2 + 1).is_err());
-        let plan = |length| SyscallResponse::Plan { id: 1, plan: LaunchPlan { filters: vec![vec![0; length]], ..LaunchPlan::default() } };
-        assert!(SyscallResponse::decode(body(&plan(12).encode())).is_err(), "half an instruction");
-        assert!(SyscallResponse::decode(body(&plan(0).encode())).is_err(), "a filter without any");
+        let plan = |length| SyscallResponse::Plan {
+            id: 1,
+            plan: LaunchPlan { filters: vec![vec![0; length]], ..LaunchPlan::default() },
+        };
+        assert!(SyscallResponse::decode(body(&plan(12).encode())).is_err(), "partial instruction");
+        assert!(SyscallResponse::decode(body(&plan(0).encode())).is_err(), "empty filter");
     }
 
     #[test]
@@ -257,10 +281,13 @@ mod tests {
             body(&call(Some(exec)).encode()).to_vec()
         };
         let (older, newer) = (encode_with_loader(b""), encode_with_loader(b"/ld"));
-        // A start, no file, no argument.
+        // Exec flag set, zero files, zero arguments.
         assert!(older.ends_with(&[0xff, 1, 0, 0, 0, 0]), "{older:?}");
         assert_eq!(newer, [&older[..], &[0, 3], b"/ld"].concat());
-        assert!(SyscallRequest::decode(&[&older[..], &[0, 0]].concat()).is_err(), "none is not told as an empty one");
+        assert!(
+            SyscallRequest::decode(&[&older[..], &[0, 0]].concat()).is_err(),
+            "an absent loader must be omitted, not sent empty"
+        );
     }
 
     proptest! {

@@ -1,31 +1,34 @@
-//! Calls that fail whatever a profile says. The kernel's filter, the forwarder in the guest and the node all go by these tables, so that
-//! neither a wrong profile nor a node that was taken over opens one of these doors.
+//! Syscalls that are denied regardless of the profile.
+//!
+//! The seccomp filter, the guest's forwarder and the node all enforce these tables, so neither a
+//! faulty profile nor a compromised node can allow one of these syscalls.
 
 /// `AUDIT_ARCH_X86_64`
 pub const X86_64: u32 = 0xc000_003e;
 /// `AUDIT_ARCH_AARCH64`
 pub const AARCH64: u32 = 0xc000_00b7;
-/// First number of the x32 calls of an x86-64 kernel: the same calls with other structures, which filters forget.
+/// First x32 syscall number on x86-64 (`__X32_SYSCALL_BIT`). The x32 ABI exposes the same syscalls
+/// with different structures, and filters often overlook it.
 pub const X32: u32 = 0x4000_0000;
 
-/// EPERM
+/// `EPERM`, the errno of a denied syscall.
 pub const EPERM: u16 = 1;
-/// ENOSYS
+/// `ENOSYS`, the errno that makes a syscall appear unimplemented.
 pub const ENOSYS: u16 = 38;
-/// In the place of a number: this architecture has no such call.
+/// Placeholder number for a syscall that does not exist on an architecture.
 const NONE: u32 = u32::MAX;
 
-/// A call by name, and its number on each architecture.
+/// A syscall name and its number on each supported architecture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NamedSyscall {
-    /// The kernel's name for it.
+    /// The name used by the kernel, such as `mount`.
     pub name: &'static str,
     x86_64: u32,
     aarch64: u32,
 }
 
 impl NamedSyscall {
-    /// Its number; `None`: this architecture has no such call.
+    /// Returns the syscall number on `arch`, or `None` if the syscall does not exist there.
     #[must_use]
     pub fn number(&self, arch: u32) -> Option<u32> {
         let number = match arch {
@@ -41,9 +44,9 @@ const fn call(name: &'static str, x86_64: u32, aarch64: u32) -> NamedSyscall {
     NamedSyscall { name, x86_64, aarch64 }
 }
 
-/// Calls that are refused whatever their registers have.
+/// Syscalls that are denied regardless of their arguments.
 pub const ALWAYS_DENIED: [NamedSyscall; 41] = [
-    // Another tree of files: paths would mean something else than what was approved.
+    // Changing the file system view would change the meaning of approved paths.
     call("mount", 165, 40),
     call("umount2", 166, 39),
     call("pivot_root", 155, 41),
@@ -56,16 +59,16 @@ pub const ALWAYS_DENIED: [NamedSyscall; 41] = [
     call("fspick", 433, 433),
     call("mount_setattr", 442, 442),
     call("open_by_handle_at", 304, 265),
-    // Other namespaces, where the guest's own rules do not hold.
+    // The guest's own restrictions do not apply in other namespaces.
     call("unshare", 272, 97),
     call("setns", 308, 268),
-    // Memory and files of other processes: those of the shim are among them.
+    // Access to the memory and descriptors of other processes, including the shim.
     call("ptrace", 101, 117),
     call("process_vm_readv", 310, 270),
     call("process_vm_writev", 311, 271),
     call("pidfd_getfd", 438, 438),
     call("kcmp", 312, 272),
-    // Code in the kernel, or another kernel.
+    // Running code in the kernel, or replacing the kernel.
     call("bpf", 321, 280),
     call("init_module", 175, 105),
     call("finit_module", 313, 273),
@@ -74,18 +77,18 @@ pub const ALWAYS_DENIED: [NamedSyscall; 41] = [
     call("kexec_load", 246, 104),
     call("kexec_file_load", 320, 294),
     call("reboot", 169, 142),
-    // Calls that no filter sees.
+    // io_uring operations bypass seccomp.
     call("io_uring_setup", 425, 425),
     call("io_uring_enter", 426, 426),
     call("io_uring_register", 427, 427),
-    // Where holes of the kernel were found again and again, and no app needs them.
+    // Frequent sources of kernel vulnerabilities that apps do not need.
     call("userfaultfd", 323, 282),
     call("perf_event_open", 298, 241),
     call("add_key", 248, 217),
     call("request_key", 249, 218),
     call("keyctl", 250, 219),
     call("modify_ldt", 154, NONE),
-    // The machine itself.
+    // Hardware access and system administration.
     call("iopl", 172, NONE),
     call("ioperm", 173, NONE),
     call("swapon", 167, 224),
@@ -93,47 +96,63 @@ pub const ALWAYS_DENIED: [NamedSyscall; 41] = [
     call("acct", 163, 89),
 ];
 
-/// A call that is refused in the cases that its registers tell. The filter lets none of them go on, whoever is alive.
+/// A syscall that is denied for certain argument values. The seccomp filter enforces this itself,
+/// even if no listener is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyscallGuard {
-    /// Which call.
+    /// The guarded syscall.
     pub call: NamedSyscall,
-    /// In which cases.
+    /// The arguments for which it is denied.
     pub condition: ArgumentCondition,
-    /// What it fails with.
+    /// The errno that it fails with.
     pub errno: u16,
 }
 
-/// Looks at the lower 32 bits only, as the kernel does for these registers.
+/// A condition on a syscall's arguments. Only the low 32 bits are compared, matching how the kernel
+/// reads these arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ArgumentCondition {
-    /// Whatever they have.
+    /// Matches any arguments.
     Always,
-    /// One of these bits is set.
+    /// Matches if any bit of `mask` is set.
     AnyBit {
-        /// Which register, from 0.
+        /// Zero-based argument index.
         register: u8,
-        /// The bits.
+        /// The bits to test.
         mask: u32,
     },
-    /// It is this number.
+    /// Matches if the argument equals `value`.
     Equal {
-        /// Which register, from 0.
+        /// Zero-based argument index.
         register: u8,
-        /// The number.
+        /// The value to compare with.
         value: u32,
     },
 }
 
-/// All of them.
+/// Syscalls that are denied conditionally or with a specific errno.
 pub const GUARDS: [SyscallGuard; 4] = [
-    // SECCOMP_FILTER_FLAG_NEW_LISTENER: once the shim is gone, an app could answer its own calls.
-    SyscallGuard { call: call("seccomp", 317, 277), condition: ArgumentCondition::AnyBit { register: 1, mask: 1 << 3 }, errno: EPERM },
-    // AF_VSOCK: the way to the node is the relay's.
-    SyscallGuard { call: call("socket", 41, 198), condition: ArgumentCondition::Equal { register: 0, value: 40 }, errno: EPERM },
+    // SECCOMP_FILTER_FLAG_NEW_LISTENER: once the shim has exited, an app could approve its own
+    // syscalls.
+    SyscallGuard {
+        call: call("seccomp", 317, 277),
+        condition: ArgumentCondition::AnyBit { register: 1, mask: 1 << 3 },
+        errno: EPERM,
+    },
+    // AF_VSOCK: only the relay may connect to the node.
+    SyscallGuard {
+        call: call("socket", 41, 198),
+        condition: ArgumentCondition::Equal { register: 0, value: 40 },
+        errno: EPERM,
+    },
     // CLONE_NEWNS, _NEWCGROUP, _NEWUTS, _NEWIPC, _NEWUSER, _NEWPID, _NEWNET.
-    SyscallGuard { call: call("clone", 56, 220), condition: ArgumentCondition::AnyBit { register: 0, mask: 0x7e02_0000 }, errno: EPERM },
-    // Its flags are in memory, where no filter can read them. Every C library then takes `clone`.
+    SyscallGuard {
+        call: call("clone", 56, 220),
+        condition: ArgumentCondition::AnyBit { register: 0, mask: 0x7e02_0000 },
+        errno: EPERM,
+    },
+    // The flags of `clone3` are in memory, where seccomp cannot read them. On ENOSYS, libc falls
+    // back to `clone`.
     SyscallGuard { call: call("clone3", 435, 435), condition: ArgumentCondition::Always, errno: ENOSYS },
 ];
 
@@ -148,7 +167,7 @@ impl ArgumentCondition {
     }
 }
 
-/// The error that a call fails with whatever a profile says; `None`: a profile decides.
+/// Returns the errno if the syscall is always denied, or `None` if the profile decides.
 #[must_use]
 pub fn denial_errno(arch: u32, number: u32, registers: &[u64; 6]) -> Option<u16> {
     let is_match = |call: &NamedSyscall| call.number(arch) == Some(number);

@@ -1,4 +1,5 @@
-//! `nova-init`: the first process of a guest, or a service in it. `nova-init exec` is how it starts the others without privileges.
+//! `nova-init`: runs as a guest's PID 1 or as a service in it, and starts the other programs
+//! unprivileged through `nova-init exec`.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -8,40 +9,48 @@ use nova_relay::init::source::ConfigSource;
 use nova_relay::init::{self, privileges};
 use rustix::thread::CapabilitySet;
 
-/// Exit code when the guest could not be prepared (EX_CONFIG of sysexits.h).
+/// Exit code when guest setup fails (`EX_CONFIG` in sysexits.h).
 const EXIT_SETUP_FAILED: u8 = 78;
-/// Exit code when a program could not be started, as shells use it.
+/// Exit code when a program cannot be executed, following shell convention.
 const EXIT_EXEC_FAILED: u8 = 127;
 
-/// Prepares a guest (addresses, hosts file, proxy variables), then runs the relay and the app without privileges.
+/// Prepare a guest, then run the relay and the app unprivileged
+///
+/// Sets up addresses, the hosts file and proxy environment variables.
 #[derive(Debug, Parser)]
 #[command(name = "nova-init", version, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Action>,
-    /// The guest's configuration, a file that only root can read. `-` reads standard input; `vsock:15079` waits until the host pushes one
-    /// to that port, `unix:PATH` until somebody does at that socket.
+    /// Guest configuration file, readable only by root
+    ///
+    /// `-` reads standard input. `vsock:15079` waits for the host to push the configuration to that
+    /// port, and `unix:PATH` waits for it on that socket.
     #[arg(long, value_name = "FILE", default_value = "/nova/guest.json")]
     config: ConfigSource,
 }
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Drops every privilege and becomes a program.
+    /// Drop all privileges and execute a program
     Exec {
-        /// User and group to become.
+        /// User and group ID to switch to
         #[arg(long)]
         uid: Option<u32>,
-        /// Further group of that user. May be repeated.
+        /// Supplementary group ID (may be repeated)
         #[arg(long, requires = "uid")]
         group: Vec<u32>,
-        /// Keeps what it takes to look at the app's calls: CAP_SYS_PTRACE, CAP_DAC_READ_SEARCH and a real-time priority.
+        /// Keep the privileges needed to inspect the app's syscalls
+        ///
+        /// These are `CAP_SYS_PTRACE`, `CAP_DAC_READ_SEARCH` and real-time priority.
         #[arg(long)]
         inspection: bool,
-        /// Reads the program's environment from standard input, as a JSON object. It gets no other variable.
+        /// Read the environment from standard input as a JSON object
+        ///
+        /// The program receives no other variables.
         #[arg(long)]
         environment: bool,
-        /// The program and its arguments.
+        /// The program and its arguments
         #[arg(required = true, last = true)]
         command: Vec<OsString>,
     },

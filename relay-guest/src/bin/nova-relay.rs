@@ -1,4 +1,5 @@
-//! `nova-relay`: reads its configuration from standard input, prints `ready` when every port is bound, then serves.
+//! `nova-relay`: reads its configuration from standard input, prints `ready` once every port is
+//! bound, then serves.
 
 use std::io::Write;
 use std::os::fd::AsFd;
@@ -11,8 +12,9 @@ use nova_relay::relay::config::RelayConfig;
 use nova_relay::relay::{self, Relay};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Carries bytes between the app's sockets and the host. nova-init starts it and writes its configuration, as JSON, to
-/// its standard input.
+/// Proxy traffic between the app's sockets and the host
+///
+/// Started by nova-init, which writes the JSON configuration to its standard input.
 #[derive(Debug, Parser)]
 #[command(name = "nova-relay", version)]
 struct Cli {}
@@ -23,7 +25,7 @@ fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("nova-relay cannot run: {error}");
+            tracing::error!("nova-relay failed: {error}");
             ExitCode::FAILURE
         }
     }
@@ -40,7 +42,7 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
         let relay = Relay::start(config, inherited)?;
         std::io::stdout().write_all(b"ready\n")?;
         tokio::select! {
-            () = relay.serve() => Err("a part of the relay ended by itself".into()),
+            () = relay.serve() => Err("a relay task exited unexpectedly".into()),
             _ = terminate.recv() => Ok(()),
         }
     })

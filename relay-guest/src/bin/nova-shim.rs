@@ -1,4 +1,5 @@
-//! `nova-shim`: `exec` starts a program whose syscalls the node decides, `forward` carries the questions.
+//! `nova-shim`: `exec` starts a program under syscall supervision, and `forward` relays its seccomp
+//! notifications to the node.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -13,7 +14,7 @@ use nova_relay::shim::socket::DEFAULT_SOCKET;
 use nova_relay::{log, relay};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Puts the app's syscalls under the node's control.
+/// Put the app's syscalls under the node's control
 #[derive(Debug, Parser)]
 #[command(name = "nova-shim", version)]
 struct Cli {
@@ -23,19 +24,23 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Becomes a program, under the filter that the node gives for it.
+    /// Execute a program under the seccomp filter provided by the node
     Exec {
-        /// Name of the forwarder's abstract socket.
+        /// Name of the forwarder's abstract socket
         #[arg(long, default_value = DEFAULT_SOCKET)]
         socket: String,
-        /// The forwarder's user: `relay_uid` of the guest, where nova-init runs the forwarder.
+        /// User ID of the forwarder
+        ///
+        /// This is the guest's `relay_uid` when nova-init runs the forwarder.
         #[arg(long, default_value_t = 0)]
         forwarder_uid: u32,
-        /// The program and its arguments.
+        /// The program and its arguments
         #[arg(required = true, last = true)]
         command: Vec<OsString>,
     },
-    /// Carries questions to the node. Reads its configuration, as JSON, from standard input, and prints `ready`.
+    /// Forward seccomp notifications to the node
+    ///
+    /// Reads its JSON configuration from standard input and prints `ready` once it is serving.
     Forward,
 }
 
@@ -51,7 +56,7 @@ fn main() -> ExitCode {
             match forward() {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(error) => {
-                    tracing::error!("nova-shim cannot forward: {error}");
+                    tracing::error!("nova-shim forward failed: {error}");
                     ExitCode::FAILURE
                 }
             }
@@ -63,12 +68,13 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
     relay::harden_process()?;
     if !cfg!(target_feature = "crt-static") {
         tracing::warn!(
-            "this nova-shim loads libraries: whoever sets the environment of `nova-shim exec`, or the libraries of its container, runs code \
-             before the filter is there; build it as the README says"
+            "nova-shim is dynamically linked: control of the environment of `nova-shim exec` or of its \
+             container's libraries allows running code before the filter is installed; build it statically as \
+             described in the README"
         );
     }
     let config = ForwardConfig::read(std::io::stdin())?;
-    // Each program that starts is open here for a moment.
+    // Every program being executed is briefly held open here.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -79,7 +85,7 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
         forwarder.serve(terminate.recv()).await;
         Ok(())
     });
-    // An app may hold up a thread.
+    // Do not wait for worker threads, which an app may have blocked.
     runtime.shutdown_background();
     result
 }

@@ -1,4 +1,4 @@
-//! The processes of the guest: nova-init starts two or three and reaps all, also those whose parents ended first.
+//! Starts the relay, the syscall forwarder and the app, and reaps all children, including orphans.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -24,78 +24,61 @@ use super::trust::TrustFiles;
 use crate::handover::RelayFds;
 use crate::shim::config::ForwardConfig;
 
-/// Exit code of a process that a signal ended, as shells count.
+/// Added to the signal number to form the exit code of a killed process, as shells do.
 const SIGNAL_BASE: i32 = 128;
 
-/// What messages call nova-relay.
+/// Name of `nova-relay` in messages.
 pub const RELAY: &str = "the relay";
-/// What messages call `nova-shim forward`.
-pub const FORWARDER: &str = "the forwarder of syscalls";
+/// Name of `nova-shim forward` in messages.
+pub const FORWARDER: &str = "the syscall forwarder";
 
-/// Why a process does not run.
+/// An error starting a child process.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The process could not be made.
+    /// The process could not be spawned.
     #[error("cannot start {name}: {source}")]
-    Spawn {
-        /// Which.
-        name: &'static str,
-        /// Why.
-        source: io::Error,
-    },
-    /// It ended or said nothing.
+    Spawn { name: &'static str, source: io::Error },
+    /// The process exited or timed out before signalling readiness.
     #[error(
-        "{name} was not ready within {limit} s: its own message, if any, stands above; a slow machine needs a longer \
-         ready_timeout_s", limit = .limit.as_secs()
+        "{name} was not ready within {limit} s; see its output above, or increase ready_timeout_s on a slow machine", limit = .limit.as_secs()
     )]
-    NotReady {
-        /// Which.
-        name: &'static str,
-        /// How long it had.
-        limit: Duration,
-    },
+    NotReady { name: &'static str, limit: Duration },
 }
 
-/// Reaps; knows how each watched process ended.
+/// Reaps children and records the exit codes of the watched ones.
 #[derive(Debug)]
 pub struct Children {
     signals: Signals,
-    /// None while it runs.
+    /// Exit code by PID, or `None` while the process is running.
     watched: HashMap<Pid, Option<i32>>,
 }
 
 impl Children {
-    /// Must be made before the first child.
-    ///
-    /// # Errors
-    /// When the signal cannot be caught.
+    /// Installs the `SIGCHLD` handler. Must be called before the first child is spawned.
     pub fn new() -> io::Result<Self> {
         Ok(Self { signals: signal(SignalKind::child())?, watched: HashMap::new() })
     }
 
-    /// Starts the relay, hands it what root made and its configuration, and waits until all its ports are bound.
-    ///
-    /// # Errors
-    /// When it does not start or is not ready in time.
+    /// Starts the relay, sends it its configuration and the descriptors opened as root, and waits
+    /// until it has bound all its ports.
     pub async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<Pid, StartError> {
         let spawn_error = |source| StartError::Spawn { name: RELAY, source };
         let text = serde_json::to_vec(&config.for_relay()).map_err(|error| spawn_error(error.into()))?;
         let groups = group_options(config, config.relay_uid);
-        let mut command = unprivileged_command(config.relay_uid, &groups, &[config.relay.as_os_str()]).map_err(spawn_error)?;
+        let mut command =
+            unprivileged_command(config.relay_uid, &groups, &[config.relay.as_os_str()]).map_err(spawn_error)?;
         let (init_end, relay_end) = UnixStream::pair().map_err(spawn_error)?;
         command.env_clear().stdin(OwnedFd::from(relay_end)).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(spawn_error)?;
         let pid = self.watch(child.id());
-        // It holds the relay's end, which must have no other holder: a relay that ends is an error here, not a wait.
+        // `command` holds a copy of the relay's end. Close it so that sending to a dead relay fails
+        // instead of blocking.
         drop(command);
         handover.send(init_end, &text).map_err(spawn_error)?;
         wait_until_ready(RELAY, child.stdout.take(), config.ready_timeout()).await.map(|()| pid)
     }
 
-    /// Starts what asks the node about the app's syscalls, and waits until programs can start through it.
-    ///
-    /// # Errors
-    /// When it does not start or is not ready in time.
+    /// Starts the syscall forwarder and waits until it accepts connections from `nova-shim exec`.
     pub async fn start_forwarder(&mut self, config: &GuestConfig) -> Result<Pid, StartError> {
         let spawn_error = |source| StartError::Spawn { name: FORWARDER, source };
         let defaults = ForwardConfig::new(config.boot_token, config.link.clone());
@@ -110,15 +93,13 @@ impl Children {
         wait_until_ready(FORWARDER, child.stdout.take(), config.ready_timeout()).await.map(|()| pid)
     }
 
-    /// Starts the app.
-    ///
-    /// # Errors
-    /// When it does not start.
+    /// Starts the app without waiting for it to become ready.
     pub fn start_app(&mut self, config: &GuestConfig, trust: Option<&TrustFiles>) -> Result<Pid, StartError> {
         let spawn_error = |source| StartError::Spawn { name: "the app", source };
         let env_json = serde_json::to_vec(&environment(config, trust)).map_err(|error| spawn_error(error.into()))?;
         let mut options = group_options(config, config.app_uid);
-        // Told, not given: with LD_PRELOAD among them, code of the app's choice would run in `nova-init exec`, which begins as root.
+        // Pass the environment on stdin. If it were inherited, `LD_PRELOAD` could load app code
+        // into `nova-init exec`, which starts as root.
         options.push("--environment".to_owned());
         let mut command = unprivileged_command(config.app_uid, &options, &app_command(config)).map_err(spawn_error)?;
         let mut child = command.env_clear().stdin(Stdio::piped()).spawn().map_err(spawn_error)?;
@@ -127,7 +108,7 @@ impl Children {
         Ok(pid)
     }
 
-    /// Waits until one of the watched processes ends; returns its exit code.
+    /// Waits for any watched process to exit and returns its PID and exit code.
     pub async fn wait_any(&mut self) -> (Pid, i32) {
         loop {
             self.reap();
@@ -140,29 +121,30 @@ impl Children {
         }
     }
 
-    /// Asks a process and its group to end, then makes them.
+    /// Sends `SIGTERM` to a process group, then `SIGKILL` after `grace`.
     pub async fn stop(&mut self, pid: Pid, grace: Duration) -> Option<i32> {
         self.watched.get(&pid)?;
-        // The process only if its group is gone: some programs take a second SIGTERM for impatience.
+        // Signal the process directly only if its group is gone: some programs treat a second
+        // SIGTERM as a forced shutdown.
         if killpg(pid, Signal::SIGTERM).is_err() {
             let _ = kill(pid, Signal::SIGTERM);
         }
         let Ok(code) = timeout(grace, self.wait_for(pid)).await else { return self.kill(pid).await };
-        // Whatever else is in the group has no supervisor any more.
+        // Kill any remaining group members, which are now unsupervised.
         let _ = killpg(pid, Signal::SIGKILL);
         Some(code)
     }
 
-    /// Ends a process and its group at once.
+    /// Kills a process and its group, and waits for the process to exit.
     pub async fn kill(&mut self, pid: Pid) -> Option<i32> {
         self.watched.get(&pid)?;
-        // It may have gone into another group.
+        // The process may have moved to another group.
         let _ = kill(pid, Signal::SIGKILL);
         let _ = killpg(pid, Signal::SIGKILL);
         Some(self.wait_for(pid).await)
     }
 
-    /// Ends everything that descends from this process. Only for a process guest: a microVM powers off instead.
+    /// Kills all descendants. Only needed in a process guest, since a microVM powers off instead.
     pub async fn kill_orphans(&mut self) {
         loop {
             self.reap();
@@ -210,7 +192,7 @@ impl Children {
     }
 }
 
-/// Writes all of it to a child's standard input, and ends that.
+/// Writes `text` to the child's stdin and closes it.
 fn write_stdin(child: &mut Child, text: &[u8]) -> io::Result<()> {
     child.stdin.take().map_or(Ok(()), |mut input| input.write_all(text))
 }
@@ -225,7 +207,7 @@ async fn wait_until_ready(name: &'static str, stdout: Option<ChildStdout>, limit
     }
 }
 
-/// The app, under the node's control if the configuration says so.
+/// Returns the app's command line, wrapped in `nova-shim exec` if syscall supervision is enabled.
 fn app_command(config: &GuestConfig) -> Vec<OsString> {
     let command = config.command.iter().map(OsString::from);
     if !config.syscalls {
@@ -237,13 +219,14 @@ fn app_command(config: &GuestConfig) -> Vec<OsString> {
     shim.into_iter().chain(command).collect()
 }
 
-/// Options that let a user whose own group is `own` to the app's sockets.
+/// Returns the `--group` option that gives a user with `primary_gid` access to the app's sockets,
+/// if one is needed.
 fn group_options(config: &GuestConfig, primary_gid: Option<u32>) -> Vec<String> {
     let group = config.socket_group().filter(|group| primary_gid.is_some_and(|primary_gid| primary_gid != *group));
     group.map(|group| format!("--group={group}")).into_iter().collect()
 }
 
-/// This program again, as `exec`, in a process group of its own.
+/// Builds a `nova-init exec` command that runs `command` unprivileged in a new process group.
 fn unprivileged_command<O: AsRef<OsStr>, S: AsRef<OsStr>>(
     uid: Option<u32>,
     options: &[O],

@@ -1,11 +1,11 @@
-//! Folders on the way to what the app must find.
+//! Creation of directories that the app must be able to traverse.
 
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Makes `folder` and those above it that are missing, for everybody to read. Our umask is that of whoever started the guest.
+/// Creates `dir` and any missing ancestors with mode 0755, regardless of the inherited umask.
 pub(super) fn create_world_readable(dir: &Path) -> io::Result<()> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let missing: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();

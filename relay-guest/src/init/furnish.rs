@@ -1,4 +1,4 @@
-//! What programs of ordinary images take for granted in a machine, because container runtimes give it to them.
+//! Sets up the parts of the environment that ordinary images expect from a container runtime.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -10,17 +10,18 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::config::{GuestConfig, are_nested};
 
-/// By these names a program opens its own input and output, as web servers do for their logs.
+/// Symlinks through which a program reopens its standard streams, as web servers do for their logs.
 const STDIO_LINKS: [(&str, &str); 4] = [
     ("/dev/fd", "/proc/self/fd"),
     ("/dev/stdin", "/proc/self/fd/0"),
     ("/dev/stdout", "/proc/self/fd/1"),
     ("/dev/stderr", "/proc/self/fd/2"),
 ];
-/// Open files that a program may ask for. The kernel gives the first process 4,096.
+/// Hard `RLIMIT_NOFILE` for the app. The kernel gives PID 1 only 4,096.
 const NOFILE_LIMIT: u64 = 512 * 1024;
 
-/// Gives the app's programs all of it but the folders, once `/dev` and `/proc` are there.
+/// Sets up stdio symlinks, console ownership, resource limits and Ctrl-Alt-Del. `/dev` and `/proc`
+/// must be mounted.
 pub(super) fn prepare_container_env(config: &GuestConfig) -> io::Result<()> {
     for (name, target) in STDIO_LINKS {
         match symlink(target, name) {
@@ -28,25 +29,28 @@ pub(super) fn prepare_container_env(config: &GuestConfig) -> io::Result<()> {
             _ => {}
         }
     }
-    // The console, which the app has as its output. To open it by such a name takes its owner.
+    // The app's stdout is the console, and only its owner can reopen it through `/dev/stdout`.
     fchown(io::stdout(), config.app_uid, None)?;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, soft, hard.max(NOFILE_LIMIT))?;
-    // A VMM that presses Ctrl-Alt-Del then sends us SIGINT, and the app can end before the machine does.
+    // Turn Ctrl-Alt-Del from the VMM into SIGINT, so that the app can shut down before the machine
+    // does.
     Ok(set_cad_enabled(false)?)
 }
 
-/// Folders of the image where a file system is mounted over them, such as `/run/postgresql`: its programs cannot make them.
+/// Image directories, such as `/run/postgresql`, that a mount is about to hide and that the app
+/// lacks permission to recreate.
 pub(super) struct ImageDirs(Vec<(PathBuf, Metadata)>);
 
 impl ImageDirs {
-    /// All below `top` but our own and what those are in: whoever owns that could replace them.
+    /// Collects the directories below `top`, except nova's own and their ancestors, whose owner
+    /// could replace them.
     pub(super) fn scan(top: &Path, config: &GuestConfig) -> Self {
         let reserved = [Some(&config.socket_dir), config.egress_dir.as_ref(), config.trust_dir.as_ref()];
         let (mut found, mut pending) = (Vec::new(), vec![top.to_owned()]);
         while let Some(dir) = pending.pop() {
             for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-                // Of the entry itself: a link is no folder.
+                // `DirEntry::metadata` does not follow symlinks.
                 let Some(metadata) = entry.metadata().ok().filter(Metadata::is_dir) else { continue };
                 if !reserved.iter().flatten().any(|reserved_dir| are_nested(reserved_dir, &entry.path())) {
                     found.push((entry.path(), metadata));
@@ -57,7 +61,7 @@ impl ImageDirs {
         Self(found)
     }
 
-    /// Makes them again, empty, for the same users.
+    /// Recreates the directories, empty, with their original owners and modes.
     pub(super) fn recreate(&self) -> io::Result<()> {
         self.0.iter().try_for_each(|(path, metadata)| {
             fs::create_dir_all(path)?;
@@ -76,23 +80,23 @@ mod tests {
 
     #[test]
     fn recreates_image_dirs_except_reserved() {
-        let run = tempfile::tempdir().expect("a folder");
+        let run = tempfile::tempdir().unwrap();
         let path = |name: &str| run.path().join(name);
-        for name in ["postgresql/deep", "nova/of-the-app"] {
-            fs::create_dir_all(path(name)).expect("made");
+        for name in ["postgresql/deep", "nova/app-owned"] {
+            fs::create_dir_all(path(name)).unwrap();
         }
-        fs::set_permissions(path("postgresql"), fs::Permissions::from_mode(0o1775)).expect("its mode");
-        symlink("postgresql", path("link")).expect("a link");
+        fs::set_permissions(path("postgresql"), fs::Permissions::from_mode(0o1775)).unwrap();
+        symlink("postgresql", path("link")).unwrap();
         let config = GuestConfig { egress_dir: Some(path("nova/egress")), ..sample() };
         let dirs = ImageDirs::scan(run.path(), &config);
         for name in ["postgresql", "nova"] {
-            fs::remove_dir_all(path(name)).expect("covered");
+            fs::remove_dir_all(path(name)).unwrap();
         }
-        fs::remove_file(path("link")).expect("covered");
-        dirs.recreate().expect("made again");
+        fs::remove_file(path("link")).unwrap();
+        dirs.recreate().unwrap();
         assert!(path("postgresql/deep").is_dir() && !path("link").exists());
-        assert_eq!(fs::metadata(path("postgresql")).expect("there").mode() & 0o7777, 0o1775);
+        assert_eq!(fs::metadata(path("postgresql")).unwrap().mode() & 0o7777, 0o1775);
         let collected: Vec<_> = dirs.0.iter().map(|(path, _)| path.clone()).collect();
-        assert!(!collected.contains(&path("nova")), "its owner could put other sockets in the place of ours: {collected:?}");
+        assert!(!collected.contains(&path("nova")), "its owner could replace the egress sockets: {collected:?}");
     }
 }

@@ -1,19 +1,23 @@
-//! nova-init: prepares the guest, starts the relay, then the app, and lives as long as both. Or as a service of a guest whose programs
-//! somebody else starts: then there is no app, and no mount is made.
+//! nova-init: prepares the guest, starts the relay and then the app, and runs as long as both do.
+//!
+//! It can also run as a service in a guest whose programs are started by something else. It then
+//! starts no app and mounts nothing.
 //!
 //! ```text
-//! read config -> (microVM: mounts, modules) -> lo, workload IP, no IPv6 -> hosts, egress sockets, tun0 -> relay ready
-//!             -> (syscalls: forwarder ready) -> CAs to trust -> app; the CAs are kept up to date
-//! app ends             -> relay is stopped   -> its exit code, or power off
-//! relay ends           -> app is killed      -> 70: an app without its relay reaches nothing; novalet starts a new guest
-//! forwarder ends       -> app is killed      -> 70: what its filter does not allow by itself fails for ever
-//! SIGTERM, SIGINT      -> app, then relay    -> the app's exit code, or power off
-//! the node's agent (stop.rs)                 -> the same
+//! read config -> (microVM: mounts, modules) -> lo, workload IP, no IPv6 -> hosts, egress sockets, tun0
+//!             -> relay ready -> (syscalls: forwarder ready) -> trusted CAs, kept up to date -> app
+//!
+//! app exits         -> stop the relay       -> the app's exit code, or power off
+//! relay exits       -> kill the app         -> 70: the app has no network; the node agent starts a new guest
+//! forwarder exits   -> kill the app         -> 70: every supervised syscall would fail from now on
+//! SIGTERM, SIGINT   -> stop app, then relay -> the app's exit code, or power off
+//! node agent's stop -> same as SIGTERM
 //!
 //! as a service:
-//! wait for the configuration (push.rs) -> lo, workload IP, no IPv6 -> egress sockets, tun0 -> relay, forwarder, CAs -> answer "ready"
-//! relay or forwarder ends -> power off, or 70 where `at_end` is `exit`: no container goes on without them
-//! SIGTERM, SIGINT         -> relay is stopped -> 0: whoever stops the service also decides about the machine
+//! wait for pushed config -> lo, workload IP, no IPv6 -> egress sockets, tun0 -> relay, forwarder, CAs -> "ready"
+//!
+//! relay or forwarder exits -> power off, or 70 if `at_end` is `exit`: containers must not run without them
+//! SIGTERM, SIGINT          -> stop the relay -> 0: the service manager decides the machine's fate
 //! ```
 
 pub mod children;
@@ -49,69 +53,65 @@ use self::mounts::MachineError;
 use self::net::NetError;
 use self::push::ConfigListener;
 use self::sockets::SocketError;
-use self::source::{PushAddress, ConfigSource};
+use self::source::{ConfigSource, PushAddress};
 use self::stop::ShutdownRequests;
 use crate::handover::RelayFds;
 
-/// Exit code when relay or forwarder ended first (EX_SOFTWARE of sysexits.h).
+/// Exit code when the relay or the forwarder exits first (`EX_SOFTWARE` in sysexits.h).
 const EXIT_SERVICE_DIED: i32 = 70;
-/// Exit code of a service that was told to stop.
+/// Exit code of a service that was asked to stop.
 const EXIT_STOPPED: i32 = 0;
-/// For the app to end after SIGTERM.
+/// Time allowed for the app to exit after SIGTERM.
 const APP_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Where a machine says whether files that are only in memory can be executed. 2: none can, whatever a program asks for.
+/// The sysctl that controls executable memfds. A value of 2 forbids them regardless of flags.
 const MEMFD_NOEXEC_PATH: &str = "/proc/sys/vm/memfd_noexec";
-/// For relay and forwarder; they have nothing to finish once the app is gone.
+/// Time allowed for the relay and the forwarder to exit. They have no work left once the app is
+/// gone.
 const SERVICE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why the guest does not run.
+/// An error that prevents the guest from running.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
-    /// No valid configuration.
+    /// The configuration is missing or invalid.
     #[error(transparent)]
     Config(#[from] GuestConfigError),
-    /// Nobody can push one.
+    /// The listener for a pushed configuration could not be bound.
     #[error(
-        "cannot wait for a configuration on {address}: {source}; a guest needs vsock in its kernel, and one nova-init"
+        "failed to listen for a configuration on {address}: {source}; the guest kernel needs vsock support, \
+         and only one nova-init may run"
     )]
-    Listen {
-        /// Where.
-        address: PushAddress,
-        /// Why.
-        source: io::Error,
-    },
-    /// The machine.
+    Listen { address: PushAddress, source: io::Error },
+    /// Setting up or powering off the machine failed.
     #[error(transparent)]
     Machine(#[from] MachineError),
-    /// The network.
+    /// Network setup failed.
     #[error(transparent)]
     Net(#[from] NetError),
-    /// The hosts file.
+    /// The hosts file could not be written.
     #[error("cannot write the hosts file {path}: {source}", path = .path.display())]
-    Hosts {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The egress sockets.
+    Hosts { path: PathBuf, source: io::Error },
+    /// The egress sockets could not be created.
     #[error(transparent)]
     Sockets(#[from] SocketError),
-    /// The certificates that the app shall trust.
-    #[error("cannot write the certificates to trust to trust_dir: {0}; give a folder that nova-init may write to")]
+    /// The app's trusted CA certificates could not be written.
+    #[error(
+        "failed to write the trusted CA certificates to trust_dir: {0}; set it to a directory that nova-init \
+         can write to"
+    )]
     Trust(#[source] io::Error),
-    /// Relay or app.
+    /// A child process failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The runtime or its signals.
-    #[error("cannot run: {0}")]
+    /// Setting up the runtime or its signal handlers failed.
+    #[error("runtime error: {0}")]
     Runtime(#[from] io::Error),
 }
 
-/// Runs the guest to its end; returns the exit code. In a microVM it powers the machine off instead of returning.
+/// Runs the guest to completion and returns the exit code. In a microVM, powers off instead of
+/// returning.
 ///
 /// # Errors
-/// When the guest cannot be prepared; what was started is stopped first.
+/// Fails if the guest cannot be prepared. Any started processes are stopped first.
 pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
     let mut active_config = None;
     let result = match source {
@@ -120,11 +120,11 @@ pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
             .and_then(|config| block_on(run_guest(active_config.insert(config), oneshot::channel().0))),
         ConfigSource::Pushed(address) => block_on(run_pushed(address, &mut active_config)),
     };
-    // A machine's first process must not just end: the kernel would panic over the message.
+    // If PID 1 exits, the kernel panics and its output buries our message.
     let power_off = active_config.map_or(std::process::id() == 1, |config| should_power_off(&config, &result));
     if power_off {
         match &result {
-            Ok(code) => eprintln!("nova-init: the guest ended with code {code}"),
+            Ok(code) => eprintln!("nova-init: guest exited with code {code}"),
             Err(error) => eprintln!("nova-init: {error}"),
         }
         mounts::power_off()?;
@@ -132,7 +132,8 @@ pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
     result
 }
 
-/// That of a first process always ends with it. That of a service does, unless somebody has stopped the service.
+/// Returns whether to power off: always as the guest's init, and as a service configured to do so
+/// unless it was asked to stop.
 fn should_power_off(config: &GuestConfig, result: &Result<i32, InitError>) -> bool {
     config.is_guest_init || config.powers_off() && !matches!(result, Ok(EXIT_STOPPED))
 }
@@ -141,10 +142,12 @@ fn block_on(guest: impl Future<Output = Result<i32, InitError>>) -> Result<i32, 
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(guest)
 }
 
-/// Waits for the configuration, and tells whoever pushed it how the guest fares. `taken` is the one that it runs by.
+/// Waits for a pushed configuration, stores it in `active_config`, runs the guest and reports its
+/// status to the sender.
 async fn run_pushed(address: &PushAddress, active_config: &mut Option<GuestConfig>) -> Result<i32, InitError> {
-    let listener = ConfigListener::bind(address).map_err(|source| InitError::Listen { address: address.clone(), source })?;
-    eprintln!("nova-init: waits for its configuration on {address}");
+    let listener =
+        ConfigListener::bind(address).map_err(|source| InitError::Listen { address: address.clone(), source })?;
+    eprintln!("nova-init: waiting for configuration on {address}");
     let (config, client) = listener.first_valid().await;
     let (ready, ready_rx) = oneshot::channel();
     let guest = Box::pin(run_guest(active_config.insert(config), ready));
@@ -154,12 +157,12 @@ async fn run_pushed(address: &PushAddress, active_config: &mut Option<GuestConfi
     }
 }
 
-/// `ready` is told when everything serves.
+/// Prepares and runs the guest, signaling `ready` once everything is serving.
 async fn run_guest(config: &GuestConfig, ready: oneshot::Sender<()>) -> Result<i32, InitError> {
     if config.is_guest_init {
         mounts::prepare(config)?;
     } else {
-        // As the first process of a machine does by itself: orphans come to us.
+        // Adopt orphaned processes, as PID 1 would.
         prctl::set_child_subreaper(true).map_err(io::Error::from)?;
     }
     net::prepare(config.workload_ip, config.for_relay().lowest_privileged_port()).await?;
@@ -180,7 +183,7 @@ async fn ping_device(config: &GuestConfig) -> Result<Option<OwnedFd>, NetError> 
     if !config.icmp {
         return Ok(None);
     }
-    // The app's group is that of its user; where it keeps ours, so does the group.
+    // The app's GID equals its UID. Without `app_uid`, it inherits ours.
     let group = config.app_uid.unwrap_or_else(|| getegid().as_raw());
     ping::prepare(config.workload_ip, config.relay_uid, group).await.map(Some)
 }
@@ -204,7 +207,7 @@ async fn supervise(
         stop.listen(config)?;
         Some(children.start_app(config, trust.as_ref())?)
     };
-    // Who started us with a file waits for nothing.
+    // There is no receiver if the configuration came from a file.
     let _ = ready.send(());
     let code = tokio::select! {
         never = refresh_trust(refresher) => match never {},
@@ -215,7 +218,8 @@ async fn supervise(
                 Some(app) => handle_service_exit(children, service, app, code).await,
                 None => {
                     report_exit(service, code);
-                    // Containers still run, and one could take the relay's place: what is left is not asked to end, but killed.
+                    // Containers are still running and one could impersonate the relay, so skip the
+                    // graceful shutdown and kill the rest.
                     return Ok(EXIT_SERVICE_DIED);
                 }
             }
@@ -232,25 +236,27 @@ async fn supervise(
 }
 
 async fn start_forwarder(config: &GuestConfig, children: &mut Children) -> Result<Pid, StartError> {
-    // Landlock, the limit that holds when a call's memory changes after it was decided, does not see such files. Other guests share
-    // this setting with their machine.
+    // Landlock is the backstop if a syscall's arguments change after the decision, but it does not
+    // cover memfds. The sysctl is machine-wide, so it is only set when `nova-init` is the VM's
+    // init.
     if config.is_guest_init
         && let Err(error) = disable_memfd_exec(Path::new(MEMFD_NOEXEC_PATH))
     {
         eprintln!(
-            "nova-init: cannot forbid programs that are only in memory: {error}; only the node's answers keep them out, the \
-             guest's kernel should be 6.3 or later"
+            "nova-init: failed to disable memfd execution: {error}; only the node's syscall policy blocks it \
+             now; use Linux 6.3 or later in the guest"
         );
     }
     children.start_forwarder(config).await
 }
 
-/// Never makes the setting: a kernel that lacks it says so then, and not that something is not permitted.
+/// Sets `vm.memfd_noexec` to 2. The file is not created, so a kernel without the sysctl reports
+/// `ENOENT` instead of a permission error.
 fn disable_memfd_exec(sysctl: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).open(sysctl)?.write_all(b"2")
 }
 
-/// Keeps what the app trusts up to date; never ends.
+/// Keeps the app's CA bundle up to date. Never returns.
 async fn refresh_trust(refresher: Option<trust::TrustRefresher>) -> Infallible {
     match refresher {
         Some(refresher) => refresher.run().await,
@@ -260,13 +266,14 @@ async fn refresh_trust(refresher: Option<trust::TrustRefresher>) -> Infallible {
 
 async fn handle_service_exit(children: &mut Children, name: &str, app: Pid, code: i32) -> i32 {
     report_exit(name, code);
-    // Not asked: it could take the relay's place meanwhile, where the supervisor says the boot token.
+    // Kill without a grace period: the app could otherwise bind the relay's port and receive the
+    // boot token from the supervisor.
     children.kill(app).await;
     EXIT_SERVICE_DIED
 }
 
 fn report_exit(name: &str, code: i32) {
-    eprintln!("nova-init: {name} ended with code {code}: the guest ends too, start a new one");
+    eprintln!("nova-init: {name} exited with code {code}: shutting down the guest; start a new one");
 }
 
 #[cfg(test)]
@@ -275,12 +282,12 @@ mod tests {
 
     #[test]
     fn disables_memfd_exec_if_supported() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let sysctl = dir.path().join("memfd_noexec");
-        let missing = disable_memfd_exec(&sysctl).expect_err("before Linux 6.3");
+        let missing = disable_memfd_exec(&sysctl).unwrap_err();
         assert!(missing.kind() == io::ErrorKind::NotFound && !sysctl.exists(), "{missing}");
-        std::fs::write(&sysctl, "0").expect("written");
-        disable_memfd_exec(&sysctl).expect("done");
-        assert_eq!(std::fs::read(&sysctl).expect("read"), b"2");
+        std::fs::write(&sysctl, "0").unwrap();
+        disable_memfd_exec(&sysctl).unwrap();
+        assert_eq!(std::fs::read(&sysctl).unwrap(), b"2");
     }
 }

@@ -1,4 +1,4 @@
-//! What only the first process of a microVM does: file systems, kernel modules, host name, power off.
+//! Duties of PID 1 in a microVM: mounts, kernel modules, hostname and power-off.
 
 use std::convert::Infallible;
 use std::ffi::CStr;
@@ -15,53 +15,31 @@ use nix::unistd::sethostname;
 use super::config::GuestConfig;
 use super::furnish::{ImageDirs, prepare_container_env};
 
-/// What could not be set up.
+/// An error setting up the VM.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
-    /// A file system.
     #[error("cannot mount {target}: {source}")]
-    Mount {
-        /// Where.
-        target: &'static str,
-        /// Why.
-        source: io::Error,
-    },
-    /// A kernel module.
+    Mount { target: &'static str, source: io::Error },
     #[error(
-        "cannot load the kernel module {path}: {source}; modules must fit the running kernel and come in dependency \
-         order", path = .path.display()
+        "cannot load the kernel module {path}: {source}; modules must match the running kernel and be listed \
+         in dependency order", path = .path.display()
     )]
-    Module {
-        /// The module's file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The folder of the app's sockets.
-    #[error("cannot make the socket folder {path}: {source}", path = .path.display())]
-    SocketDir {
-        /// The folder.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The host name.
+    Module { path: PathBuf, source: io::Error },
+    #[error("failed to create socket directory {path}: {source}", path = .path.display())]
+    SocketDir { path: PathBuf, source: io::Error },
     #[error("cannot set the host name: {0}")]
     HostName(#[source] io::Error),
 }
 
-/// Mounts, loads and names.
-///
-/// # Errors
-/// Names the first thing that failed.
+/// Mounts the filesystems, loads the kernel modules and sets the hostname.
 pub fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
     let image_dirs = ImageDirs::scan(Path::new(RUN), config);
     for mount in MOUNTS {
         mount.apply().map_err(|source| MachineError::Mount { target: mount.target, source })?;
     }
     if let Err(error) = image_dirs.recreate().and_then(|()| prepare_container_env(config)) {
-        // Many apps need none of it.
-        eprintln!("nova-init: the app lacks something that it would have in a container: {error}");
+        // Not fatal, since many apps do not need it.
+        eprintln!("nova-init: failed to set up the container environment: {error}");
     }
     for path in &config.modules {
         load_module(path).map_err(|source| MachineError::Module { path: path.clone(), source })?;
@@ -74,10 +52,10 @@ pub fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
     sethostname(&config.workload).map_err(|error| MachineError::HostName(error.into()))
 }
 
-/// Ends the machine.
+/// Syncs the filesystems and powers off the machine.
 ///
 /// # Errors
-/// When this process may not: it takes root of the machine's first namespaces.
+/// Fails unless the process is root in the initial namespaces.
 pub fn power_off() -> io::Result<Infallible> {
     nix::unistd::sync();
     Ok(reboot(RebootMode::RB_POWER_OFF)?)
@@ -100,14 +78,14 @@ const fn flags(list: &[MsFlags]) -> MsFlags {
 }
 
 const RESTRICTED: MsFlags = flags(&[MsFlags::MS_NOSUID, MsFlags::MS_NODEV, MsFlags::MS_NOEXEC]);
-/// MS_NOSYMFOLLOW, which Linux has since 5.10.
+/// `MS_NOSYMFOLLOW`, available since Linux 5.10.
 const NO_SYMLINKS: MsFlags = MsFlags::from_bits_retain(256);
 const NO_DEVICES: MsFlags = flags(&[MsFlags::MS_NOSUID, MsFlags::MS_NODEV]);
 
-/// Where programs have their sockets and process ids.
+/// Directory for sockets and PID files.
 const RUN: &str = "/run";
 
-/// `hidepid` keeps the relay out of the app's sight.
+/// Filesystems mounted at boot. `hidepid` hides the relay from the app.
 const MOUNTS: &[Mount] = &[
     Mount { fs_type: "proc", target: "/proc", flags: RESTRICTED, options: "hidepid=2" },
     Mount { fs_type: "sysfs", target: "/sys", flags: RESTRICTED, options: "" },
@@ -122,7 +100,7 @@ impl Mount {
     fn apply(&self) -> io::Result<()> {
         fs::create_dir_all(self.target)?;
         match mount(Some(self.fs_type), self.target, Some(self.fs_type), self.flags, Some(self.options)) {
-            // The kernel or an earlier stage mounted it already.
+            // `EBUSY`: already mounted by the kernel or an earlier boot stage.
             Ok(()) | Err(Errno::EBUSY) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -137,8 +115,10 @@ fn load_module(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The app makes its sockets here. They have the folder's group, which the relay is in: mode 0660 lets it in. A link that the app puts there
-/// leads the relay nowhere, and what else it puts there fills no memory.
+/// Mounts a tmpfs for the app's sockets.
+///
+/// The setgid bit gives them a group that the relay is in, so mode 0660 is enough. `nosymfollow`
+/// keeps the app from redirecting the relay, and the size limits keep it from exhausting memory.
 fn mount_socket_dir(path: &Path, group: Option<u32>) -> io::Result<()> {
     fs::create_dir_all(path)?;
     let options = format!("mode=2770,uid=0,gid={},size=1m,nr_inodes=64", group.unwrap_or(0));

@@ -1,5 +1,5 @@
-//! The guest's network: `lo` and nothing else. Any other live interface is a way around the supervisor, so the guest does
-//! not start with one.
+//! Guest network setup: loopback only. Any other live interface would bypass the supervisor, so the
+//! guest refuses to start if one exists.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -12,7 +12,7 @@ use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder, new_connection};
 
 use crate::relay::config::CALLER_IP;
 
-/// Every interface's switch and the one that new interfaces inherit.
+/// Sysctls that disable IPv6 on existing and future interfaces.
 const DISABLE_IPV6_SYSCTLS: [&str; 2] =
     ["/proc/sys/net/ipv6/conf/all/disable_ipv6", "/proc/sys/net/ipv6/conf/default/disable_ipv6"];
 const UNPRIVILEGED_PORT_START: &str = "/proc/sys/net/ipv4/ip_unprivileged_port_start";
@@ -20,50 +20,38 @@ const TCP_TW_REUSE: &str = "/proc/sys/net/ipv4/tcp_tw_reuse";
 /// `RT_TABLE_LOCAL`
 const LOCAL_TABLE: u32 = 255;
 
-/// Why the guest has no network.
+/// An error setting up the guest network.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// No netlink socket.
-    #[error("cannot talk to the kernel about interfaces: {0}")]
+    /// The netlink socket could not be opened.
+    #[error("failed to open netlink socket: {0}")]
     Open(#[source] io::Error),
-    /// The kernel refused.
-    #[error("cannot {operation}: {source}; nova-init needs a network namespace of its own (unshare -Urn, or a microVM)")]
-    Netlink {
-        /// What.
-        operation: String,
-        /// Why.
-        source: rtnetlink::Error,
-    },
-    /// There is a way around the supervisor.
+    /// A netlink request failed.
+    #[error("failed to {operation}: {source}; nova-init needs its own network namespace (unshare -Urn, or a microVM)")]
+    Netlink { operation: String, source: rtnetlink::Error },
+    /// An interface other than `lo` would allow bypassing the supervisor.
     #[error(
-        "the guest has the network interface {0} beside lo: remove it (no NIC in a microVM, a network namespace of its \
-         own for a process guest), it would be a way around the supervisor"
+        "network interface {0} would bypass the supervisor: remove it (a microVM must have no NIC, and a \
+         process guest needs its own network namespace)"
     )]
     OtherInterface(String),
-    /// There is no lo.
-    #[error("the guest has no interface lo")]
+    #[error("the guest has no loopback interface")]
     NoLoopback,
-    /// No device for pings.
+    /// The TUN device for ICMP could not be created.
     #[error(
-        "cannot make the device of the app's pings: {0}; the guest's kernel needs tun devices (CONFIG_TUN, or the module \
-         tun in `modules`), or set icmp to false"
+        "failed to create the TUN device for ping: {0}; enable TUN in the guest kernel (CONFIG_TUN, or the \
+         tun module in `modules`), or set icmp to false"
     )]
     Tun(#[source] io::Error),
-    /// A setting of the kernel.
+    /// A sysctl could not be written.
     #[error("cannot write {path}: {source}")]
-    Sysctl {
-        /// Its file.
-        path: &'static str,
-        /// Why.
-        source: io::Error,
-    },
+    Sysctl { path: &'static str, source: io::Error },
 }
 
-/// Brings `lo` up with the workload's address, without IPv6. `lowest_port` is the lowest port below 1024 that an
-/// unprivileged process of this guest must be able to bind.
+/// Brings up `lo` with the workload address and disables IPv6.
 ///
-/// # Errors
-/// When the kernel refuses or the guest has another interface.
+/// `lowest_port` is the lowest port below 1024 that unprivileged processes in the guest must be
+/// able to bind.
 pub async fn prepare(workload_ip: Ipv4Addr, lowest_port: Option<u16>) -> Result<(), NetError> {
     let (connection, handle, _) = new_connection().map_err(NetError::Open)?;
     let connection = tokio::spawn(connection);
@@ -71,7 +59,8 @@ pub async fn prepare(workload_ip: Ipv4Addr, lowest_port: Option<u16>) -> Result<
     connection.abort();
     result?;
     disable_ipv6()?;
-    // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470 connections a second.
+    // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470
+    // connections per second.
     write_sysctl(TCP_TW_REUSE, "1")?;
     if let Some(port) = lowest_port {
         write_sysctl(UNPRIVILEGED_PORT_START, &port.to_string())?;
@@ -81,7 +70,7 @@ pub async fn prepare(workload_ip: Ipv4Addr, lowest_port: Option<u16>) -> Result<
 
 async fn configure_loopback(handle: &Handle, workload_ip: Ipv4Addr) -> Result<(), NetError> {
     let links: Vec<LinkMessage> =
-        handle.link().get().execute().try_collect().await.map_err(netlink_error("list the interfaces"))?;
+        handle.link().get().execute().try_collect().await.map_err(netlink_error("list interfaces"))?;
     if let Some(other) = links.iter().find(|link| is_external(link)) {
         return Err(NetError::OtherInterface(link_name(other)));
     }
@@ -90,13 +79,21 @@ async fn configure_loopback(handle: &Handle, workload_ip: Ipv4Addr) -> Result<()
     handle.link().set(up).execute().await.map_err(netlink_error("bring lo up"))?;
     let add = handle.address().add(lo, workload_ip.into(), 32).replace();
     add.execute().await.map_err(netlink_error(&format!("add {workload_ip}/32 to lo")))?;
-    // A local route rather than an address, so that apps do not count it among their own, as PostgreSQL's `samehost` would.
+    // Use a local route instead of an address so that apps do not treat it as their own, as
+    // PostgreSQL's `samehost` would.
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(CALLER_IP, 32).output_interface(lo);
     let route = route.table_id(LOCAL_TABLE).kind(RouteType::Local).scope(RouteScope::Host).build();
-    handle.route().add(route).replace().execute().await.map_err(netlink_error(&format!("add a local route for {CALLER_IP}")))
+    handle
+        .route()
+        .add(route)
+        .replace()
+        .execute()
+        .await
+        .map_err(netlink_error(&format!("add a local route for {CALLER_IP}")))
 }
 
-/// Kernels with built-in tunnels have devices that are down and lead nowhere; those are harmless without CAP_NET_ADMIN.
+/// Returns whether traffic could leave the guest through `link`. Built-in tunnel devices that are
+/// down are harmless without `CAP_NET_ADMIN`.
 fn is_external(link: &LinkMessage) -> bool {
     let live = link.header.flags.contains(LinkFlags::Up) || link.header.link_layer_type == LinkLayerType::Ether;
     live && !is_loopback(link)
@@ -111,12 +108,15 @@ fn link_name(link: &LinkMessage) -> String {
         LinkAttribute::IfName(name) => Some(name.clone()),
         _ => None,
     });
-    name.unwrap_or_else(|| format!("number {}", link.header.index))
+    name.unwrap_or_else(|| format!("with index {}", link.header.index))
 }
 
 fn disable_ipv6() -> Result<(), NetError> {
-    // A kernel without IPv6 has no switch.
-    DISABLE_IPV6_SYSCTLS.into_iter().filter(|path| Path::new(path).exists()).try_for_each(|path| write_sysctl(path, "1"))
+    // The sysctls do not exist on a kernel without IPv6.
+    DISABLE_IPV6_SYSCTLS
+        .into_iter()
+        .filter(|path| Path::new(path).exists())
+        .try_for_each(|path| write_sysctl(path, "1"))
 }
 
 pub(super) fn write_sysctl(path: &'static str, value: &str) -> Result<(), NetError> {

@@ -1,5 +1,5 @@
-//! The way of the app's pings: a tun device that only ICMP has a route to. The relay reads it; TCP and UDP to addresses
-//! outside of the guest have no route, as before.
+//! Routes the app's ICMP to a TUN device that the relay reads. TCP and UDP to addresses outside the
+//! guest remain unroutable.
 //!
 //! ```text
 //! ip tuntap add tun0 mode tun user <relay> && ip link set tun0 up
@@ -7,8 +7,8 @@
 //! ip rule add ipproto udp dport 1025 lookup 100
 //! ```
 //!
-//! The last rule is for `ping` of iputils: it asks the kernel for a source address with a UDP socket to port 1025, and sends
-//! nothing on it. Whatever somebody does send there is dropped by the relay.
+//! The last rule is for iputils `ping`, which finds its source address by connecting a UDP socket
+//! to port 1025 without sending anything. The relay drops any packets that are sent there.
 
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -23,19 +23,18 @@ use crate::relay::ping::DEVICE;
 use crate::sys;
 
 const TUN: &str = "/dev/net/tun";
-/// Groups that may open ping sockets, which need no capability.
+/// Range of groups allowed to open unprivileged ICMP sockets.
 const PING_GROUPS: &str = "/proc/sys/net/ipv4/ping_group_range";
-/// Our own routing table.
+/// Routing table for ICMP.
 const TABLE: u32 = 100;
-/// Ours come before the kernel's table `main` and after `local`, so the guest's own addresses answer by themselves.
+/// Rule priority between the `local` and `main` tables, so that the kernel still handles pings to
+/// local addresses.
 const PRIORITY: u32 = 100;
-/// Where ping of iputils looks for its source address.
+/// Port that iputils `ping` connects to in order to find its source address.
 const SOURCE_PROBE_PORT: u16 = 1025;
 
-/// Makes the device and the rules; returns the device. IPv6 must be off already. `group` is the app's.
-///
-/// # Errors
-/// When the kernel has no tun devices or refuses.
+/// Creates the TUN device and routing rules, and allows `group` to open ICMP sockets. IPv6 must
+/// already be disabled.
 pub async fn prepare(source_ip: Ipv4Addr, relay_uid: Option<u32>, group: u32) -> Result<OwnedFd, NetError> {
     let tun = create_tun(relay_uid).map_err(NetError::Tun)?;
     let (connection, handle, _) = new_connection().map_err(NetError::Open)?;
@@ -59,14 +58,16 @@ async fn add_routes(handle: &Handle, source_ip: Ipv4Addr) -> Result<(), NetError
     handle.link().set(up).execute().await.map_err(netlink_error("bring tun0 up"))?;
     let default = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).table_id(TABLE).pref_source(source_ip);
     let default = default.scope(rtnetlink::packet_route::route::RouteScope::Link).build();
-    handle.route().add(default).execute().await.map_err(netlink_error("add the route of pings"))?;
+    handle.route().add(default).execute().await.map_err(netlink_error("add the ICMP route"))?;
     let icmp = vec![RuleAttribute::IpProtocol(IpProtocol::Icmp)];
     let range = RulePortRange { start: SOURCE_PROBE_PORT, end: SOURCE_PROBE_PORT };
     let probe = vec![RuleAttribute::IpProtocol(IpProtocol::Udp), RuleAttribute::DestinationPortRange(range)];
     for selector in [icmp, probe] {
         let mut rule = handle.rule().add().v4().table_id(TABLE).priority(PRIORITY).action(RuleAction::ToTable);
         rule.message_mut().attributes.extend(selector);
-        rule.execute().await.map_err(netlink_error("add the rule of pings; the guest's kernel must be 4.17 or later"))?;
+        rule.execute()
+            .await
+            .map_err(netlink_error("add the ICMP routing rule (requires Linux 4.17 or later in the guest)"))?;
     }
     Ok(())
 }

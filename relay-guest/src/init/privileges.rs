@@ -1,5 +1,5 @@
-//! `nova-init exec`: gives up every privilege, then becomes another program. A process of its own, so that dropping needs
-//! no code between fork and exec, and so that what is dropped cannot come back.
+//! `nova-init exec`: irreversibly drops privileges, then executes another program. Running as a
+//! separate process avoids the need for code between `fork` and `exec`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,40 +16,30 @@ use rustix::thread::{
     remove_capability_from_bounding_set, set_capabilities, set_keep_capabilities,
 };
 
-/// To look at the app's calls: its memory, and every file that it may name.
+/// Capabilities needed to inspect the app's syscalls: access to its memory and to any file it can
+/// name.
 pub const INSPECTION_CAPS: CapabilitySet = CapabilitySet::SYS_PTRACE.union(CapabilitySet::DAC_READ_SEARCH);
 
-/// Why the program does not run.
+/// An error dropping privileges or executing the program.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// Standard input does not name the program's variables.
-    #[error(
-        "cannot read the program's environment from standard input: {0}; write a JSON object of texts, or leave out --environment"
-    )]
+    /// Stdin does not contain a valid environment.
+    #[error("failed to read the environment from stdin: {0}; pass a JSON object of strings, or omit --environment")]
     Environment(#[source] serde_json::Error),
     /// A privilege could not be dropped; the program was not started.
     #[error("cannot {operation}: {source}; the program was not started")]
-    Drop {
-        /// Which.
-        operation: &'static str,
-        /// Why.
-        source: io::Error,
-    },
-    /// The program cannot be started.
+    Drop { operation: &'static str, source: io::Error },
+    /// `execve` failed.
     #[error("cannot start {program:?}: {source}")]
-    Start {
-        /// The program.
-        program: OsString,
-        /// Why.
-        source: io::Error,
-    },
+    Start { program: OsString, source: io::Error },
 }
 
-/// Becomes `command` with user and group `uid` (unchanged if none) and no other group but `groups`, no capability but `kept` and no way to
-/// get one. With `reads_environment` it gets the variables that standard input names as JSON, and neither ours nor that input.
+/// Drops privileges and executes `command`. Returns only on failure.
 ///
-/// # Errors
-/// Only on failure; otherwise this does not return.
+/// The program runs with `uid` as its user and group (unchanged if `None`), `groups` as its
+/// supplementary groups and only the `retained` capabilities, and cannot gain more. With
+/// `reads_environment`, its environment is replaced by the JSON object on stdin, and its stdin is
+/// `/dev/null`.
 pub fn exec(
     uid: Option<u32>,
     groups: &[u32],
@@ -57,11 +47,11 @@ pub fn exec(
     reads_environment: bool,
     command: &[OsString],
 ) -> Result<Infallible, ExecError> {
-    // First: who writes it waits for us.
+    // Read this first, because the parent blocks until it is consumed.
     let variables: Option<BTreeMap<String, String>> =
         reads_environment.then(|| serde_json::from_reader(io::stdin())).transpose().map_err(ExecError::Environment)?;
     if retained == INSPECTION_CAPS {
-        // The forwarder has no right to this later. It warns where it has not got it.
+        // The forwarder cannot raise its own priority later. It logs a warning if this failed.
         let _ = crate::sys::set_realtime_priority();
     }
     drop_privileges(uid, groups, retained)?;
@@ -77,13 +67,13 @@ pub fn exec(
 }
 
 fn drop_privileges(uid: Option<u32>, groups: &[u32], retained: CapabilitySet) -> Result<(), ExecError> {
-    // First, while CAP_SETPCAP is still there.
+    // Must come first, while `CAP_SETPCAP` is still held.
     drop_bounding_set(retained).map_err(drop_error("empty the capability bounding set"))?;
     if let Some(id) = uid {
-        // Otherwise they all go with the user.
+        // `setuid` would otherwise clear all capabilities.
         set_keep_capabilities(!retained.is_empty()).map_err(drop_error("keep capabilities"))?;
         let groups: Vec<Gid> = groups.iter().copied().map(Gid::from_raw).collect();
-        setgroups(&groups).map_err(drop_error("leave all other groups"))?;
+        setgroups(&groups).map_err(drop_error("set supplementary groups"))?;
         setgid(Gid::from_raw(id)).map_err(drop_error("change the group"))?;
         setuid(Uid::from_raw(id)).map_err(drop_error("change the user"))?;
     }
@@ -91,14 +81,16 @@ fn drop_privileges(uid: Option<u32>, groups: &[u32], retained: CapabilitySet) ->
     let sets = CapabilitySets { effective: retained, permitted: retained, inheritable: retained };
     set_capabilities(None, sets).map_err(drop_error("drop the capabilities"))?;
     for capability in retained.iter() {
-        configure_capability_in_ambient_set(capability, true).map_err(drop_error("hand a capability on"))?;
+        configure_capability_in_ambient_set(capability, true).map_err(drop_error("raise an ambient capability"))?;
     }
     prctl::set_no_new_privs().map_err(drop_error("set no_new_privs"))?;
-    // Last, because a change of user clears it: nova-init's end is the program's end.
-    prctl::set_pdeathsig(Signal::SIGKILL).map_err(drop_error("tie the program to nova-init"))
+    // Must come last, because changing the user clears it. Kills the program when `nova-init`
+    // exits.
+    prctl::set_pdeathsig(Signal::SIGKILL).map_err(drop_error("set the parent death signal"))
 }
 
-/// Drops every capability that the kernel knows but `kept`, also those younger than this program.
+/// Removes all but `retained` from the bounding set, including capabilities newer than this
+/// program.
 fn drop_bounding_set(retained: CapabilitySet) -> io::Result<()> {
     let current = capabilities(None)?;
     for bit in 0..u64::BITS {
@@ -108,9 +100,9 @@ fn drop_bounding_set(retained: CapabilitySet) -> io::Result<()> {
         }
         match remove_capability_from_bounding_set(capability) {
             Ok(()) => {}
-            // The kernel knows no more.
+            // Past the last capability that the kernel supports.
             Err(rustix::io::Errno::INVAL) if bit > 0 => break,
-            // Nothing is held, and with no_new_privs nothing can be gained.
+            // No capabilities are held, and `no_new_privs` prevents gaining any.
             Err(rustix::io::Errno::PERM) if current.permitted.is_empty() => break,
             Err(error) => return Err(error.into()),
         }

@@ -1,11 +1,11 @@
-//! Takes the guest's configuration from the node's agent, once.
+//! Receives the guest configuration from the node agent, exactly once.
 //!
-//! ```text
-//! connection without a byte, or cut  -> nothing: the kernel shows also those whose dialler has given up
-//! a mistake in the configuration     -> refused, with the mistake as text; the next one may be right
-//! the first that is right            -> the guest is prepared by it -> ready, or refused and the guest ends
-//! all later ones                     -> taken: whoever hears that was not the first, and must not trust this guest
-//! ```
+//! | Connection | Response |
+//! |---|---|
+//! | empty or truncated | none (the kernel also queues abandoned connections) |
+//! | invalid configuration | rejected with the error text; the agent may retry |
+//! | first valid configuration | ready, or the startup error before the guest exits |
+//! | any later one | already configured; the sender must not trust this guest |
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -13,7 +13,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use nova_proto::push::{PushResponse, InvalidLengthError, HEADER_LEN, parse_header};
+use nova_proto::push::{HEADER_LEN, InvalidLengthError, PushResponse, parse_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -25,29 +25,30 @@ use crate::config::HostLink;
 use crate::relay::link::LinkListener;
 use crate::relay::stream::Stream;
 
-/// For a whole configuration to arrive.
+/// Timeout for receiving a complete configuration.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// For an answer to be read.
+/// Timeout for the client to read the response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// While the system cannot accept.
+/// Delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// What messages call it.
-const ORIGIN_NAME: &str = "what was pushed";
+/// Name of the configuration in error messages.
+const ORIGIN_NAME: &str = "pushed data";
 
-/// Where configurations arrive.
+/// Listener for pushed configurations.
 #[derive(Debug)]
 pub(super) struct ConfigListener {
     listener: LinkListener,
 }
 
-/// Who pushed the configuration that was taken, and waits for an answer.
+/// A client that has pushed a configuration and is waiting for the response.
 #[derive(Debug)]
 pub(super) struct PushClient {
     stream: Stream,
 }
 
 impl ConfigListener {
-    /// On AF_VSOCK whoever is not the host is closed without a word.
+    /// Binds the listener. On `AF_VSOCK`, connections from peers other than the host are closed
+    /// silently.
     pub(super) fn bind(address: &PushAddress) -> io::Result<Self> {
         let listener = match address {
             PushAddress::Vsock(port) => HostLink::Vsock { host_cid: VMADDR_CID_HOST }.listen(*port)?,
@@ -56,7 +57,7 @@ impl ConfigListener {
         Ok(Self { listener })
     }
 
-    /// The first configuration without a mistake.
+    /// Waits for the first valid configuration.
     pub(super) async fn first_valid(&self) -> (GuestConfig, PushClient) {
         loop {
             let (client, message) = self.accept().await;
@@ -70,11 +71,11 @@ impl ConfigListener {
         }
     }
 
-    /// Tells everybody else that he comes too late.
+    /// Rejects all further configurations.
     pub(super) async fn reject_further(&self) -> Infallible {
         loop {
             let (client, _) = self.accept().await;
-            eprintln!("nova-init: turned away another configuration: this guest has one");
+            eprintln!("nova-init: rejected a configuration: the guest is already configured");
             client.reply(&PushResponse::AlreadyConfigured).await;
         }
     }
@@ -93,7 +94,7 @@ impl ConfigListener {
 }
 
 impl PushClient {
-    /// Runs the guest to its end, and tells whoever pushed its configuration when it is ready, or why it never was.
+    /// Runs `guest` to completion, reporting readiness or the startup error to the client.
     pub(super) async fn run_and_report<T, E: Display>(
         self,
         guest: impl Future<Output = Result<T, E>>,
@@ -115,7 +116,8 @@ impl PushClient {
         result
     }
 
-    /// Returns when it was read: a machine that is powered off takes with it what is still on its way.
+    /// Sends a response and waits for the client to close, since powering off would discard data in
+    /// flight.
     async fn reply(mut self, reply: &PushResponse) {
         let send = async {
             self.stream.write_all(&reply.encode()).await?;
@@ -123,12 +125,12 @@ impl PushClient {
             while self.stream.read(&mut [0; 1024]).await? > 0 {}
             Ok::<(), io::Error>(())
         };
-        // Nobody is told who has gone.
+        // The client may have disconnected.
         let _ = timeout(RESPONSE_TIMEOUT, send).await;
     }
 }
 
-/// A whole message, or what is wrong with its length.
+/// Reads one length-prefixed message. The inner error reports an invalid length.
 async fn receive(stream: &mut Stream) -> io::Result<Result<Vec<u8>, InvalidLengthError>> {
     let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head).await?;
@@ -145,7 +147,7 @@ fn parse_config(text: &[u8]) -> Result<GuestConfig, String> {
     let config = GuestConfig::parse(text, Path::new(ORIGIN_NAME)).map_err(|error| error.to_string())?;
     if config.is_guest_init {
         return Err(
-            "is_guest_init is true, but a guest that waits for its configuration runs already: write false".into()
+            "is_guest_init must be false in a pushed configuration, because the guest has already booted".into()
         );
     }
     Ok(config)

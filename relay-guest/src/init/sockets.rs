@@ -1,5 +1,5 @@
-//! The egress sockets of the guest. Root makes them in a folder of root's, so neither the app nor the relay can put another
-//! socket in the place of one.
+//! Creates the guest's egress sockets in a root-owned directory, so that neither the app nor the
+//! relay can replace them.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -13,25 +13,21 @@ use super::config::{GuestConfig, are_nested};
 use super::folders::create_world_readable;
 use crate::relay::link::BACKLOG;
 
-/// Everybody may enter and look, nobody but root may change it.
+/// World-readable, but writable only by root.
 const DIR_MODE: u32 = 0o755;
-/// Everybody in the guest may connect: what the app may reach is decided elsewhere.
+/// Any process in the guest may connect. The supervisor authorizes the destinations.
 const SOCKET_MODE: u32 = 0o666;
 
-/// Why an egress socket cannot be made.
+/// An error creating an egress socket.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot make the egress socket {path}: {source}", path = .path.display())]
+#[error("failed to create egress socket {path}: {source}", path = .path.display())]
 pub struct SocketError {
-    /// The socket, or the folder.
+    /// Path of the socket or its directory.
     pub path: PathBuf,
-    /// Why.
     pub source: io::Error,
 }
 
-/// Makes all sockets of the configuration, in its order. They take connections from now on, and the relay serves them.
-///
-/// # Errors
-/// Names the first that cannot be made.
+/// Binds all egress sockets in configuration order. Connections queue until the relay accepts them.
 pub fn bind_all(config: &GuestConfig) -> Result<Vec<UnixListener>, SocketError> {
     let Some(dir) = &config.egress_dir else { return Ok(Vec::new()) };
     let socket_error = |path: &Path| {
@@ -41,10 +37,10 @@ pub fn bind_all(config: &GuestConfig) -> Result<Vec<UnixListener>, SocketError> 
     create_world_readable(dir)
         .and_then(|()| fs::set_permissions(dir, Permissions::from_mode(DIR_MODE)))
         .map_err(socket_error(dir))?;
-    // Links may lead the two where the configuration does not say.
+    // Validation compared the paths lexically, but symlinks can still nest them.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     if are_nested(&resolve(dir), &resolve(&config.socket_dir)) {
-        let message = "a link leads it into socket_dir or round it, which the app owns";
+        let message = "a symlink nests it with socket_dir, which the app owns";
         return Err(socket_error(dir)(io::Error::other(message)));
     }
     let bind = |name: &str| {
@@ -73,15 +69,15 @@ mod tests {
 
     #[test]
     fn rejects_symlink_into_socket_dir() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let (app, link) = (dir.path().join("app"), dir.path().join("link"));
-        fs::create_dir(&app).expect("a folder");
-        std::os::unix::fs::symlink(&app, &link).expect("a link");
+        fs::create_dir(&app).unwrap();
+        std::os::unix::fs::symlink(&app, &link).unwrap();
         let config = GuestConfig { socket_dir: app, egress_dir: Some(link.join("egress")), ..sample() };
-        assert_eq!(config.validate(), Ok(()), "by their names they are apart");
-        let error = bind_all(&config).expect_err("refused").to_string();
+        assert_eq!(config.validate(), Ok(()), "the paths are lexically disjoint");
+        let error = bind_all(&config).unwrap_err().to_string();
         assert!(error.contains("socket_dir"), "{error}");
         let disjoint = GuestConfig { egress_dir: Some(dir.path().join("egress")), ..config };
-        assert_eq!(bind_all(&disjoint).expect("made").len(), disjoint.egress_sockets().len());
+        assert_eq!(bind_all(&disjoint).unwrap().len(), disjoint.egress_sockets().len());
     }
 }

@@ -1,30 +1,30 @@
-//! Where nova-init gets its configuration.
+//! Parsing of the `--config` argument.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// What `--config` says.
+/// The source of the guest configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// A file; `-` is standard input.
+    /// A file, or stdin if the path is `-`.
     File(PathBuf),
-    /// Somebody pushes it.
+    /// A socket on which the node agent pushes the configuration.
     Pushed(PushAddress),
 }
 
-/// Where a configuration can be pushed to.
+/// The address on which `nova-init` listens for a pushed configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushAddress {
-    /// A port of AF_VSOCK, for the host alone.
+    /// An `AF_VSOCK` port that only the host may connect to.
     Vsock(u32),
     /// A Unix socket, in a process guest.
     Unix(PathBuf),
 }
 
-/// No port.
+/// The text after `vsock:` is not a port number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("after vsock: comes a port, as in vsock:15079")]
+#[error("invalid vsock port, expected a value such as vsock:15079")]
 pub struct InvalidPortError;
 
 impl FromStr for ConfigSource {

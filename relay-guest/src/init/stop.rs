@@ -1,5 +1,7 @@
-//! Who tells the guest to end: a signal, or the node's agent over the guest's link. No signal reaches the first process of a machine from
-//! outside, and a machine that is only switched off ends its app in the middle of a write.
+//! Shutdown requests, from a signal or from the node agent over the guest link.
+//!
+//! The host cannot signal PID 1 of a VM, and simply powering off could interrupt the app in the
+//! middle of a write.
 
 use std::io;
 use std::time::Duration;
@@ -15,26 +17,26 @@ use super::config::GuestConfig;
 use crate::relay::link::LinkListener;
 use crate::relay::stream::Stream;
 
-/// For a hello and its answer.
+/// Timeout for reading a hello and responding to it.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// While the system cannot accept.
+/// Delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Everybody who may say so.
+/// All sources of shutdown requests.
 pub(super) struct ShutdownRequests {
     terminate: Signal,
     interrupt: Signal,
     agent: Option<StopListener>,
 }
 
-/// Where the node's agent says so.
+/// Listener for stop requests from the node agent.
 struct StopListener {
     listener: LinkListener,
     token: BootToken,
 }
 
 impl ShutdownRequests {
-    /// Of signals alone: until there is an app, nothing is lost when the guest is cut off.
+    /// Listens for signals only. Until the app starts, killing the guest loses no data.
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -43,17 +45,18 @@ impl ShutdownRequests {
         })
     }
 
-    /// Lets the node's agent ask too. Before the app starts, so that it cannot listen there in our place.
+    /// Also accepts stop requests from the node agent. Call this before starting the app, so that
+    /// the app cannot bind the port first.
     pub(super) fn listen(&mut self, config: &GuestConfig) -> io::Result<()> {
         let listener = config.link.listen(STOP_PORT).map_err(|error| {
-            let hint = "where the node's agent asks the app to end; guest_port must be another one";
+            let hint = "which is reserved for stop requests and must differ from guest_port";
             io::Error::new(error.kind(), format!("cannot listen on port {STOP_PORT}, {hint}: {error}"))
         })?;
         self.agent = Some(StopListener { listener, token: config.boot_token });
         Ok(())
     }
 
-    /// Returns when somebody says so.
+    /// Waits for a shutdown request.
     pub(super) async fn recv(&mut self) {
         let Self { terminate, interrupt, agent } = self;
         let stop_requested = async {
@@ -83,7 +86,8 @@ impl StopListener {
         }
     }
 
-    /// Whether it is the agent: it alone has the token, beside supervisors.
+    /// Reads a hello and returns whether it is a valid stop request. Only the node agent and the
+    /// supervisors have the token.
     async fn read_request(&self, stream: &mut Stream) -> io::Result<bool> {
         let mut head = [0; HEADER_LEN];
         stream.read_exact(&mut head).await?;

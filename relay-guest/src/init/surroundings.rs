@@ -1,4 +1,4 @@
-//! What the app finds around it: the hosts file and its environment.
+//! The app's hosts file and environment variables.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,31 +12,27 @@ use super::config::GuestConfig;
 use super::folders::create_world_readable;
 use super::trust::TrustFiles;
 
-/// Search path of the app, unless the configuration gives another.
+/// Default `PATH` of the app.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Names the egress socket that is the proxy; the others are beside it.
+/// Variable holding the path of the egress proxy socket. Dependency sockets are in the same
+/// directory.
 const EGRESS_SOCKET_VAR: &str = "NOVA_EGRESS_SOCKET";
-/// Options that every JVM reads.
+/// Variable from which every JVM reads options.
 const JAVA_OPTIONS_VAR: &str = "JAVA_TOOL_OPTIONS";
-/// Who is who in the image.
 const PASSWD_PATH: &str = "/etc/passwd";
 
-/// Text of the hosts file. There is no resolver in the guest, so names that are not here belong to the proxy.
+/// Renders the hosts file. The guest has no resolver, so the proxy resolves all other names.
 #[must_use]
 pub fn render_hosts(config: &GuestConfig) -> String {
     let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.workload);
     for dependency in &config.dependencies {
-        // Writing to a string cannot fail.
         let _ = writeln!(text, "{} {}", dependency.guest_ip, dependency.host);
     }
     text
 }
 
-/// Writes the hosts file, readable by everybody.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Writes a world-readable hosts file.
 pub fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         create_world_readable(parent)?;
@@ -45,23 +41,28 @@ pub fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(0o644))
 }
 
-/// The app's whole environment: ours, then the configuration's. Nothing is inherited.
+/// Builds the app's environment from the built-in variables and the configured overrides. Nothing
+/// is inherited.
 #[must_use]
 pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap<String, String> {
     let http = format!("http://127.0.0.1:{}", config.proxy_port);
-    // Clients that do not read ranges read the address before it.
+    // `127.0.0.1` is listed separately for clients that do not support CIDR ranges.
     let no_proxy = format!("localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,{}", config.workload_ip);
     let defaults = [
         ("PATH", PATH.to_owned()),
-        ("HOME", home_dir(&fs::read(PASSWD_PATH).unwrap_or_default(), config.app_uid.unwrap_or_else(|| geteuid().as_raw()))),
+        (
+            "HOME",
+            home_dir(&fs::read(PASSWD_PATH).unwrap_or_default(), config.app_uid.unwrap_or_else(|| geteuid().as_raw())),
+        ),
         ("HTTP_PROXY", http.clone()),
         ("http_proxy", http.clone()),
         ("HTTPS_PROXY", http.clone()),
         ("https_proxy", http.clone()),
-        // Not as SOCKS, which the port speaks too: httpx of Python makes no client at all where it cannot speak that.
+        // The port also speaks SOCKS5, but Python's httpx fails to create a client for a SOCKS URL
+        // unless SOCKS support is installed.
         ("ALL_PROXY", http.clone()),
         ("all_proxy", http.clone()),
-        // aiohttp of Python takes no other for WebSockets.
+        // Python's aiohttp reads only these for WebSockets.
         ("WS_PROXY", http.clone()),
         ("WSS_PROXY", http.clone()),
         // Yarn 2 and later read only their own variables.
@@ -81,7 +82,11 @@ pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap
         trust.add_to(&mut variables);
     }
     // The JVM uses the last value of a property, so the configured options win.
-    let java = [Some(java_proxy_options(config)), trust.map(TrustFiles::java_options), config.env.get(JAVA_OPTIONS_VAR).cloned()];
+    let java = [
+        Some(java_proxy_options(config)),
+        trust.map(TrustFiles::java_options),
+        config.env.get(JAVA_OPTIONS_VAR).cloned(),
+    ];
     variables.insert(JAVA_OPTIONS_VAR.to_owned(), java.into_iter().flatten().collect::<Vec<_>>().join(" "));
     variables
 }
@@ -95,7 +100,7 @@ fn java_proxy_options(config: &GuestConfig) -> String {
     )
 }
 
-/// The home of a user, or `/`, as container runtimes say it.
+/// Returns the home directory of `uid`, defaulting to `/` as container runtimes do.
 fn home_dir(passwd: &[u8], uid: u32) -> String {
     let (passwd, uid) = (String::from_utf8_lossy(passwd), uid.to_string());
     // Name, password, uid, gid, comment, home, shell.
@@ -120,8 +125,11 @@ mod tests {
             assert_eq!(environment[name], "localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,10.64.3.11");
         }
         assert_eq!(environment["K"], "V");
-        assert!(!environment.contains_key("NOVA_EGRESS_SOCKET"), "there is none");
-        assert!(!environment.values().any(|value| value.contains("000102030405")), "the token must not be there");
+        assert!(!environment.contains_key("NOVA_EGRESS_SOCKET"), "egress_dir is not set");
+        assert!(
+            !environment.values().any(|value| value.contains("000102030405")),
+            "boot token leaked into the environment"
+        );
     }
 
     #[test]

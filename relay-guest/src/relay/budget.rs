@@ -1,14 +1,15 @@
-//! How many connections the relay carries at once. One more waits until another one has ended. The app cannot lock the supervisor
-//! out by opening connections, nor callers the app: each direction has a share that the other cannot take.
+//! Limits the relay's concurrent connections. Connections over the limit wait.
+//!
+//! Each direction has a reserved share, so that egress cannot starve ingress or vice versa.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Connections kept free for each direction, at most a quarter of all.
+/// Connections reserved for each direction, capped at a quarter of the total.
 const RESERVED: usize = 64;
 
-/// The bound.
+/// A connection limit shared by both directions.
 #[derive(Debug, Clone)]
 pub struct ConnectionBudget {
     total: Arc<Semaphore>,
@@ -16,7 +17,7 @@ pub struct ConnectionBudget {
     inbound: Arc<Semaphore>,
 }
 
-/// One connection's place; dropping it frees the place.
+/// A permit for one connection, released on drop.
 #[derive(Debug)]
 #[must_use]
 pub struct ConnectionPermit {
@@ -25,7 +26,7 @@ pub struct ConnectionPermit {
 }
 
 impl ConnectionBudget {
-    /// Room for `max` connections.
+    /// Creates a budget of `max` connections.
     #[must_use]
     pub fn new(max: usize) -> Self {
         let direction = max - RESERVED.min(max / 4);
@@ -36,18 +37,18 @@ impl ConnectionBudget {
         }
     }
 
-    /// Waits for a place for a connection of the app to the host.
+    /// Acquires a permit for a connection from the app to the host.
     pub async fn outbound(&self) -> ConnectionPermit {
         self.acquire(&self.outbound).await
     }
 
-    /// Waits for a place for a connection of the host to the app.
+    /// Acquires a permit for a connection from the host to the app.
     pub async fn inbound(&self) -> ConnectionPermit {
         self.acquire(&self.inbound).await
     }
 
     async fn acquire(&self, direction: &Arc<Semaphore>) -> ConnectionPermit {
-        // Nobody closes them, so there is always a permit, sooner or later.
+        // The semaphores are never closed, so acquiring cannot fail.
         let direction = Arc::clone(direction).acquire_owned().await.ok();
         let total = Arc::clone(&self.total).acquire_owned().await.ok();
         ConnectionPermit { _total: total, _direction: direction }
@@ -61,7 +62,7 @@ mod tests {
 
     use super::*;
 
-    /// A place that is free now.
+    /// Returns the permit if it is available without waiting.
     fn try_now(permit: impl Future<Output = ConnectionPermit>) -> Option<ConnectionPermit> {
         match pin!(permit).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(permit) => Some(permit),

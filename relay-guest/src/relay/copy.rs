@@ -1,13 +1,14 @@
-//! Copies bytes both ways between the app and the link, and carries what happens to either side as what it is:
+//! Bidirectional copy between the app and the link that preserves how each side closes.
 //!
-//! ```text
-//! one side ends its direction  ->  the other side's direction ends too (FIN record, or shutdown); the rest goes on
-//! one side breaks              ->  the other side is reset (RST record, or SO_LINGER 0), never ended
-//! one side takes no more       ->  what the other says is forgotten; what it is told arrives whole, with its end
-//! ```
+//! | Event on one side | Effect on the other side |
+//! |---|---|
+//! | half-close | half-closed too (FIN record or `shutdown`); the reverse direction continues |
+//! | read error | reset (RST record or `SO_LINGER` 0), never closed cleanly |
+//! | write error | its input is discarded; data for it is still delivered in full, up to EOF |
 //!
-//! All connections share one read buffer: the runtime has one thread and a poll never nests. Only what a receiver does
-//! not take at once is kept, at most one buffer's worth for each direction. An idle connection holds no buffer.
+//! All connections share one read buffer, which is safe because the runtime is single-threaded and
+//! polls never nest. Only bytes that cannot be written immediately are copied, at most one buffer
+//! per direction, so an idle connection holds no buffer.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -23,18 +24,18 @@ use tokio::time::timeout;
 
 use super::stream::Stream;
 
-/// Bytes a read takes at most: with its head, one record of 64 KiB.
+/// Read size, chosen so that a full record with its header is 64 KiB.
 const BUFFER_SIZE: usize = 64 * 1024 - HEADER_LEN;
-/// To tell the host that the app broke the connection.
+/// Timeout for sending the RST record after the app's side fails.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// For a side to end that is told everything and that nobody listens to any more: closing before it does would reset it.
+/// Time to wait for EOF from a side whose input is being discarded. Closing earlier would reset it.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 thread_local! {
     static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_SIZE]);
 }
 
-/// Copies until both directions have ended or one side broke, then closes both accordingly.
+/// Copies until both directions reach EOF or one side fails, then closes or resets both sides.
 pub async fn copy(mut app: Stream, mut link: Channel<Stream>) {
     let (mut up, mut down) = (Pipe::default(), Pipe::default());
     let mut result = run(&mut app, &mut link, &mut up, &mut down, Pipe::is_delivered).await;
@@ -43,27 +44,27 @@ pub async fn copy(mut app: Stream, mut link: Channel<Stream>) {
         result = lingered.unwrap_or(Ok(()));
     }
     if !matches!(result, Err((Side::App, _))) {
-        // A reset would take back what is still on its way, and so would an end with input unread.
+        // A reset discards data in flight, and so does closing with unread input.
         app.drain().await;
     }
     match result {
         Ok(()) => {}
         Err((Side::App, error)) => {
-            tracing::debug!(%error, "the app's side broke");
+            tracing::debug!(%error, "app connection failed");
             app.reset_on_drop();
             if let Channel::Framed(framed) = &mut link {
-                // Without an answer in time the link just closes, which the host reads as a reset too.
+                // On timeout the link is simply closed, which the host also treats as a reset.
                 let _ = timeout(ABORT_TIMEOUT, framed.abort()).await;
             }
         }
         Err((Side::Link, error)) => {
-            tracing::debug!(%error, "the link's side broke");
+            tracing::debug!(%error, "link connection failed");
             app.reset_on_drop();
         }
     }
 }
 
-/// Moves bytes both ways until `is_over` holds for both directions, or a side breaks.
+/// Copies in both directions until `is_finished` holds for both, or a read fails.
 async fn run(
     app: &mut Stream,
     link: &mut Channel<Stream>,
@@ -86,33 +87,33 @@ enum Side {
     Link,
 }
 
-/// Which end of a pipe broke.
+/// An I/O error, tagged with the end of the pipe on which it occurred.
 #[derive(Debug)]
 enum PipeError {
     Source(io::Error),
     Sink(io::Error),
 }
 
-/// One direction.
+/// Copy state for one direction.
 #[derive(Debug, Default)]
 struct Pipe {
-    /// `kept[sent..]` was read and is not written yet.
+    /// `pending[sent..]` has been read but not yet written.
     pending: Vec<u8>,
     sent: usize,
     unflushed: bool,
     source_eof: bool,
-    /// The sink takes no more; what the source says is read and forgotten.
+    /// Set after a write error. Further input is read and discarded.
     discarding: bool,
     done: bool,
 }
 
 impl Pipe {
-    /// Whether everything that the sink will take is there.
+    /// Returns whether nothing more will be written to the sink.
     fn is_delivered(&self) -> bool {
         self.done || self.discarding
     }
 
-    /// Moves what can be moved now; ready at the end, an error when the source broke.
+    /// Copies as much as possible. Resolves at EOF, or with an error if reading fails.
     fn poll<R, W>(&mut self, cx: &mut Context<'_>, source: &mut R, sink: &mut W) -> Poll<io::Result<()>>
     where
         R: AsyncRead + Unpin,
@@ -123,7 +124,7 @@ impl Pipe {
                 Ok(()) => return Poll::Ready(Ok(())),
                 Err(PipeError::Source(error)) => return Poll::Ready(Err(error)),
                 Err(PipeError::Sink(error)) => {
-                    tracing::debug!(%error, "a side takes no more");
+                    tracing::debug!(%error, "write failed, discarding further input");
                     (self.discarding, self.pending, self.sent) = (true, Vec::new(), 0);
                     self.done = self.source_eof;
                 }
@@ -150,7 +151,11 @@ impl Pipe {
         Poll::Ready(Ok(()))
     }
 
-    fn poll_write_pending<W: AsyncWrite + Unpin>(&mut self, cx: &mut Context<'_>, sink: &mut W) -> Poll<io::Result<()>> {
+    fn poll_write_pending<W: AsyncWrite + Unpin>(
+        &mut self,
+        cx: &mut Context<'_>,
+        sink: &mut W,
+    ) -> Poll<io::Result<()>> {
         while self.sent < self.pending.len() {
             self.sent += ready!(poll_write(cx, sink, &self.pending[self.sent..]))?;
             self.unflushed = true;
@@ -160,7 +165,7 @@ impl Pipe {
         Poll::Ready(Ok(()))
     }
 
-    /// One read and, right away, one write. Pending means that the source has nothing now.
+    /// Reads once and immediately tries to write. Returns `Pending` if the source has no data.
     fn poll_transfer<R, W>(
         &mut self,
         cx: &mut Context<'_>,

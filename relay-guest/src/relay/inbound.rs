@@ -1,6 +1,7 @@
-//! From the host to the app: hello, check, a place, connect, one status byte, copy.
+//! Connections from the host to the app: read and check the hello, acquire a permit, connect, send
+//! a status byte, then copy.
 //!
-//! The token is compared before anything else is looked at, so a caller without it learns nothing about the guest.
+//! The boot token is checked first, so a client without it learns nothing about the guest.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -26,29 +27,31 @@ use super::outbound::ACCEPT_RETRY_DELAY;
 use super::stream::Stream;
 use crate::config::IngressTarget;
 
-/// From accept to the last byte of the hello (half-open connections must not hold descriptors). A host with a thousand
-/// calls at once may need some of it.
+/// Timeout from accept to the end of the hello, so that half-open connections do not hold
+/// descriptors. Generous, because the host may be opening a thousand connections at once.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// For a place among the connections that the relay carries, and for the app to accept.
+/// Timeout for acquiring a permit and connecting to the app.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The kernel drops what comes while the app's queue is full, and asks again after 1 s, 3 s, 7 s: a new attempt is sooner there.
+/// Timeout for a single TCP connect. The kernel drops SYNs while the app's backlog is full and
+/// retransmits only after 1, 3 and 7 s, so a fresh attempt is faster.
 const CONNECT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
-/// To write the status byte.
+/// Timeout for writing the status byte.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The declared targets and how they are reached.
+/// The ingress ports and sockets that the host may connect to.
 #[derive(Debug)]
 pub struct IngressTargets {
     token: BootToken,
     ingress: Vec<IngressTarget>,
     socket_dir: PathBuf,
     workload_ip: Option<Ipv4Addr>,
-    /// Whether the log says that a socket of the app is closed to the relay: health checks would fill it.
+    /// Whether a socket permission error has been logged. It is logged only once, since health
+    /// checks would flood the log.
     logged_permission_error: AtomicBool,
 }
 
 impl IngressTargets {
-    /// Of a relay.
+    /// Takes the targets from the relay's configuration.
     #[must_use]
     pub fn new(config: &RelayConfig) -> Self {
         Self {
@@ -60,15 +63,15 @@ impl IngressTargets {
         }
     }
 
-    /// What the host is told when the app was not reached. A socket that is not there, or was left by an app that has ended, is like a port
-    /// on which nobody listens: the app may still come.
+    /// Maps a connect error to the status sent to the host. A missing or stale socket is treated
+    /// like a closed port, since the app may still start listening.
     fn status_for(&self, declared: &IngressTarget, error: &io::Error) -> HelloStatus {
         match (error.kind(), declared) {
             (io::ErrorKind::TimedOut, _) => HelloStatus::Timeout,
             (io::ErrorKind::PermissionDenied, IngressTarget::Socket(name)) => {
                 if !self.logged_permission_error.swap(true, Ordering::Relaxed) {
                     let path = self.socket_dir.join(name);
-                    tracing::error!("the app's socket {} is closed to the relay: give it mode 0660", path.display());
+                    tracing::error!("permission denied on the app's socket {}: set its mode to 0660", path.display());
                 }
                 HelloStatus::Denied
             }
@@ -77,7 +80,7 @@ impl IngressTargets {
     }
 }
 
-/// Accepts for ever. It never waits on a connection.
+/// Accepts connections forever, serving each in its own task.
 pub async fn serve(listener: LinkListener, targets: IngressTargets, budget: ConnectionBudget) {
     let targets = Arc::new(targets);
     let mut connections = JoinSet::new();
@@ -99,7 +102,7 @@ pub async fn serve(listener: LinkListener, targets: IngressTargets, budget: Conn
 
 async fn serve_connection(mut stream: Stream, targets: Arc<IngressTargets>, budget: ConnectionBudget) {
     let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, read_hello(&mut stream)).await else {
-        tracing::debug!("closed a connection of the host: no valid hello in time");
+        tracing::debug!("closed host connection without a valid hello");
         return;
     };
     let app = connect(&targets, &hello, &budget).await;
@@ -120,7 +123,11 @@ async fn read_hello(stream: &mut Stream) -> io::Result<Hello> {
     head.with_target(&target).map_err(invalid_data)
 }
 
-async fn connect(targets: &IngressTargets, hello: &Hello, budget: &ConnectionBudget) -> Result<(Stream, ConnectionPermit), HelloStatus> {
+async fn connect(
+    targets: &IngressTargets,
+    hello: &Hello,
+    budget: &ConnectionBudget,
+) -> Result<(Stream, ConnectionPermit), HelloStatus> {
     if !targets.token.matches(&hello.token) || hello.kind.is_from_guest() {
         return Err(HelloStatus::Denied);
     }
@@ -147,7 +154,8 @@ fn matches_hello(ingress: &IngressTarget, hello: &Hello) -> bool {
     }
 }
 
-/// Connects to the app on the workload's address, which includes a wildcard bind, or else on loopback.
+/// Connects to the app on the workload address, which covers a wildcard bind, falling back to
+/// loopback.
 async fn connect_app(workload_ip: Option<Ipv4Addr>, port: u16) -> io::Result<TcpStream> {
     let Some(workload_ip) = workload_ip else {
         return connect_tcp(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST, port).await;
@@ -170,7 +178,8 @@ async fn connect_tcp(from: Ipv4Addr, to: Ipv4Addr, port: u16) -> io::Result<TcpS
             break connected?;
         }
     };
-    // When nobody listens on a port that the kernel also hands out as a source port, a socket can connect to itself.
+    // TCP self-connect: with no listener on a port in the ephemeral range, a socket can connect to
+    // itself.
     if tcp.local_addr()? == tcp.peer_addr()? {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }

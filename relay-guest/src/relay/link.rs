@@ -1,5 +1,8 @@
-//! The one way between guest and host. A microVM has AF_VSOCK; a process guest has Unix sockets that an emulated muxer
-//! serves. Only the host may dial the relay: on AF_VSOCK the kernel says who the peer is.
+//! The only transport between guest and host: `AF_VSOCK` in a microVM, or Unix sockets served by an
+//! emulated muxer in a process guest.
+//!
+//! Only the host may connect to the relay. On `AF_VSOCK` this is enforced with the kernel-reported
+//! peer CID.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -15,17 +18,15 @@ use super::stream::Stream;
 use crate::config::HostLink;
 use crate::sys::disable_fd_passing;
 
-/// Connections that may wait to be accepted. A full backlog stalls a whole VM on hybrid links, and the crate's 128 fills
-/// in one burst.
+/// Listen backlog. A full backlog stalls the whole VM on hybrid vsock, and tokio-vsock's default of
+/// 128 fills in one burst.
 pub(crate) const BACKLOG: i32 = 4096;
-/// Between two tries at a Unix socket whose queue is full.
+/// Retry delay when a Unix socket's backlog is full.
 const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl HostLink {
-    /// Opens a connection to a port of the host.
-    ///
-    /// # Errors
-    /// When nobody listens there; some muxers say so only after two seconds.
+    /// Connects to `port` on the host. If the port is closed, some muxers take two seconds to
+    /// report it.
     pub async fn dial(&self, port: u32) -> io::Result<Stream> {
         match self {
             Self::Vsock { host_cid } => {
@@ -35,10 +36,7 @@ impl HostLink {
         }
     }
 
-    /// Listens for the host.
-    ///
-    /// # Errors
-    /// When the port or path is taken or the guest has no such transport.
+    /// Listens on `port` for connections from the host.
     pub fn listen(&self, port: u32) -> io::Result<LinkListener> {
         match self {
             Self::Vsock { host_cid } => Ok(LinkListener::Vsock { listener: listen_vsock(port)?, host_cid: *host_cid }),
@@ -47,19 +45,17 @@ impl HostLink {
     }
 }
 
-/// Accepts connections of the host.
+/// A listener for connections from the host.
 #[derive(Debug)]
 pub enum LinkListener {
     /// In a microVM.
     Vsock {
-        /// The socket.
         listener: VsockListener,
-        /// The only peer that is let in.
+        /// The only CID that may connect.
         host_cid: u32,
     },
     /// In a process guest.
     Unix {
-        /// The socket.
         listener: UnixListener,
         /// Removed on drop.
         path: PathBuf,
@@ -67,18 +63,12 @@ pub enum LinkListener {
 }
 
 impl LinkListener {
-    /// Listens at a path of its own.
-    ///
-    /// # Errors
-    /// When it cannot be bound.
+    /// Listens on the Unix socket at `path`.
     pub(crate) fn bind_unix(path: &Path) -> io::Result<Self> {
         Ok(Self::Unix { listener: listen_unix(path)?, path: path.to_owned() })
     }
 
-    /// The next connection of the host; any other peer is closed without a word.
-    ///
-    /// # Errors
-    /// When the system cannot accept now.
+    /// Accepts the next connection from the host, silently closing those from other peers.
     pub async fn accept(&self) -> io::Result<Stream> {
         match self {
             Self::Vsock { listener, host_cid } => loop {
@@ -86,7 +76,7 @@ impl LinkListener {
                 if peer.cid() == *host_cid {
                     return Ok(Stream::Vsock(stream));
                 }
-                tracing::debug!(cid = peer.cid(), "closed a connection that does not come from the host");
+                tracing::debug!(cid = peer.cid(), "closed connection from a CID other than the host");
             },
             Self::Unix { listener, .. } => Ok(Stream::Unix(listener.accept().await?.0)),
         }
@@ -101,12 +91,12 @@ impl Drop for LinkListener {
     }
 }
 
-/// Connects to a Unix socket, as soon as there is room in its queue: what a TCP socket waits for is refused there. The caller sets a
-/// deadline.
+/// Connects to a Unix socket, retrying while its backlog is full, since a non-blocking Unix connect
+/// fails where TCP would wait. The caller must apply a timeout.
 pub(super) async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     loop {
         let socket = UnixSocket::new_stream()?;
-        // The other end may be the app's.
+        // The peer may be the app, which is untrusted.
         disable_fd_passing(socket.as_fd());
         match socket.connect(path).await {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY_DELAY).await,
@@ -123,14 +113,14 @@ fn listen_vsock(port: u32) -> io::Result<VsockListener> {
     Ok(VsockListener::from(fd))
 }
 
-/// Takes the path over from a predecessor: only one relay runs in a guest.
+/// Binds `path`, replacing any stale socket. This is safe because a guest runs only one relay.
 fn listen_unix(path: &Path) -> io::Result<UnixListener> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     let listener = UnixListener::bind(path)?;
-    // The runtime's backlog is shorter.
+    // Tokio's default backlog is shorter.
     listen(&listener, Backlog::new(BACKLOG)?)?;
     Ok(listener)
 }

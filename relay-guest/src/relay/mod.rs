@@ -1,4 +1,4 @@
-//! The relay: binds everything, says that it is ready, then carries connections until it is told to end.
+//! The in-guest relay, which forwards connections between the app and the supervisor.
 
 pub mod budget;
 pub mod config;
@@ -28,72 +28,54 @@ use self::slots::SupervisorSlots;
 use crate::config::{Dependency, EgressSocket};
 use crate::handover::RelayFds;
 
-/// Descriptors that are not connections: listeners, presence, the runtime's own.
+/// Descriptors reserved for listeners, presence connections and the Tokio runtime.
 const SPARE_DESCRIPTORS: usize = 64;
 
-/// Why the relay cannot start.
+/// An error starting the relay.
 #[derive(Debug, thiserror::Error)]
 pub enum RelayError {
-    /// The process could not be closed to the app.
-    #[error("cannot hide the relay's memory from the app: {0}")]
+    /// The process could not be made non-dumpable.
+    #[error("failed to protect the relay's memory from the app: {0}")]
     Harden(#[source] nix::Error),
-    /// The link is not there.
+    /// The listener for host connections could not be bound.
     #[error("cannot listen for the host on guest port {port}: {source}; is the guest's vsock driver loaded?")]
-    Link {
-        /// The guest port.
-        port: u32,
-        /// Why.
-        source: io::Error,
-    },
-    /// A port of the app's side is taken.
+    Link { port: u32, source: io::Error },
+    /// A listener for the app could not be bound.
     #[error("cannot listen on {address} for {purpose}: {source}")]
-    Bind {
-        /// The address.
-        address: SocketAddrV4,
-        /// What for.
-        purpose: String,
-        /// Why.
-        source: io::Error,
-    },
-    /// What nova-init handed over cannot be used.
-    #[error("cannot use {name} that nova-init made: {source}")]
-    Handover {
-        /// What it is.
-        name: String,
-        /// Why.
-        source: io::Error,
-    },
+    Bind { address: SocketAddrV4, purpose: String, source: io::Error },
+    /// A descriptor passed by `nova-init` is unusable.
+    #[error("failed to use {name} received from nova-init: {source}")]
+    Handover { name: String, source: io::Error },
 }
 
-/// Closes the process to the app before it knows the token: no ptrace, no `/proc/<pid>/mem`, no core dump.
+/// Blocks ptrace, `/proc/<pid>/mem` access and core dumps, so that the app cannot read the boot
+/// token.
 ///
-/// # Errors
-/// When the kernel refuses; the relay must not read its configuration then.
+/// The relay must not read its configuration unless this succeeds.
 pub fn harden_process() -> Result<(), RelayError> {
     prctl::set_dumpable(false).map_err(RelayError::Harden)?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0).map_err(RelayError::Harden)
 }
 
-/// A relay whose ports are all bound.
+/// A running relay with all of its listeners bound.
 #[derive(Debug)]
 pub struct Relay {
     tasks: JoinSet<()>,
 }
 
 impl Relay {
-    /// Binds every port, takes over what nova-init made, and starts to serve. Must be called within a runtime.
-    ///
-    /// # Errors
-    /// Names the first port that cannot be bound.
+    /// Binds all ports, adopts the descriptors from `nova-init` and starts serving. Must be called
+    /// within a Tokio runtime.
     pub fn start(config: RelayConfig, handover: RelayFds) -> Result<Self, RelayError> {
         let budget = ConnectionBudget::new(raise_nofile_limit(config.max_connections));
         let framed = config.framed;
         let slots = Arc::new(SupervisorSlots::new(config.link.clone(), config.boot_token, framed, &config.host_ports));
-        // No mistake: many apps listen on 127.0.0.1 alone.
+        // Only a warning, since many apps listen on 127.0.0.1 alone.
         for Dependency { host, port, .. } in config.conflicting_dependencies() {
             tracing::warn!(
-                "port {port} is the app's and that of dependency {host}: if the app fails because its address is in use, let it listen on \
-                 127.0.0.1 instead of all addresses, or on another port (target_port)"
+                "port {port} is used by both the app and dependency {host}: if the app fails with `address \
+                 in use`, make it listen on 127.0.0.1 instead of all addresses, or on another port \
+                 (target_port)"
             );
         }
         let mut listeners = bind_app_ports(&config)?;
@@ -117,7 +99,8 @@ impl Relay {
         Ok(Self { tasks })
     }
 
-    /// Serves until a part ends, which none does by itself. Dropping the relay closes all connections.
+    /// Runs until a task exits, which none normally does. Dropping the relay closes all
+    /// connections.
     pub async fn serve(mut self) {
         let _ = self.tasks.join_next().await;
     }
@@ -125,7 +108,10 @@ impl Relay {
 
 fn bind_app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, RelayError> {
     let proxy = (SocketAddrV4::new(Ipv4Addr::LOCALHOST, config.proxy_port), HelloKind::Proxy, String::new());
-    let dependencies = config.dependencies.iter().map(|dependency| (dependency.listen_addr(), HelloKind::Dependency, dependency.target()));
+    let dependencies = config
+        .dependencies
+        .iter()
+        .map(|dependency| (dependency.listen_addr(), HelloKind::Dependency, dependency.target()));
     let bind = |(address, kind, target): (SocketAddrV4, HelloKind, String)| {
         let purpose = if target.is_empty() { "the app's proxy".into() } else { format!("dependency {target}") };
         let listener = Listener::tcp(address).map_err(|source| RelayError::Bind { address, purpose, source })?;
@@ -147,7 +133,8 @@ fn egress_sockets(config: &RelayConfig, sockets: Vec<UnixListener>) -> Result<Ve
     sockets.into_iter().zip(&config.egress_sockets).map(adopt).collect()
 }
 
-/// Raises the limit of descriptors for two a connection; where that is not allowed, fewer connections are carried.
+/// Raises `RLIMIT_NOFILE` to two descriptors per connection and returns the number of connections
+/// that the resulting limit allows.
 fn raise_nofile_limit(max_connections: usize) -> usize {
     let needed = (max_connections * 2 + SPARE_DESCRIPTORS) as u64;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return max_connections };
@@ -156,11 +143,7 @@ fn raise_nofile_limit(max_connections: usize) -> usize {
     let spare = SPARE_DESCRIPTORS as u64;
     let affordable = usize::try_from(granted.saturating_sub(spare) / 2).unwrap_or(max_connections).max(1);
     if affordable < max_connections {
-        tracing::warn!(
-            affordable,
-            max_connections,
-            "the limit of open files is too low: fewer connections are carried"
-        );
+        tracing::warn!(affordable, max_connections, "RLIMIT_NOFILE is too low, reducing the connection limit");
     }
     affordable.min(max_connections)
 }

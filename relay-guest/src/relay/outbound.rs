@@ -1,5 +1,5 @@
-//! From the app to the host: the proxy port, the fixed dependencies and the egress sockets. Nothing is parsed here; the
-//! supervisor does that.
+//! Connections from the app to the host, through the proxy port, dependency listeners and egress
+//! sockets. The relay forwards bytes and leaves all parsing to the supervisor.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -20,10 +20,10 @@ use super::slots::SupervisorSlots;
 use super::stream::Stream;
 use crate::sys::disable_fd_passing;
 
-/// After a failed accept (no descriptors left, say), so that the loop does not spin.
+/// Delay after a failed `accept` (such as `EMFILE`), so that the loop does not spin.
 pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// One port or socket of the guest and what a connection to it means to the supervisor.
+/// Forwards the connections of one guest listener to the supervisor.
 #[derive(Debug)]
 pub struct Outbound {
     listener: Listener,
@@ -32,30 +32,25 @@ pub struct Outbound {
     budget: ConnectionBudget,
 }
 
-/// What a connection is for, as its hello says it.
+/// The kind and target sent in the hello of each connection from a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Purpose {
-    /// The hello's kind.
     pub kind: HelloKind,
-    /// The hello's target.
     pub target: String,
 }
 
-/// Where the app connects to.
+/// A listener that the app connects to.
 #[derive(Debug)]
 pub enum Listener {
-    /// An address of the guest.
+    /// The proxy port or a dependency address.
     Tcp(TcpListener),
     /// An egress socket.
     Unix(UnixListener),
 }
 
 impl Listener {
-    /// Listens on an address, with the link's backlog: the default of 128 overflows in a burst of the app, and each overflow
-    /// costs it a second.
-    ///
-    /// # Errors
-    /// When the address is taken or not in the guest.
+    /// Listens on `address` with a large backlog. The default of 128 overflows in a burst, and each
+    /// overflow delays the app by a second.
     pub fn tcp(address: SocketAddrV4) -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
@@ -63,10 +58,7 @@ impl Listener {
         socket.listen(BACKLOG.unsigned_abs()).map(Self::Tcp)
     }
 
-    /// A socket that nova-init made.
-    ///
-    /// # Errors
-    /// Those of the runtime.
+    /// Adopts a socket bound by `nova-init`.
     pub fn unix(socket: StdUnixListener) -> io::Result<Self> {
         disable_fd_passing(socket.as_fd());
         socket.set_nonblocking(true)?;
@@ -82,14 +74,14 @@ impl Listener {
 }
 
 impl Outbound {
-    /// Of a listener.
+    /// Creates a forwarder for `listener`.
     #[must_use]
     pub fn new(listener: Listener, purpose: Purpose, slots: Arc<SupervisorSlots>, budget: ConnectionBudget) -> Self {
         Self { listener, purpose: Arc::new(purpose), slots, budget }
     }
 
-    /// Accepts for ever. It never waits on a connection, only for a place when all are taken; those of the app that come meanwhile
-    /// wait in the kernel's queue.
+    /// Accepts connections forever, serving each in its own task. While the budget is exhausted,
+    /// new connections wait in the listen backlog.
     pub async fn serve(self) {
         let mut connections = JoinSet::new();
         loop {
@@ -114,13 +106,14 @@ async fn serve_connection(app: Stream, purpose: Arc<Purpose>, slots: Arc<Supervi
     match slots.open(purpose.kind, &purpose.target).await {
         Ok((stream, _guard)) => {
             if let Stream::Tcp(tcp) = &app {
-                // Both ends copy as they read; waiting for fuller packets only adds delay.
+                // Both ends forward data as they read it, so Nagle's algorithm would only add
+                // latency.
                 let _ = tcp.set_nodelay(true);
             }
             copy(app, Channel::new(stream, slots.framed())).await;
         }
         Err(error) => {
-            tracing::debug!(%error, "closed a connection of the app: the supervisor does not answer");
+            tracing::debug!(%error, "closed app connection: supervisor is unreachable");
             app.reset_on_drop();
         }
     }

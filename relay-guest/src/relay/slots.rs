@@ -1,9 +1,11 @@
-//! The supervisor's instances as the relay sees them. One presence connection to each is kept open for as long as the
-//! guest lives; it tells the supervisor that this boot of the guest is alive, and the relay which instance answers, so
-//! that a new connection goes to a live one first instead of waiting for a dead one's time-out.
+//! Liveness tracking and load balancing across the supervisor instances.
 //!
-//! Of the live ones it goes to the one that has the fewest connections of this relay. If that one does not take it at once, the
-//! other is tried as well: no call waits beside an idle instance.
+//! The relay keeps a presence connection open to each instance. It shows the supervisor that this
+//! boot of the guest is alive, and shows the relay which instances are up, so that new connections
+//! do not wait for a dead one to time out.
+//!
+//! A connection goes to the live instance with the fewest connections from this relay. If that
+//! instance does not accept promptly, the next one is tried concurrently.
 
 use std::io;
 use std::pin::pin;
@@ -21,30 +23,33 @@ use tokio::time::{sleep, timeout};
 use super::stream::Stream;
 use crate::config::HostLink;
 
-/// To reach a host port, over all instances together.
+/// Total connect timeout, divided among the instances.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// An instance takes a connection in less than a millisecond. One that has not done so by now has a full queue, or hangs.
+/// Delay before also trying the next instance. Accepting normally takes under a millisecond, so a
+/// slower instance is hung or has a full backlog.
 const HEAD_START: Duration = Duration::from_millis(50);
-/// To write a hello: it fits into any socket buffer, so only a dead peer takes longer.
+/// Timeout for writing a hello. It fits in any socket buffer, so only a dead peer takes longer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// A presence connection that lives this long has somebody behind it who serves this guest: a supervisor that cannot ends it at once, and
-/// an emulated muxer accepts first and closes when it finds nobody.
+/// Time a presence connection must stay open for the instance to count as alive. A supervisor that
+/// cannot serve the guest closes it immediately, as does an emulated muxer without a supervisor
+/// behind it.
 const ALIVE_THRESHOLD: Duration = Duration::from_millis(200);
-/// One that lives this long is kept. Older supervisors that have no SVID for the guest end it after two seconds, again and again.
+/// Time a presence connection must stay open to be logged as established. Older supervisors without
+/// an SVID for the guest close it after two seconds every time.
 const ESTABLISHED_THRESHOLD: Duration = Duration::from_secs(4);
-/// How often that is told.
+/// Minimum interval between repeats of a warning.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_mins(10);
-/// Between two tries for a presence connection, doubled each time.
+/// Initial and maximum delay between presence connection attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// All instances.
+/// The supervisor instances of the node, one per slot.
 #[derive(Debug)]
 pub struct SupervisorSlots {
     link: HostLink,
     token: BootToken,
     framed: bool,
     slots: Vec<Slot>,
-    /// Who is first among equals.
+    /// Round-robin counter that breaks ties.
     round_robin: AtomicUsize,
 }
 
@@ -52,7 +57,7 @@ pub struct SupervisorSlots {
 struct Slot {
     port: u32,
     alive: AtomicBool,
-    /// Connections of this relay that it has, or is about to have.
+    /// Number of this relay's connections to the instance, including those being dialed.
     open: Arc<AtomicUsize>,
 }
 
@@ -62,7 +67,7 @@ impl Slot {
     }
 }
 
-/// Counts a connection at its instance, for as long as it is held.
+/// Counts a connection toward its instance's load until dropped.
 #[derive(Debug)]
 pub struct LoadGuard(Arc<AtomicUsize>);
 
@@ -79,7 +84,7 @@ impl Drop for LoadGuard {
     }
 }
 
-/// Something that happens again and again, and is told once and then seldom.
+/// Limits a recurring log message to one per [`LOG_REPEAT_INTERVAL`].
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle(Option<Instant>);
 
@@ -94,30 +99,27 @@ impl LogThrottle {
 }
 
 impl SupervisorSlots {
-    /// Nothing is dialled yet.
+    /// Creates a slot for each of `ports`, without connecting.
     #[must_use]
     pub fn new(link: HostLink, token: BootToken, framed: bool, ports: &[u32]) -> Self {
         let slot = |port: &u32| Slot { port: *port, alive: AtomicBool::new(false), open: Arc::default() };
         Self { link, token, framed, slots: ports.iter().map(slot).collect(), round_robin: AtomicUsize::new(0) }
     }
 
-    /// Whether connections use records.
+    /// Returns whether connections are framed.
     #[must_use]
     pub fn framed(&self) -> bool {
         self.framed
     }
 
-    /// How many instances there are.
+    /// Returns the number of instances.
     #[must_use]
     pub fn count(&self) -> usize {
         self.slots.len()
     }
 
-    /// Opens a connection to the instance that takes it first, live ones and those with few connections before the others, and
-    /// says hello. The connection counts until the second value is dropped.
-    ///
-    /// # Errors
-    /// When no instance answers in time.
+    /// Connects to an instance and sends the hello, preferring live instances with few connections.
+    /// The connection counts toward the instance's load until the guard is dropped.
     pub async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Stream, LoadGuard)> {
         let hello = self.hello(kind, target)?;
         self.race(&self.by_preference(), &hello).await
@@ -127,13 +129,16 @@ impl SupervisorSlots {
         let offset = self.round_robin.fetch_add(1, Ordering::Relaxed) % self.slots.len().max(1);
         let (later, first) = self.slots.split_at(offset);
         let mut order: Vec<&Slot> = first.iter().chain(later).collect();
-        // Each is looked at once: the counts change meanwhile.
+        // Cache the keys, since the counts can change during the sort.
         order.sort_by_cached_key(|slot| (!slot.is_alive(), slot.open.load(Ordering::Relaxed)));
         order
     }
 
-    /// Tries one after the other. A live one does not wait until the one before it has failed, only for its head start; one that
-    /// nobody vouches for does, since a muxer may take a connection that leads nowhere.
+    /// Tries the instances in order and returns the first connection.
+    ///
+    /// A live instance is raced against its predecessor after [`HEAD_START`]. Any other is tried
+    /// only once its predecessor has failed, because a muxer may accept a connection that leads
+    /// nowhere.
     fn race<'a>(&'a self, order: &'a [&'a Slot], hello: &'a [u8]) -> BoxFuture<'a, io::Result<(Stream, LoadGuard)>> {
         async move {
             let Some((slot, others)) = order.split_first() else { return Err(io::ErrorKind::NotConnected.into()) };
@@ -155,7 +160,7 @@ impl SupervisorSlots {
     }
 
     async fn open_slot(&self, slot: &Slot, hello: &[u8]) -> io::Result<(Stream, LoadGuard)> {
-        // From now on, so that those that come together do not all go to the same one.
+        // Count before dialing, so that concurrent connections spread across instances.
         let guard = LoadGuard::new(slot);
         Ok((self.dial(slot, hello).await?, guard))
     }
@@ -172,39 +177,42 @@ impl SupervisorSlots {
         hello.encode().map_err(io::Error::other)
     }
 
-    /// Keeps the presence connection of one instance open, for ever.
+    /// Maintains the presence connection to one instance forever.
     pub async fn maintain_presence(self: Arc<Self>, index: usize) {
         let Some(slot) = self.slots.get(index) else { return };
         let Ok(hello) = self.hello(HelloKind::Presence, "") else { return };
-        let (mut backoff, mut closed_log, mut unreachable_log) = (BACKOFF.0, LogThrottle::default(), LogThrottle::default());
+        let (mut backoff, mut closed_log, mut unreachable_log) =
+            (BACKOFF.0, LogThrottle::default(), LogThrottle::default());
         loop {
             if let Ok(mut stream) = self.dial(slot, &hello).await
                 && timeout(ALIVE_THRESHOLD, stream.read_u8()).await.is_err()
             {
                 slot.alive.store(true, Ordering::Relaxed);
                 backoff = BACKOFF.0;
-                // The supervisor never writes here: whatever comes is the end.
+                // The supervisor never writes on this connection, so any read result means that it
+                // has closed.
                 let mut closed = pin!(stream.read_u8());
                 let is_established = timeout(ESTABLISHED_THRESHOLD, &mut closed).await.is_err();
                 if is_established {
                     closed_log = LogThrottle::default();
-                    tracing::info!(port = slot.port, "the supervisor is there");
+                    tracing::info!(port = slot.port, "connected to supervisor");
                     let _ = closed.await;
                 }
                 slot.alive.store(false, Ordering::Relaxed);
                 if is_established {
-                    tracing::warn!(port = slot.port, "the supervisor is gone, dialling again");
+                    tracing::warn!(port = slot.port, "lost connection to supervisor, reconnecting");
                 } else if closed_log.is_due(Instant::now()) {
                     tracing::warn!(
                         port = slot.port,
-                        "the supervisor keeps no connection yet, dialling again; its `endpoints` say why"
+                        "supervisor closed the presence connection, reconnecting; see `nova-supervisor \
+                         endpoints` for the reason"
                     );
                 }
             } else if backoff == BACKOFF.1 && unreachable_log.is_due(Instant::now()) {
                 tracing::warn!(
                     port = slot.port,
-                    "no supervisor takes calls on this port: it is away, its `endpoints` say why it cannot serve this guest, or the \
-                     muxer of the VMM has not opened the port"
+                    "no supervisor is reachable on this port: it is down, cannot serve this guest (see \
+                     `nova-supervisor endpoints`), or the VMM's muxer has not opened the port"
                 );
             }
             sleep(backoff).await;
@@ -222,11 +230,10 @@ mod tests {
 
     use super::*;
 
-    /// Two instances that answer, and a relay that knows it.
+    /// Returns two listening instances, both marked alive.
     fn two_instances() -> (SupervisorSlots, [UnixListener; 2], TempDir) {
-        let dir = tempfile::tempdir().expect("a folder");
-        let hosts =
-            [15001, 15002].map(|port| UnixListener::bind(dir.path().join(format!("host_{port}"))).expect("bound"));
+        let dir = tempfile::tempdir().unwrap();
+        let hosts = [15001, 15002].map(|port| UnixListener::bind(dir.path().join(format!("host_{port}"))).unwrap());
         let link = HostLink::Unix { dir: dir.path().to_owned() };
         let slots = SupervisorSlots::new(link, BootToken([7; 16]), false, &[15001, 15002]);
         slots.slots.iter().for_each(|slot| slot.alive.store(true, Ordering::Relaxed));
@@ -249,14 +256,14 @@ mod tests {
         let (slots, _hosts, _dir) = two_instances();
         let mut open = Vec::new();
         for _ in 0..10 {
-            open.push(slots.open(HelloKind::Proxy, "").await.expect("opened"));
+            open.push(slots.open(HelloKind::Proxy, "").await.unwrap());
         }
         assert_eq!(open_counts(&slots), [5, 5]);
-        // Those of one instance end, and the next ones fill the gap.
+        // Close one instance's connections. New ones should all go there.
         open.retain(|(_, guard)| Arc::ptr_eq(&guard.0, &slots.slots[1].open));
         assert_eq!(open_counts(&slots), [0, 5]);
         for _ in 0..5 {
-            open.push(slots.open(HelloKind::Proxy, "").await.expect("opened"));
+            open.push(slots.open(HelloKind::Proxy, "").await.unwrap());
         }
         assert_eq!(open_counts(&slots), [5, 5]);
         drop(open);
@@ -274,11 +281,12 @@ mod tests {
     #[tokio::test]
     async fn fails_over_on_full_backlog() {
         let (slots, hosts, _dir) = two_instances();
-        listen(&hosts[0], Backlog::new(1).expect("a length")).expect("a short queue");
+        listen(&hosts[0], Backlog::new(1).unwrap()).unwrap();
         let mut open = Vec::new();
-        // Nobody accepts: the first instance takes two or three, then its queue is full, while the relay would go on halving.
+        // Neither instance accepts, so the first one's backlog fills after two or three
+        // connections, although balancing alone would send it half.
         for _ in 0..20 {
-            open.push(slots.open(HelloKind::Proxy, "").await.expect("the other one has room"));
+            open.push(slots.open(HelloKind::Proxy, "").await.unwrap());
         }
         let [full, idle] = open_counts(&slots);
         assert!(full < 5 && full + idle == 20, "{full} and {idle}");
@@ -290,7 +298,7 @@ mod tests {
         let [first, _second] = hosts;
         drop(first);
         for _ in 0..4 {
-            slots.open(HelloKind::Proxy, "").await.expect("the other one answers");
+            slots.open(HelloKind::Proxy, "").await.unwrap();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One type for every connection of the relay, so that the copy loop exists once.
+//! A single stream type for all relay connections, so that the copy loop is compiled only once.
 
 use std::io::{self, IoSlice};
 use std::os::fd::AsFd;
@@ -13,9 +13,9 @@ use tokio_vsock::VsockStream;
 
 use crate::sys::unacked_bytes;
 
-/// For an app to take what it was told last. If it takes nothing for so long, it is not waited for.
+/// Time without progress after which the relay stops waiting for the app to receive buffered data.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks at what the kernel has not delivered yet.
+/// Interval between checks of the socket's send queue.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Largest write to a vsock, in bytes. From just below 32 KiB, Linux 6.17 and recent 6.12 kernels spread a packet over several virtio
@@ -25,24 +25,25 @@ const MAX_VSOCK_WRITE: usize = 31 * 1024;
 /// A connection to the app or to the host.
 #[derive(Debug)]
 pub enum Stream {
-    /// The app's.
+    /// A TCP connection to the app.
     Tcp(TcpStream),
-    /// The app's, or the link of a process guest.
+    /// A Unix connection to the app, or the link of a process guest.
     Unix(UnixStream),
     /// The link of a microVM.
     Vsock(VsockStream),
 }
 
 impl Stream {
-    /// Makes dropping the stream a reset where the transport knows one, so that a cut never looks like an end.
+    /// Makes dropping a TCP stream send RST, so that an abort cannot be mistaken for a clean close.
     pub fn reset_on_drop(&self) {
         if let Self::Tcp(tcp) = self {
-            // Fails only on a socket that is gone already.
+            // Only fails if the socket is already closed.
             let _ = tcp.set_zero_linger();
         }
     }
 
-    /// Waits until the other end has got all that was written, or takes nothing of it for too long.
+    /// Waits until the peer has received all written data, or has made no progress for
+    /// [`DRAIN_TIMEOUT`].
     pub async fn drain(&self) {
         let (mut remaining, mut last_progress) = (u32::MAX, Instant::now());
         while last_progress.elapsed() < DRAIN_TIMEOUT {
@@ -55,7 +56,7 @@ impl Stream {
         }
     }
 
-    /// An end that is gone gets nothing any more.
+    /// Returns the size of the TCP send queue, or zero if the peer has disconnected.
     fn undelivered(&self) -> u32 {
         match self {
             Self::Tcp(tcp) if tcp.peer_addr().is_ok() => unacked_bytes(tcp.as_fd()),

@@ -1,10 +1,12 @@
-//! The calls of one app. Each is taken from the kernel at once and decided by itself, so that one that takes long delays no other.
+//! Handles the seccomp notifications of an app. Each is received immediately and decided in its own
+//! task, so that a slow one delays no others.
 //!
-//! ```text
-//! never allowed, or an exec that cannot be inspected --> logged by the node --> fails, regardless of the verdict
-//! execve: arguments, files, digests --> still waiting? --> the node's verdict --> continues, or fails
-//!                     no verdict in time, or no node --> counted for later ---> EPERM
-//! ```
+//! - A syscall that is never allowed, or an exec that cannot be inspected, is logged by the node
+//!   and fails regardless of the verdict.
+//! - For an exec, the arguments, files and digests are collected and sent to the node if the thread
+//!   is still waiting.
+//! - If the node is unreachable or late, the syscall fails with `EPERM` and is counted for a later
+//!   report.
 //!
 //! The app sees a denial only after the node has logged it, so exiting cannot hide one.
 
@@ -15,7 +17,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
-use nova_proto::syscalls::{SyscallResponse, PendingCall, ExecFile, SyscallRequest, ExecTarget};
+use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall, SyscallRequest, SyscallResponse};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -23,58 +25,65 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::digest::DigestCache;
 use super::never::{errno, forced_errno};
-use super::node::{NodeClient, LocalDenial};
+use super::node::{LocalDenial, NodeClient};
 use super::program::{self, ResolvedExec};
 use super::sys::notify::{self, ListenerState, Notification};
 
-/// Programs that are looked for at a time; finding one takes some microseconds.
+/// Maximum number of concurrent executable lookups. Each takes microseconds.
 const MAX_LOOKUPS: usize = 8;
 /// Time limit for finding and hashing the files of one exec, including queueing. The node's time limit starts afterwards.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often an exec that is being inspected is checked for a thread that has been killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Above this the kernel takes a number for a result and not for an error.
+/// Largest value that the kernel treats as an errno.
 const MAX_ERRNO: u16 = 4095;
 
-/// An app whose calls are served.
+/// An app under seccomp supervision.
 struct App {
     listener: AsyncFd<OwnedFd>,
     /// Time limit for the node's verdicts.
     verdict_timeout: Duration,
 }
 
-/// What decides calls, for all apps of the guest.
+/// Decides the forwarded syscalls of all apps in the guest.
 #[derive(Debug)]
 pub(super) struct SyscallDispatcher {
     node: Arc<NodeClient>,
     digests: DigestCache,
     lookup_permits: Arc<Semaphore>,
     verdict_timeout: Duration,
-    /// Length of a notification.
+    /// The kernel's size of `struct seccomp_notif`.
     notification_size: usize,
 }
 
 impl SyscallDispatcher {
-    /// Asks `node`, and waits for each verdict for `limit`, unless the node holds the calls of an app.
-    ///
-    /// # Errors
-    /// When the kernel has no notifications.
+    /// Creates a dispatcher that waits up to `verdict_timeout` for each verdict from `node`. Fails
+    /// if the kernel lacks seccomp user notification.
     pub(super) fn new(node: Arc<NodeClient>, verdict_timeout: Duration) -> io::Result<Self> {
         let lookup_permits = Arc::new(Semaphore::new(MAX_LOOKUPS));
-        Ok(Self { node, digests: DigestCache::new(), lookup_permits, verdict_timeout, notification_size: notify::notification_size()? })
+        Ok(Self {
+            node,
+            digests: DigestCache::new(),
+            lookup_permits,
+            verdict_timeout,
+            notification_size: notify::notification_size()?,
+        })
     }
 
-    /// An app starts that can write files of root.
+    /// Stops trusting root-owned files to be immutable, because an app that can write them is
+    /// starting.
     pub(super) fn distrust_root(&self) {
         self.digests.distrust_root();
     }
 
-    /// Serves a listener until nobody lives under its filter any more. Its calls may wait for `hold` longer than others.
+    /// Serves a seccomp listener until no process uses its filter. `hold` extends the verdict
+    /// timeout for this app.
     ///
-    /// # Errors
-    /// When the listener cannot be used. It is closed then, and the kernel refuses what the filter does not allow.
+    /// On error the listener is closed, and the kernel then fails every syscall that the filter
+    /// does not allow.
     pub(super) async fn serve(self: Arc<Self>, listener: OwnedFd, hold: Duration) -> io::Result<()> {
-        let app = Arc::new(App { listener: crate::sys::register(listener)?, verdict_timeout: self.verdict_timeout + hold });
+        let app =
+            Arc::new(App { listener: crate::sys::register(listener)?, verdict_timeout: self.verdict_timeout + hold });
         let listener = &app.listener;
         let mut calls = JoinSet::new();
         loop {
@@ -82,7 +91,8 @@ impl SyscallDispatcher {
                 ready = listener.readable() => ready?,
                 Some(_) = calls.join_next() => continue,
             };
-            // Looked at first: to receive without a waiting call would stop everything.
+            // Poll first, because receiving without a pending notification would block the whole
+            // runtime.
             match notify::poll_state(listener.as_fd())? {
                 ListenerState::Closed => return Ok(()),
                 ListenerState::Idle => ready.clear_ready(),
@@ -90,7 +100,7 @@ impl SyscallDispatcher {
                     Ok(call) => {
                         calls.spawn(Arc::clone(&self).handle(Arc::clone(&app), call));
                     }
-                    // Its thread was killed or interrupted meanwhile.
+                    // The thread was killed or interrupted in the meantime.
                     Err(Errno::ENOENT | Errno::EINTR) => {}
                     Err(error) => return Err(error.into()),
                 },
@@ -105,7 +115,7 @@ impl SyscallDispatcher {
             None => self.decide(&app, &call, None).await,
         };
         if app.is_waiting(&call) {
-            // It may be killed just now.
+            // The thread may be killed at any moment.
             let _ = notify::respond(app.listener.as_fd(), call.id, error);
         }
     }
@@ -128,7 +138,7 @@ impl SyscallDispatcher {
         }
         match inspected {
             Ok(target) => self.decide(app, call, Some(target)).await,
-            // Not a denial: the kernel returns the same, and every search along PATH runs into these.
+            // Not a denial: the kernel returns the same errors, and every `PATH` search hits them.
             Err(error) if [libc::ENOENT, libc::ENOTDIR, libc::EACCES].map(errno).contains(&error) => error,
             Err(error) => self.deny(call, error).await,
         }
@@ -150,7 +160,12 @@ impl SyscallDispatcher {
         error
     }
 
-    async fn request_verdict(&self, verdict_timeout: Duration, call: &Notification, target: Option<ExecTarget>) -> Option<u16> {
+    async fn request_verdict(
+        &self,
+        verdict_timeout: Duration,
+        call: &Notification,
+        target: Option<ExecTarget>,
+    ) -> Option<u16> {
         let Notification { thread, arch, number, registers, .. } = *call;
         let request = |id| SyscallRequest::Call(PendingCall { id, thread, arch, number, registers, exec: target });
         match self.node.call(verdict_timeout, request).await? {

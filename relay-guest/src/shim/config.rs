@@ -1,5 +1,5 @@
-//! The forwarder's configuration. It arrives on standard input, so neither arguments nor environment nor a file that the app could
-//! read ever hold the boot token.
+//! The forwarder's configuration. It is passed on stdin to keep the boot token out of arguments,
+//! the environment and any file that the app could read.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -9,23 +9,23 @@ use nova_proto::link::SYSCALL_PORT;
 use serde::{Deserialize, Serialize};
 
 use super::socket::DEFAULT_SOCKET;
-use crate::config::{ConfigError, HostLink, Diagnostics, token_hex};
+use crate::config::{ConfigError, Diagnostics, HostLink, token_hex};
 
-/// Longest configuration that is read, in bytes.
+/// Maximum size of the configuration, in bytes.
 const MAX_CONFIG_SIZE: u64 = 64 * 1024;
-/// Longest name of an abstract socket, without its `@`.
+/// Maximum length of an abstract socket name, excluding the `@`.
 const MAX_NAME_LEN: usize = 107;
 
-/// What the forwarder needs to know.
+/// Configuration of `nova-shim forward`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForwardConfig {
-    /// Goes into the hello.
+    /// Token sent in the hello.
     #[serde(with = "token_hex")]
     pub boot_token: BootToken,
-    /// The way to the host.
+    /// Transport to the host.
     pub link: HostLink,
-    /// Where the node's syscall supervisor listens.
+    /// Port of the node's syscall supervisor.
     #[serde(default = "default_port")]
     pub host_port: u32,
     /// Name of the abstract socket for `nova-shim exec`.
@@ -36,16 +36,14 @@ pub struct ForwardConfig {
     pub answer_ms: u64,
 }
 
-/// Why there is no configuration.
+/// An error reading the forwarder configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Standard input broke.
     #[error("cannot read the configuration from standard input: {0}")]
     Io(#[from] io::Error),
-    /// Not JSON of this shape.
-    #[error("standard input does not hold a configuration of the forwarder: {0}; write boot_token and link as JSON")]
+    /// The input is not valid JSON or does not match the schema.
+    #[error("invalid forwarder configuration on stdin: {0}; expected JSON with boot_token and link")]
     Json(#[from] serde_json::Error),
-    /// Values that do not fit.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
 }
@@ -63,16 +61,19 @@ fn default_verdict_timeout_ms() -> u64 {
 }
 
 impl ForwardConfig {
-    /// For one boot of a guest, the rest as usual.
+    /// Creates a configuration with defaults for all other fields.
     #[must_use]
     pub fn new(boot_token: BootToken, link: HostLink) -> Self {
-        Self { boot_token, link, host_port: default_port(), socket: default_socket(), answer_ms: default_verdict_timeout_ms() }
+        Self {
+            boot_token,
+            link,
+            host_port: default_port(),
+            socket: default_socket(),
+            answer_ms: default_verdict_timeout_ms(),
+        }
     }
 
-    /// Reads to the end and checks every value.
-    ///
-    /// # Errors
-    /// When the text is not a valid configuration.
+    /// Reads `source` to EOF, then parses and validates it.
     pub fn read(source: impl Read) -> Result<Self, ReadError> {
         let mut text = Vec::new();
         source.take(MAX_CONFIG_SIZE).read_to_end(&mut text)?;
@@ -81,7 +82,8 @@ impl ForwardConfig {
         let name = config.socket.strip_prefix('@').unwrap_or(&config.socket);
         diagnostics.require((1..=MAX_NAME_LEN).contains(&name.len()) && !name.contains('\0'), || {
             format!(
-                "socket is no name of an abstract socket: write {DEFAULT_SOCKET}, or another of 1 to {MAX_NAME_LEN} bytes after the @"
+                "socket is not a valid abstract socket name: use {DEFAULT_SOCKET}, or @ followed by 1 to \
+                 {MAX_NAME_LEN} bytes"
             )
         });
         diagnostics.require((1..=60_000).contains(&config.answer_ms), || "answer_ms must be 1 to 60000".into());
@@ -89,7 +91,7 @@ impl ForwardConfig {
         Ok(config)
     }
 
-    /// The time in which a call is answered.
+    /// Returns the timeout for the node's verdict.
     #[must_use]
     pub fn verdict_timeout(&self) -> Duration {
         Duration::from_millis(self.answer_ms)
@@ -103,7 +105,7 @@ mod tests {
     #[test]
     fn applies_defaults_and_redacts_token() {
         let text = format!(r#"{{"boot_token": "{}", "link": {{"unix": {{"dir": "/x"}}}}}}"#, "a5".repeat(16));
-        let config = ForwardConfig::read(text.as_bytes()).expect("valid");
+        let config = ForwardConfig::read(text.as_bytes()).unwrap();
         assert_eq!(config, ForwardConfig::new(BootToken([0xa5; 16]), HostLink::Unix { dir: "/x".into() }));
         assert!(!format!("{config:?}").contains("a5a5"));
         for invalid in [r#""socket": "@""#, r#""answer_ms": 0"#, r#""x": 1"#] {

@@ -1,7 +1,10 @@
-//! SHA-256 of the app's files. A file that no app can write is read once as long as nothing about it changes, others are read for each
-//! call: what an app has mapped it can change without a new time. Few are read at a time.
+//! SHA-256 digests of the app's executables, with bounded concurrency.
 //!
-//! Calls that queue for the same file share one read. That read starts after all of them were made, so it is as fresh as their own.
+//! The digest of a file that no app can write is cached until its metadata changes. Other files are
+//! hashed for every exec, because an app can modify a mapped file without updating its timestamps.
+//!
+//! Requests that queue for the same file share one read. That read starts after all of them were
+//! made, so it is as fresh as separate reads would be.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -16,19 +19,20 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::spawn_blocking;
 
-/// Files that are read at a time. Others wait, and so do only starts of programs that are not known yet.
+/// Maximum number of files hashed concurrently. Only execs of uncached files wait for a reader.
 const MAX_READERS: usize = 2;
-/// Longest file that is read, in bytes: a file of holes must not keep a reader for ever.
+/// Maximum size of a hashed file, in bytes, so that a huge sparse file cannot occupy a reader
+/// indefinitely.
 const MAX_FILE_SIZE: u64 = 2 << 30;
-/// Group or others may write. With an access control list, anybody that it names.
+/// Group and other write bits. With an ACL, the group bit covers all named users and groups.
 const OTHERS_WRITE: u32 = 0o022;
-/// Files that are remembered.
+/// Maximum number of cached digests.
 const MAX_CACHE_ENTRIES: usize = 4096;
-/// Times of files are as exact as the kernel's clock tick: a file that changed less than this ago, in seconds, could change again
-/// without another time.
+/// Minimum age of a file's ctime before its digest is cached, in seconds. Timestamps have only
+/// clock-tick resolution, so a recently changed file could change again without a new one.
 const MIN_AGE_SECS: i64 = 1;
 
-/// What changes with a file.
+/// The identity and version of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct FileKey {
     device: u64,
@@ -36,26 +40,25 @@ struct FileKey {
     size: u64,
     modified: (i64, i64),
     changed: (i64, i64),
-    /// Whether no app can write it.
+    /// Whether the file is unwritable by every app.
     is_immutable: bool,
 }
 
 /// The result of a read that several calls share.
 type SharedDigest = OnceCell<Option<[u8; 32]>>;
 
-/// What is known of files.
+/// Computes and caches file digests.
 #[derive(Debug, Clone)]
 pub(super) struct DigestCache {
     cache: Arc<Mutex<HashMap<FileKey, [u8; 32]>>>,
     /// Reads that have not started yet.
     queued: Arc<Mutex<HashMap<FileKey, Weak<SharedDigest>>>>,
     readers: Arc<Semaphore>,
-    /// Whether an app can write what is root's.
+    /// Whether any app can write root-owned files.
     root_distrusted: Arc<AtomicBool>,
 }
 
 impl DigestCache {
-    /// Nothing is known yet.
     pub(super) fn new() -> Self {
         Self {
             cache: Arc::default(),
@@ -65,13 +68,16 @@ impl DigestCache {
         }
     }
 
-    /// From now on files of root are not safe from every app.
+    /// Stops treating root-owned files as immutable.
     pub(super) fn distrust_root(&self) {
         self.root_distrusted.store(true, Ordering::Relaxed);
     }
 
-    /// That of an opened file; none if it is too long, cannot be read or changes meanwhile. Who stops waiting does not stop the reading:
-    /// the next one has the answer at once.
+    /// Returns the digest of `file`, or `None` if it is too large, unreadable or modified while
+    /// being read.
+    ///
+    /// Cancellation does not abort a read in progress, so its result can still be cached for the
+    /// next caller.
     pub(super) async fn digest(&self, file: File) -> Option<[u8; 32]> {
         let key = FileKey::from_file(&file, self.is_immutable(&file).ok()?).ok()?;
         if let Some(cached) = self.cached(&key) {
@@ -91,7 +97,8 @@ impl DigestCache {
 
     async fn read_with_permit(&self, file: File, key: FileKey) -> Option<[u8; 32]> {
         let permit = Arc::clone(&self.readers).acquire_owned().await.ok()?;
-        // A later call needs a read of its own: the app may change bytes that this one has passed.
+        // Later requests need their own read, since the app may modify bytes that this one has
+        // already hashed.
         lock(&self.queued).remove(&key);
         let digests = self.clone();
         let read = move || {
@@ -153,7 +160,8 @@ fn lock<T>(map: &Mutex<T>) -> MutexGuard<'_, T> {
     map.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Reads no more than the file's size: files of /proc have none, and reading some of them never ends.
+/// Hashes at most the file's reported size. Files in `/proc` report zero, and reading some of them
+/// never ends.
 fn hash(file: &File, key: &FileKey) -> io::Result<[u8; 32]> {
     if key.size > MAX_FILE_SIZE {
         return Err(io::ErrorKind::FileTooLarge.into());
@@ -182,66 +190,70 @@ mod tests {
 
     #[tokio::test]
     async fn detects_same_size_rewrite() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let digests = DigestCache::new();
         let mut actual = Vec::new();
         for text in ["one", "two", "six"] {
-            std::fs::write(&path, text).expect("written");
-            actual.push(digests.digest(File::open(&path).expect("open")).await.expect("read"));
+            std::fs::write(&path, text).unwrap();
+            actual.push(digests.digest(File::open(&path).unwrap()).await.unwrap());
         }
         let expected = ["one", "two", "six"].map(|text| <[u8; 32]>::from(Sha256::digest(text)));
         assert_eq!(actual, expected);
     }
 
-    /// What is told of a file of which a wrong digest is remembered.
+    /// Seeds the cache with a bogus digest for `path`, then requests its digest.
     async fn digest_with_poisoned_cache(digests: &DigestCache, path: &Path) -> [u8; 32] {
-        let open = || File::open(path).expect("open");
-        digests.cache.lock().expect("no panic").insert(FileKey::from_file(&open(), true).expect("a key"), BOGUS);
-        digests.digest(open()).await.expect("read")
+        let open = || File::open(path).unwrap();
+        digests.cache.lock().unwrap().insert(FileKey::from_file(&open(), true).unwrap(), BOGUS);
+        digests.digest(open()).await.unwrap()
     }
 
     #[tokio::test]
     async fn caches_immutable_file() {
         let (digests, shell) = (DigestCache::new(), Path::new("/bin/sh"));
-        let first = digests.digest(File::open(shell).expect("a shell")).await.expect("read");
-        let key = FileKey::from_file(&File::open(shell).expect("a shell"), true).expect("a key");
+        let first = digests.digest(File::open(shell).unwrap()).await.unwrap();
+        let key = FileKey::from_file(&File::open(shell).unwrap(), true).unwrap();
         assert_eq!(digests.cached(&key), Some(first));
-        assert_eq!(digest_with_poisoned_cache(&digests, shell).await, BOGUS, "it was not read again");
+        assert_eq!(digest_with_poisoned_cache(&digests, shell).await, BOGUS, "must be served from the cache");
     }
 
     #[tokio::test]
     async fn rehashes_writable_file() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        std::fs::write(&path, "text").expect("written");
+        std::fs::write(&path, "text").unwrap();
         let expected = <[u8; 32]>::from(Sha256::digest("text"));
         let digests = DigestCache::new();
-        std::fs::set_permissions(&path, Permissions::from_mode(0o666)).expect("its mode");
-        assert_eq!(digest_with_poisoned_cache(&digests, &path).await, expected, "everybody can");
-        std::fs::set_permissions(&path, Permissions::from_mode(0o644)).expect("its mode");
+        std::fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
+        assert_eq!(digest_with_poisoned_cache(&digests, &path).await, expected, "world-writable");
+        std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
         digests.distrust_root();
-        assert_eq!(digest_with_poisoned_cache(&digests, &path).await, expected, "its owner can, also if that is root");
+        assert_eq!(
+            digest_with_poisoned_cache(&digests, &path).await,
+            expected,
+            "writable by its owner, even if that is root"
+        );
     }
 
     #[tokio::test]
     async fn rejects_oversized_file() {
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        file.as_file().set_len(MAX_FILE_SIZE + 1).expect("a hole");
-        assert_eq!(DigestCache::new().digest(file.reopen().expect("open")).await, None);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(MAX_FILE_SIZE + 1).unwrap();
+        assert_eq!(DigestCache::new().digest(file.reopen().unwrap()).await, None);
     }
 
     #[tokio::test]
     async fn shares_only_reads_that_have_not_started() {
-        let mut file = tempfile::NamedTempFile::new().expect("a file");
-        file.write_all(b"text").expect("written");
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(b"text").unwrap();
         let digests = DigestCache::new();
         digests.distrust_root();
         // Clones share the file offset, so a second read would find no bytes.
-        let opened = file.reopen().expect("open");
-        let busy = digests.readers.acquire_many(MAX_READERS as u32).await.expect("permits");
-        let queued = join_all((0..8).map(|_| digests.digest(opened.try_clone().expect("a clone"))));
-        let key = FileKey::from_file(&opened, false).expect("a key");
+        let opened = file.reopen().unwrap();
+        let busy = digests.readers.acquire_many(MAX_READERS as u32).await.unwrap();
+        let queued = join_all((0..8).map(|_| digests.digest(opened.try_clone().unwrap())));
+        let key = FileKey::from_file(&opened, false).unwrap();
         let first = digests.enqueue(key);
         let (results, ()) = tokio::join!(biased; queued, async { drop(busy) });
         assert_eq!(results, [Some(Sha256::digest("text").into()); 8]);

@@ -1,20 +1,21 @@
-//! The dynamic loader that a program names. The kernel executes it as well, so the rules of Landlock must let it.
+//! Reads the dynamic loader path from an ELF file. The kernel executes the loader too, so the
+//! Landlock rules must allow it.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-/// How files begin that have words of 64 bits, as on all our architectures.
+/// ELF magic followed by `ELFCLASS64`. All supported architectures are 64-bit.
 const ELF64_MAGIC: &[u8] = b"\x7fELF\x02";
-/// Length of a file's header, in bytes.
+/// Size of `Elf64_Ehdr`, in bytes.
 const EHDR_SIZE: u64 = 64;
-/// Length of a row in its table of parts, in bytes.
+/// Size of `Elf64_Phdr`, in bytes.
 const PHDR_SIZE: u16 = 56;
-/// `PT_INTERP`: the part that names the loader.
+/// Type of the program header that names the loader.
 const PT_INTERP: u32 = 3;
-/// Most bytes of a table; the kernel reads no more either.
+/// Maximum size of the program header table, matching the kernel's limit.
 const MAX_READ_SIZE: u64 = 64 * 1024;
 
-/// The path in the file; `None`: the kernel starts it without a loader, or not at all.
+/// Returns the `PT_INTERP` path, or `None` if the file is static or not a valid ELF file.
 pub(super) fn loader(file: &File) -> Option<Vec<u8>> {
     let header = read_at(file, 0, EHDR_SIZE).filter(|header| header.starts_with(ELF64_MAGIC))?;
     let (offset, phdr_count) = (u64::from_ne_bytes(field(&header, 32)?), u16::from_ne_bytes(field(&header, 56)?));
@@ -40,7 +41,7 @@ mod tests {
 
     use super::*;
 
-    /// A file with one part of this kind behind its header, and then the path.
+    /// Parses a file with one program header of type `kind`, followed by `path`.
     fn parse_loader(kind: u32, path: &[u8], length: u64) -> Option<Vec<u8>> {
         let (mut header, mut phdr) = (vec![0; 64], vec![0; 56]);
         header[..5].copy_from_slice(ELF64_MAGIC);
@@ -49,21 +50,21 @@ mod tests {
         phdr[..4].copy_from_slice(&kind.to_ne_bytes());
         phdr[8..16].copy_from_slice(&120_u64.to_ne_bytes());
         phdr[32..40].copy_from_slice(&length.to_ne_bytes());
-        let mut file = tempfile::tempfile().expect("a file");
-        file.write_all(&[&header[..], &phdr, path].concat()).expect("written");
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&[&header[..], &phdr, path].concat()).unwrap();
         loader(&file)
     }
 
     #[test]
     fn reads_loader_and_rejects_malformed() {
         assert_eq!(parse_loader(3, b"/ld\0rest", 8).as_deref(), Some(&b"/ld"[..]));
-        assert_eq!(parse_loader(1, b"/ld\0", 4), None, "another part");
-        assert_eq!(parse_loader(3, b"\0", 1), None, "no name");
+        assert_eq!(parse_loader(1, b"/ld\0", 4), None, "not PT_INTERP");
+        assert_eq!(parse_loader(3, b"\0", 1), None, "empty path");
         for length in [5, MAX_READ_SIZE + 1, u64::MAX] {
-            assert_eq!(parse_loader(3, b"/ld\0", length), None, "{length} bytes are not there");
+            assert_eq!(parse_loader(3, b"/ld\0", length), None, "length {length} exceeds the file");
         }
-        let mut script = tempfile::tempfile().expect("a file");
-        script.write_all(&[b'#'; 200]).expect("written");
+        let mut script = tempfile::tempfile().unwrap();
+        script.write_all(&[b'#'; 200]).unwrap();
         assert_eq!(loader(&script), None);
     }
 }

@@ -1,4 +1,4 @@
-//! `nova-shim exec`: becomes the app, under Landlock and the filters that the node gives for it.
+//! `nova-shim exec`: executes the app under Landlock and the seccomp filters provided by the node.
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsStr, OsString};
@@ -15,82 +15,65 @@ use std::{env, thread};
 use nix::sys::prctl;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
-use nova_proto::syscalls::{SyscallResponse, HEADER_LEN, LaunchPlan, SyscallRequest, parse_header};
+use nova_proto::syscalls::{HEADER_LEN, LaunchPlan, SyscallRequest, SyscallResponse, parse_header};
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use super::socket::{ACK, abstract_address};
 use super::sys::landlock;
 use super::sys::notify::ARCH;
-use super::sys::start::{LaunchError, Program, LaunchState, exec_filtered};
+use super::sys::start::{LaunchError, LaunchState, Program, exec_filtered};
 
-/// For each word of the forwarder, which itself waits for the node.
+/// Timeout for each read from the forwarder, which in turn waits for the node.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between two looks at whether the start failed; if it did not, nobody is left to look.
+/// Interval at which the helper thread checks for a failed exec. A successful exec destroys the
+/// thread.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Where programs are looked for without `PATH`.
+/// Search path used when `PATH` is unset.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Exit code when there is no such program, as shells use it.
+/// Shell exit code for a program that was not found.
 const NOT_FOUND: u8 = 127;
-/// Exit code when the program cannot be started, as shells use it.
+/// Shell exit code for a program that could not be executed.
 const CANNOT_EXECUTE: u8 = 126;
 
-/// Where the forwarder is.
+/// The address and identity of the forwarder.
 #[derive(Debug, Clone)]
 pub struct ExecOptions {
-    /// Name of its abstract socket.
+    /// Name of the forwarder's abstract socket.
     pub socket: String,
-    /// Its user. Any program of the guest can take the name of a socket that is free.
+    /// Expected UID of the forwarder. It must be checked because any process can bind an unused
+    /// abstract name.
     pub forwarder_uid: u32,
 }
 
-/// Why the program does not run.
+/// An error starting the program.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// There is none of that name.
-    #[error("{0:?} is no program: give its path, or a name in PATH")]
+    /// The program was not found.
+    #[error("program {0:?} not found: use its path, or a name in PATH")]
     NotFound(OsString),
-    /// Something in between cannot be done.
+    /// A setup step failed.
     #[error("cannot {operation}: {source}; the program was not started")]
-    Setup {
-        /// What.
-        operation: &'static str,
-        /// Why.
-        source: io::Error,
-    },
-    /// Nobody serves the socket.
+    Setup { operation: &'static str, source: io::Error },
+    /// The forwarder's socket is unreachable.
     #[error("cannot reach the forwarder at {socket}: {source}; start `nova-shim forward` in this guest first")]
-    NoForwarder {
-        /// The socket.
-        socket: String,
-        /// Why.
-        source: io::Error,
-    },
-    /// Somebody else serves the socket.
+    NoForwarder { socket: String, source: io::Error },
+    /// The forwarder's socket is bound by another user.
     #[error(
-        "uid {found} serves the socket of the forwarder, whose uid is {expected}: give another with --forwarder-uid, or stop that program"
+        "the forwarder's socket is held by uid {found}, expected uid {expected}: correct --forwarder-uid, or \
+         stop that process"
     )]
-    UntrustedForwarder {
-        /// Who does.
-        found: u32,
-        /// Who should.
-        expected: u32,
-    },
-    /// The node says no.
-    #[error("the node lets no program start: {0}")]
+    UntrustedForwarder { found: u32, expected: u32 },
+    /// The node declined to provide a launch plan.
+    #[error("the node refused to start the program: {0}")]
     NoPlan(String),
-    /// The program itself.
-    #[error("cannot start {program:?}: {source}; if the node refused it, its log of denials says why")]
-    Start {
-        /// The program.
-        program: CString,
-        /// Why.
-        source: io::Error,
-    },
+    /// `execve` failed.
+    #[error("cannot start {program:?}: {source}; if the node denied it, see its denial log for the reason")]
+    Start { program: CString, source: io::Error },
 }
 
 impl ExecError {
-    /// The exit code that shells give in such a case.
+    /// Returns the exit code that a shell would use for this error.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -105,13 +88,14 @@ fn setup_error<E: Into<io::Error>>(operation: &'static str) -> impl FnOnce(E) ->
     move |source| ExecError::Setup { operation, source: source.into() }
 }
 
-/// Becomes `command`. Once its filters are installed, what goes wrong is printed, and the process ends.
+/// Executes `command` under supervision, returning only on failure.
 ///
-/// # Errors
-/// What goes wrong before; otherwise this does not return.
+/// Errors that occur after the filters are installed are not returned. They are printed and the
+/// process exits.
 pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, ExecError> {
-    // A program of the same user could otherwise take this one over before it is filtered. The start of the app ends this.
-    prctl::set_dumpable(false).map_err(setup_error("close the memory to others"))?;
+    // Otherwise a process of the same user could take this one over before it is filtered. `execve`
+    // resets the flag.
+    prctl::set_dumpable(false).map_err(setup_error("make the process non-dumpable"))?;
     let program = prepare(command)?;
     let mut forwarder = connect(options)?;
     let plan = request_plan(&mut forwarder)?;
@@ -119,14 +103,14 @@ pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, E
     restrict_execution(&plan.executable_paths)?;
     let progress = Arc::new(LaunchState::new());
     let (name, shared) = (program.path.clone(), Arc::clone(&progress));
-    // Not filtered: it can still speak when this thread cannot.
+    // The helper thread is unfiltered, so it can still do I/O once this thread cannot.
     let helper = thread::Builder::new().spawn(move || run_helper(&forwarder, &shared, &name));
     helper.map_err(setup_error("start a thread"))?;
     exec_filtered(&program, &plan.filters, &progress)
 }
 
 fn prepare(command: &[OsString]) -> Result<Program, ExecError> {
-    let text = |text: &OsStr| CString::new(text.as_bytes()).map_err(setup_error("pass on an argument"));
+    let text = |text: &OsStr| CString::new(text.as_bytes()).map_err(setup_error("convert an argument to a C string"));
     let name = command.first().cloned().unwrap_or_default();
     let path = find_in_path(&name).ok_or(ExecError::NotFound(name))?;
     let variable = |(name, value): (OsString, OsString)| text(&[name, value].join(OsStr::new("=")));
@@ -137,7 +121,7 @@ fn prepare(command: &[OsString]) -> Result<Program, ExecError> {
     })
 }
 
-/// As a shell finds it. After the filters are installed nothing can be looked for.
+/// Resolves `name` through `PATH` like a shell. This must happen before the filters are installed.
 fn find_in_path(name: &OsStr) -> Option<PathBuf> {
     if name.as_bytes().contains(&b'/') {
         return Some(name.into());
@@ -149,20 +133,24 @@ fn find_in_path(name: &OsStr) -> Option<PathBuf> {
 
 fn connect(options: &ExecOptions) -> Result<UnixStream, ExecError> {
     let unreachable_error = |source| ExecError::NoForwarder { socket: options.socket.clone(), source };
-    let forwarder = abstract_address(&options.socket).and_then(|address| UnixStream::connect_addr(&address)).map_err(unreachable_error)?;
-    let peer = getsockopt(&forwarder, PeerCredentials).map_err(setup_error("see who the forwarder is"))?;
+    let forwarder = abstract_address(&options.socket)
+        .and_then(|address| UnixStream::connect_addr(&address))
+        .map_err(unreachable_error)?;
+    let peer = getsockopt(&forwarder, PeerCredentials).map_err(setup_error("get the forwarder's credentials"))?;
     if peer.uid() != options.forwarder_uid {
         return Err(ExecError::UntrustedForwarder { found: peer.uid(), expected: options.forwarder_uid });
     }
-    forwarder.set_read_timeout(Some(READ_TIMEOUT)).map_err(setup_error("set a deadline"))?;
+    forwarder.set_read_timeout(Some(READ_TIMEOUT)).map_err(setup_error("set a read timeout"))?;
     Ok(forwarder)
 }
 
 fn request_plan(forwarder: &mut UnixStream) -> Result<LaunchPlan, ExecError> {
-    let request_error = |source| ExecError::Setup { operation: "ask the forwarder how to start", source };
+    let request_error = |source| ExecError::Setup { operation: "request a launch plan from the forwarder", source };
     forwarder.write_all(&SyscallRequest::Start { id: 0, arch: ARCH }.encode()).map_err(request_error)?;
     match read_response(forwarder).map_err(request_error)? {
-        SyscallResponse::Plan { plan, .. } if plan.filters.is_empty() => Err(ExecError::NoPlan("its plan has no filter".into())),
+        SyscallResponse::Plan { plan, .. } if plan.filters.is_empty() => {
+            Err(ExecError::NoPlan("the launch plan has no filter".into()))
+        }
         SyscallResponse::Plan { plan, .. } => Ok(plan),
         SyscallResponse::NoPlan { reason, .. } => Err(ExecError::NoPlan(reason)),
         SyscallResponse::Verdict { .. } => Err(request_error(io::ErrorKind::InvalidData.into())),
@@ -177,8 +165,11 @@ fn read_response(stream: &mut UnixStream) -> io::Result<SyscallResponse> {
     SyscallResponse::decode(&message).map_err(io::Error::other)
 }
 
-/// Places that are not there cannot be executed in either. Where the plan has none, the program may execute everything, but under rules
-/// of its own it still cannot look into other processes, such as the next one that waits here for its filter.
+/// Restricts execution to `paths` with Landlock, skipping any that do not exist.
+///
+/// If `paths` is empty, everything is executable. The ruleset is still installed, because a
+/// separate Landlock domain prevents the program from inspecting other processes, such as a
+/// `nova-shim exec` that is not yet filtered.
 fn restrict_execution(paths: &[Vec<u8>]) -> Result<(), ExecError> {
     let (is_restricted, root) = (!paths.is_empty(), [b"/".to_vec()]);
     let paths = if is_restricted { paths } else { &root[..] };
@@ -187,15 +178,16 @@ fn restrict_execution(paths: &[Vec<u8>]) -> Result<(), ExecError> {
         opened => Some(opened),
     };
     let paths: Vec<OwnedFd> =
-        paths.iter().filter_map(open).collect::<Result<_, _>>().map_err(setup_error("open a path to execute in"))?;
+        paths.iter().filter_map(open).collect::<Result<_, _>>().map_err(setup_error("open an executable path"))?;
     match landlock::restrict_execute(&paths) {
-        // An older kernel: nobody asked for a limit.
+        // The kernel lacks Landlock, but the plan requested no restriction.
         Err(_) if !is_restricted => Ok(()),
-        result => result.map_err(setup_error("limit what may be executed; the guest needs Landlock (Linux 5.13)")),
+        result => result.map_err(setup_error("restrict execution; the guest needs Landlock (Linux 5.13)")),
     }
 }
 
-/// What the thread does that is not filtered. The start of the program ends it; if there is none, it ends the process.
+/// Runs the unfiltered helper thread. A successful exec destroys it; on failure it exits the
+/// process.
 fn run_helper(forwarder: &UnixStream, progress: &LaunchState, program: &CString) {
     let Err(error) = hand_over(forwarder, progress, program);
     eprintln!("nova-shim: {error}");
@@ -210,14 +202,14 @@ fn hand_over(forwarder: &UnixStream, progress: &LaunchState, program: &CString) 
         check_failure(progress, program)?;
         thread::yield_now();
     };
-    send_listener(forwarder, &listener).map_err(setup_error("hand over the listener"))?;
-    // The forwarder's is the only one from here on: if it dies, calls fail instead of waiting.
+    send_listener(forwarder, &listener).map_err(setup_error("send the seccomp listener"))?;
+    // Leave the forwarder as the only holder, so that syscalls fail instead of blocking if it dies.
     drop(listener);
     let mut ack = [0];
     let mut stream = forwarder;
-    stream.read_exact(&mut ack).map_err(setup_error("hear that calls are served"))?;
+    stream.read_exact(&mut ack).map_err(setup_error("read the forwarder's acknowledgement"))?;
     if ack != [ACK] {
-        return Err(setup_error("hear that calls are served")(io::Error::from(io::ErrorKind::InvalidData)));
+        return Err(setup_error("read the forwarder's acknowledgement")(io::Error::from(io::ErrorKind::InvalidData)));
     }
     progress.allow_exec();
     loop {
@@ -229,7 +221,7 @@ fn hand_over(forwarder: &UnixStream, progress: &LaunchState, program: &CString) 
 fn check_failure(progress: &LaunchState, program: &CString) -> Result<(), ExecError> {
     match progress.failure() {
         None => Ok(()),
-        Some(LaunchError::Filter(source)) => Err(setup_error("install the filter that the node gave")(source)),
+        Some(LaunchError::Filter(source)) => Err(setup_error("install the node's seccomp filter")(source)),
         Some(LaunchError::Start(source)) => Err(ExecError::Start { program: program.clone(), source }),
     }
 }

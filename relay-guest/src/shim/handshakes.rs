@@ -1,5 +1,7 @@
-//! What keeps one user of the guest from holding up the starts of others: any program can reach the forwarder's socket. Each user has
-//! places of its own, counted in what runs out: a handshake may hold up a thread, and an app takes descriptors for as long as it runs.
+//! Per-user admission control for the forwarder's socket, which any program in the guest can reach.
+//!
+//! Quotas cover the two scarce resources: a handshake can block a thread, and an app holds
+//! descriptors while it runs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,26 +13,27 @@ use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// Connections of one user whose app does not run yet. One more is closed.
+/// Maximum connections per user whose app has not started yet. Further ones are closed.
 const MAX_PENDING_STARTS: usize = 256;
-/// Handshakes of one user at a time.
+/// Maximum concurrent handshakes per user.
 const MAX_USER_HANDSHAKES: usize = 32;
-/// Handshakes of all users at a time. The runtime has 512 threads at most: enough are left for those that read programs.
+/// Maximum concurrent handshakes in total. Tokio's blocking pool has 512 threads, so this leaves
+/// enough for inspecting executables.
 const MAX_HANDSHAKES: usize = 256;
-/// How long a start waits for its places.
+/// Timeout for acquiring the permits of a start.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two lines about apps that did not start.
+/// Minimum interval between log messages about failed starts.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a start holds until its handshake is over.
+/// Permits held until the handshake completes.
 pub(super) type HandshakePermits = [OwnedSemaphorePermit; 3];
 
-/// The places of all users. Those that are not known share one user's.
+/// Quotas by UID. Clients with unknown credentials share one quota.
 #[derive(Debug)]
 pub(super) struct StartQuotas {
     users: HashMap<Option<u32>, UserQuota>,
     threads: Arc<Semaphore>,
-    /// Descriptors for the apps of one user that run.
+    /// Per-user descriptor quota for running apps.
     apps: usize,
 }
 
@@ -41,7 +44,7 @@ struct UserQuota {
     apps: Arc<Semaphore>,
 }
 
-/// An app that wants to start.
+/// An app waiting for admission.
 #[derive(Debug)]
 pub(super) struct PendingStart {
     permit: OwnedSemaphorePermit,
@@ -50,19 +53,21 @@ pub(super) struct PendingStart {
 }
 
 impl StartQuotas {
-    /// With so many descriptors for the running apps of each user.
+    /// Creates quotas that allow each user `apps` descriptors.
     pub(super) fn new(apps: usize) -> Self {
         Self { users: HashMap::new(), threads: Arc::new(Semaphore::new(MAX_HANDSHAKES)), apps }
     }
 
-    /// Lets `app` wait for its turn; `None` when too many of its user do.
+    /// Queues `app` for admission, or returns `None` if its user has too many pending starts.
     pub(super) fn begin(&mut self, app: &UnixStream) -> Option<PendingStart> {
         self.begin_for_uid(app.peer_cred().ok().map(|peer| peer.uid()))
     }
 
     fn begin_for_uid(&mut self, user: Option<u32>) -> Option<PendingStart> {
         let Self { users, threads, apps } = self;
-        users.retain(|_, user| user.starts.available_permits() < MAX_PENDING_STARTS || user.apps.available_permits() < *apps);
+        users.retain(|_, user| {
+            user.starts.available_permits() < MAX_PENDING_STARTS || user.apps.available_permits() < *apps
+        });
         let user = users.entry(user).or_insert_with(|| UserQuota {
             starts: Arc::new(Semaphore::new(MAX_PENDING_STARTS)),
             handshakes: Arc::new(Semaphore::new(MAX_USER_HANDSHAKES)),
@@ -74,7 +79,8 @@ impl StartQuotas {
 }
 
 impl PendingStart {
-    /// The places of its handshake, and that of the app for as long as it runs; `None` when others do not make room in time.
+    /// Acquires the handshake permits and the permit that the app holds while it runs. Returns
+    /// `None` on timeout.
     pub(super) async fn admit(self) -> Option<(HandshakePermits, OwnedSemaphorePermit)> {
         let Self { permit, user, threads } = self;
         let acquire = async move {
@@ -87,30 +93,29 @@ impl PendingStart {
     }
 }
 
-/// A thread that closes connections and does nothing else. Before Linux 6.16 descriptors may have come with one, and to close them takes as
-/// long as their sender likes. Meanwhile further connections pile up here, bounded only by the forwarder's limit of descriptors.
+/// A thread dedicated to closing connections.
+///
+/// Before Linux 6.16 a connection may carry descriptors, and closing those can block for as long as
+/// the sender chooses. Further connections then queue here, bounded only by `RLIMIT_NOFILE`.
 #[derive(Debug, Clone)]
 pub(super) struct Closer(Sender<UnixStream>);
 
 impl Closer {
-    /// Starts the thread. It ends after this is dropped.
-    ///
-    /// # Errors
-    /// When no thread can be started.
+    /// Spawns the thread, which exits once all handles are dropped.
     pub(super) fn start() -> io::Result<Self> {
         let (tx, rx) = channel::<UnixStream>();
         thread::Builder::new().name("closer".to_owned()).spawn(move || rx.into_iter().for_each(drop))?;
         Ok(Self(tx))
     }
 
-    /// Closes it some time, without waiting for that.
+    /// Queues `app` to be closed.
     pub(super) fn close(&self, app: UnixStream) {
-        // The thread lives as long as this.
+        // The thread outlives the sender, so this cannot fail.
         let _ = self.0.send(app);
     }
 }
 
-/// Tells of apps that did not start, at most once a second: whoever finds the socket can fail as often as it likes.
+/// Logs failed starts at most once per second, since any client can trigger them at will.
 #[derive(Debug, Default)]
 pub(super) struct FailureLog {
     last_logged: Option<Instant>,
@@ -118,7 +123,7 @@ pub(super) struct FailureLog {
 }
 
 impl FailureLog {
-    /// Writes a line, or counts it for the next one.
+    /// Logs `error`, or counts it as suppressed.
     pub(super) fn log(&mut self, error: &io::Error) {
         if self.last_logged.is_some_and(|last_logged| last_logged.elapsed() < LOG_INTERVAL) {
             self.suppressed += 1;
@@ -126,7 +131,8 @@ impl FailureLog {
         }
         let suppressed = std::mem::take(&mut self.suppressed);
         self.last_logged = Some(Instant::now());
-        tracing::warn!(%error, suppressed, "an app did not start: nova-shim exec did not do its part, or its user starts too many at a time");
+        tracing::warn!(%error, suppressed, "app failed to start: nova-shim exec did not complete the handshake, or its user is starting too \
+             many apps");
     }
 }
 
@@ -135,7 +141,7 @@ mod tests {
     use super::*;
 
     fn begin(quotas: &mut StartQuotas, user: u32) -> PendingStart {
-        quotas.begin_for_uid(Some(user)).expect("not too many")
+        quotas.begin_for_uid(Some(user)).unwrap()
     }
 
     #[tokio::test]
@@ -143,15 +149,15 @@ mod tests {
         let mut quotas = StartQuotas::new(1000);
         let mut held = Vec::new();
         for _ in 0..MAX_USER_HANDSHAKES {
-            held.push(begin(&mut quotas, 1).admit().await.expect("its turn"));
+            held.push(begin(&mut quotas, 1).admit().await.unwrap());
         }
         let next = tokio::spawn(begin(&mut quotas, 1).admit());
         assert!(begin(&mut quotas, 2).admit().await.is_some(), "another user");
-        assert!(!next.is_finished(), "it has to wait");
+        assert!(!next.is_finished(), "must wait for a permit");
         held.pop();
-        assert!(next.await.expect("no panic").is_some(), "one is over");
+        assert!(next.await.unwrap().is_some(), "a permit was released");
         let starts: Vec<_> = (0..=MAX_PENDING_STARTS).map_while(|_| quotas.begin_for_uid(Some(3))).collect();
-        assert_eq!(starts.len(), MAX_PENDING_STARTS, "nobody fills the forwarder with what waits");
+        assert_eq!(starts.len(), MAX_PENDING_STARTS, "pending starts are bounded");
     }
 
     #[tokio::test]
@@ -159,12 +165,12 @@ mod tests {
         let mut quotas = StartQuotas::new(2 * MAX_HANDSHAKES);
         let mut running = Vec::new();
         for _ in 0..2 * MAX_HANDSHAKES {
-            let (_, app) = begin(&mut quotas, 1).admit().await.expect("its turn");
+            let (_, app) = begin(&mut quotas, 1).admit().await.unwrap();
             running.push(app);
         }
         let next = tokio::spawn(begin(&mut quotas, 1).admit());
         assert!(begin(&mut quotas, 2).admit().await.is_some(), "another user");
         running.pop();
-        assert!(next.await.expect("no panic").is_some(), "one has ended");
+        assert!(next.await.unwrap().is_some(), "an app exited");
     }
 }

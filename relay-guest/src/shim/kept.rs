@@ -1,7 +1,9 @@
-//! Programs that stay open for as long as an app may execute them. A rule of Landlock is about an inode, and on overlayfs a file of the
-//! image that has several names (Debian's perl, `BusyBox`) gets another one once the kernel has forgotten its path: then the rule fits no
-//! more, and the program does not start. The path of an open file is not forgotten. The forwarder opens them by itself, so that the app
-//! has none of them, and nobody can give it others.
+//! Pins hard-linked executables by keeping them open while an app may execute them.
+//!
+//! Landlock rules refer to inodes. On overlayfs, an image file with several links (Debian's perl,
+//! `BusyBox`) gets a new inode once its dentry is evicted, after which the rule no longer matches
+//! and the exec fails. Holding the file open prevents eviction. The forwarder opens the files
+//! itself, so the app neither inherits them nor can substitute others.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -12,25 +14,27 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::path::{AT_FDCWD, ThreadFsView};
 
-/// Those of one app.
+/// The pinned executables of one app.
 #[derive(Debug)]
 pub(super) struct PinnedFiles {
     files: Vec<OwnedFd>,
-    /// Its user's: one for the app, and one for each file. They are free again when the files are closed.
+    /// Permits from the user's descriptor quota: one for the app and one per file.
     permits: OwnedSemaphorePermit,
 }
 
 impl PinnedFiles {
-    /// No file, and the place of the app itself.
+    /// Creates an empty set that holds the app's own permit.
     pub(super) fn new(permit: OwnedSemaphorePermit) -> Self {
         Self { files: Vec::new(), permits: permit }
     }
 
-    /// Opens those of `paths`, as the app sees them, that need it; `false`: its user has no place left. It must happen before the app makes
-    /// its rules, and may block.
+    /// Pins those of `paths` that are hard-linked, resolving them in the app's filesystem view.
+    /// Returns `false` if the user's quota is exhausted.
+    ///
+    /// Must be called before the app creates its Landlock rules. May block.
     pub(super) fn pin_all(&mut self, app: &UnixStream, paths: &[Vec<u8>]) -> bool {
         let process = app.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
-        // Who is not seen here is not served either: none of its programs starts.
+        // If the process is not visible here, none of its execs can be served anyway.
         let Some(view) = process.and_then(|process| ThreadFsView::for_thread(process).ok()) else { return true };
         let files = paths.iter().filter_map(|path| view.open(AT_FDCWD, path, true).ok());
         files.filter(is_hard_linked).all(|file| self.pin(file))
@@ -56,22 +60,22 @@ mod tests {
 
     #[tokio::test]
     async fn pins_hard_links_within_quota() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).into_os_string().into_encoded_bytes();
         for name in ["one", "two", "single"] {
-            std::fs::write(dir.path().join(name), "text").expect("written");
+            std::fs::write(dir.path().join(name), "text").unwrap();
         }
         for name in ["one", "two"] {
-            std::fs::hard_link(dir.path().join(name), dir.path().join(format!("other-{name}"))).expect("linked");
+            std::fs::hard_link(dir.path().join(name), dir.path().join(format!("other-{name}"))).unwrap();
         }
-        let (app, _exec) = UnixStream::pair().expect("a pair");
+        let (app, _exec) = UnixStream::pair().unwrap();
         let permits = Arc::new(Semaphore::new(3));
-        let new_app = || PinnedFiles::new(Arc::clone(&permits).try_acquire_owned().expect("a place"));
+        let new_app = || PinnedFiles::new(Arc::clone(&permits).try_acquire_owned().unwrap());
         let mut pinned = new_app();
         assert!(pinned.pin_all(&app, &[path("one"), path("single"), path("none"), path("")]));
         assert_eq!((pinned.files.len(), permits.available_permits()), (1, 1));
         let mut next = new_app();
-        assert!(!next.pin_all(&app, &[path("two")]), "there is no place left");
+        assert!(!next.pin_all(&app, &[path("two")]), "quota is exhausted");
         drop((pinned, next));
         assert_eq!(permits.available_permits(), 3);
     }

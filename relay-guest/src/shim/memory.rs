@@ -1,5 +1,7 @@
-//! The memory of a thread whose call waits. Each page is read once, so that what is told of a call fits together, and no read crosses
-//! the end of a page: what follows may not be there.
+//! Reads the memory of a thread that is blocked in a syscall.
+//!
+//! Each page is read only once, so the reported arguments are consistent with each other. No read
+//! crosses a page boundary, because the next page may be unmapped.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -7,10 +9,10 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Length of a page, in bytes; where the kernel's are longer, each is read in parts.
+/// Read granularity in bytes. Larger kernel pages are read in parts.
 const PAGE_SIZE: u64 = 4096;
 
-/// What was read of it so far.
+/// A thread's memory, with a cache of the pages read so far.
 #[derive(Debug)]
 pub(super) struct ThreadMemory {
     file: File,
@@ -18,12 +20,13 @@ pub(super) struct ThreadMemory {
 }
 
 impl ThreadMemory {
-    /// That of a thread. Whose it really is shows only afterwards, in whether the call still waits.
+    /// Opens the memory of `thread`. Thread IDs can be reused, so the caller must check afterwards
+    /// that the notification is still valid.
     pub(super) fn open(thread: u32) -> io::Result<Self> {
         Ok(Self { file: File::open(format!("/proc/{thread}/mem"))?, pages: BTreeMap::new() })
     }
 
-    /// The text at `address` up to its zero, or its first `most` bytes.
+    /// Reads the NUL-terminated string at `address`, truncated to `max_len` bytes.
     pub(super) fn read_string(&mut self, mut address: u64, max_len: usize) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
         while text.len() < max_len {
@@ -39,7 +42,7 @@ impl ThreadMemory {
         Ok(text)
     }
 
-    /// The numbers from `address` on up to a zero, no more than `most`.
+    /// Reads at most `max_len` entries of the null-terminated pointer array at `address`.
     pub(super) fn read_pointers(&mut self, address: u64, max_len: usize) -> io::Result<Vec<u64>> {
         let mut pointers = Vec::new();
         while pointers.len() < max_len {
@@ -59,7 +62,7 @@ impl ThreadMemory {
         Ok(u64::from_ne_bytes(bytes))
     }
 
-    /// At least one byte.
+    /// Returns the bytes from `address` to the end of its page. Never returns an empty slice.
     fn rest_of_page(&mut self, address: u64) -> io::Result<&[u8]> {
         let start = address - address % PAGE_SIZE;
         if let Entry::Vacant(entry) = self.pages.entry(start) {
@@ -78,7 +81,7 @@ mod tests {
     use super::*;
 
     fn own_memory() -> ThreadMemory {
-        ThreadMemory::open(std::process::id()).expect("our own memory")
+        ThreadMemory::open(std::process::id()).unwrap()
     }
 
     #[test]
@@ -86,10 +89,10 @@ mod tests {
         let mut long = vec![b'x'; 3 * PAGE_SIZE as usize];
         long.push(0);
         let address = long.as_ptr() as u64;
-        assert_eq!(own_memory().read_string(address, usize::MAX).expect("read"), long[..long.len() - 1]);
-        assert_eq!(own_memory().read_string(address, 5000).expect("read"), long[..5000]);
+        assert_eq!(own_memory().read_string(address, usize::MAX).unwrap(), long[..long.len() - 1]);
+        assert_eq!(own_memory().read_string(address, 5000).unwrap(), long[..5000]);
         let non_utf8 = b"\xff\xc3(\0rest";
-        assert_eq!(own_memory().read_string(non_utf8.as_ptr() as u64, 100).expect("read"), b"\xff\xc3(");
+        assert_eq!(own_memory().read_string(non_utf8.as_ptr() as u64, 100).unwrap(), b"\xff\xc3(");
         for unmapped in [0, 1, u64::MAX, u64::MAX - 4096] {
             assert!(own_memory().read_string(unmapped, 10).is_err(), "{unmapped:x}");
         }
@@ -100,12 +103,12 @@ mod tests {
         let mut text = *b"/usr/bin/true\0";
         let address = std::hint::black_box(text.as_mut_ptr()) as u64;
         let mut memory = own_memory();
-        assert_eq!(memory.read_string(address, 100).expect("read"), b"/usr/bin/true");
+        assert_eq!(memory.read_string(address, 100).unwrap(), b"/usr/bin/true");
         text.copy_from_slice(b"/tmp/evil/evil");
         std::hint::black_box(&mut text);
-        assert_eq!(memory.read_string(address, 100).expect("read"), b"/usr/bin/true");
+        assert_eq!(memory.read_string(address, 100).unwrap(), b"/usr/bin/true");
         let list = [address, address + 5, 0, 7];
-        assert_eq!(own_memory().read_pointers(list.as_ptr() as u64, 10).expect("read"), [address, address + 5]);
-        assert_eq!(own_memory().read_pointers(list.as_ptr() as u64, 1).expect("read"), [address]);
+        assert_eq!(own_memory().read_pointers(list.as_ptr() as u64, 10).unwrap(), [address, address + 5]);
+        assert_eq!(own_memory().read_pointers(list.as_ptr() as u64, 1).unwrap(), [address]);
     }
 }

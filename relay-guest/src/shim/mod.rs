@@ -1,18 +1,19 @@
-//! nova-shim: a program starts under the filter that the node gives for it, and whatever the filter does not allow by itself is asked
-//! of the node.
+//! `nova-shim`: starts a program under the seccomp filter chosen by the node, and forwards every
+//! syscall that the filter does not allow to the node for a verdict.
 //!
 //! ```text
-//! nova-shim exec -- app     1 asks for the plan ------------\
-//!                           2 Landlock, filters              >-- Unix @nova-shim --> nova-shim forward ==> node, port 15010
-//!                           3 hands over the listener ------/                          ^        answer within 2 s, or EPERM
-//!                           4 execve ------- waits in the kernel ----------------------/
+//! nova-shim exec -- app
+//!   1. request the plan ------\
+//!   2. Landlock, filters       >-- @nova-shim --> nova-shim forward ==> node, port 15010
+//!   3. pass the listener fd --/                     ^    verdict within 2 s, or EPERM
+//!   4. execve ---- blocks in the kernel ------------/
 //! ```
 //!
-//! What holds whatever happens: a call goes on only when the node said so within the time for it. Without forwarder, node or answer it
-//! fails. What the node is told of a program is what its path leads to while the call waits; another thread of the app can change memory
-//! and files before the kernel reads them again. The hard limit is Landlock, which `exec` sets up.
+//! The design fails closed: a forwarded syscall continues only if the node allows it in time.
 //!
-//! Read `exec.rs`, `sys/start.rs`, `forward.rs`, `calls.rs`, then `program.rs` and `path.rs`.
+//! The node is told which file an exec's path resolves to while the syscall is blocked. Another
+//! thread of the app can still change the memory or the file before the kernel reads them again, so
+//! the hard limit is the Landlock ruleset installed by `nova-shim exec`.
 
 mod calls;
 pub mod config;

@@ -1,5 +1,7 @@
-//! The one connection to the node. Questions wait here for their answer; what a connection leaves unanswered is asked again on the next
-//! one, so that a node's program can be restarted without a call failing that still has time.
+//! The forwarder's connection to the node's syscall supervisor.
+//!
+//! Outstanding requests are resent after a reconnect, so restarting the syscall supervisor fails no
+//! syscall that is still within its timeout.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nova_proto::hello::HelloKind;
-use nova_proto::syscalls::{SyscallResponse, PendingCall, SyscallRequest, LOADER_SUPPORTED};
+use nova_proto::syscalls::{LOADER_SUPPORTED, PendingCall, SyscallRequest, SyscallResponse};
 use tokio::io::{AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -18,18 +20,20 @@ use super::sys::notify::ARCH;
 use crate::relay::slots::{LogThrottle, SupervisorSlots};
 use crate::relay::stream::Stream;
 
-/// Between two tries, doubled each time.
+/// Initial and maximum reconnect delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// A connection that lives this long has somebody behind it: an emulated muxer accepts first and closes when it finds nobody.
+/// Time a connection must stay open to count as established. An emulated muxer accepts first and
+/// closes if there is no listener behind it.
 const ESTABLISHED_THRESHOLD: Duration = Duration::from_millis(200);
-/// Distinct calls that are counted separately while the node is away. Further ones are counted as [`OTHER_CALL`].
+/// Maximum number of distinct syscalls counted separately while disconnected. Further ones are
+/// counted as [`OTHER_CALL`].
 const MAX_DENIAL_KINDS: usize = 1024;
-/// Not the number of any syscall.
+/// Placeholder that is not the number of any syscall.
 const OTHER_CALL: u32 = u32::MAX;
-/// How often [`Node::flush`] checks for unsent reports.
+/// Interval at which [`NodeClient::flush`] checks for unsent reports.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The node as this guest sees it.
+/// A reconnecting client of the node's syscall supervisor.
 #[derive(Debug)]
 pub(super) struct NodeClient {
     state: Mutex<State>,
@@ -41,25 +45,25 @@ pub(super) struct NodeClient {
 #[derive(Debug)]
 struct State {
     next_id: u64,
-    /// By id, so in the order in which they came.
+    /// Requests awaiting a response, by ID and therefore in submission order.
     pending: BTreeMap<u64, PendingRequest>,
-    /// The first id that the present connection has not carried.
+    /// Lowest ID not yet sent on the current connection.
     first_unsent: u64,
-    /// Whether the node at its other end is new enough to be told of them.
+    /// Whether the connected node is new enough to accept the `loader` field.
     supports_loader: bool,
-    /// Since when nobody is there; none while somebody is.
+    /// When the connection was lost, or `None` while connected.
     disconnected_at: Option<Instant>,
     denials: BTreeMap<LocalDenial, u64>,
 }
 
-/// A call that got no word of the node.
+/// A syscall that was denied in the guest without a response from the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LocalDenial {
     /// `AUDIT_ARCH_*`
     pub(super) arch: u32,
-    /// Its number.
     pub(super) number: u32,
-    /// Whether the node could have allowed it. Otherwise the call is never allowed, or what it starts cannot be looked at.
+    /// Whether the node might have allowed it. If not, the syscall is never allowed or its exec
+    /// target could not be inspected.
     pub(super) timed_out: bool,
 }
 
@@ -69,7 +73,7 @@ struct PendingRequest {
     response_tx: oneshot::Sender<SyscallResponse>,
 }
 
-/// Takes a question back when nobody waits for its answer any more.
+/// Cancels a pending request on drop.
 struct RequestGuard<'a> {
     node: &'a NodeClient,
     id: u64,
@@ -82,7 +86,6 @@ impl Drop for RequestGuard<'_> {
 }
 
 impl NodeClient {
-    /// Nobody is asked yet.
     pub(super) fn new() -> Self {
         let state = State {
             next_id: 1,
@@ -95,8 +98,13 @@ impl NodeClient {
         Self { state: Mutex::new(state), wake_writer: Notify::new(), redial: Notify::new() }
     }
 
-    /// Asks, and waits for the answer no longer than `limit`. A node that has been away for that long is not waited for at all.
-    pub(super) async fn call(&self, limit: Duration, make_request: impl FnOnce(u64) -> SyscallRequest) -> Option<SyscallResponse> {
+    /// Sends a request and waits for the response. Time already spent disconnected is deducted from
+    /// `limit`, so a long outage fails requests immediately.
+    pub(super) async fn call(
+        &self,
+        limit: Duration,
+        make_request: impl FnOnce(u64) -> SyscallRequest,
+    ) -> Option<SyscallResponse> {
         let (response_tx, response_rx) = oneshot::channel();
         let (guard, remaining) = {
             let mut state = self.state();
@@ -112,7 +120,7 @@ impl NodeClient {
         response.ok()?.ok()
     }
 
-    /// Counts such a call, and reports it as soon as the node is connected.
+    /// Counts a local denial, to be reported once the node is connected.
     pub(super) fn count_denial(&self, call: LocalDenial) {
         let denials = &mut self.state().denials;
         let has_room = denials.len() < MAX_DENIAL_KINDS || denials.contains_key(&call);
@@ -121,7 +129,7 @@ impl NodeClient {
         self.wake_writer.notify_one();
     }
 
-    /// Waits until [`Self::keep`] has sent all counted calls.
+    /// Waits until [`Self::run`] has reported all counted denials.
     pub(super) async fn flush(&self) {
         self.redial.notify_one();
         while self.unreported() > 0 {
@@ -134,20 +142,22 @@ impl NodeClient {
         self.state().denials.values().sum()
     }
 
-    /// Keeps the connection open, for ever.
+    /// Maintains the connection forever.
     pub(super) async fn run(&self, slots: SupervisorSlots) -> Infallible {
         let (mut backoff, mut unreachable_log) = (BACKOFF.0, LogThrottle::default());
         loop {
             match slots.open(HelloKind::Syscalls, "").await {
                 Ok((stream, _guard)) => self.serve_connection(stream).await,
-                Err(error) if backoff == BACKOFF.1 && unreachable_log.is_due(Instant::now().into_std()) => tracing::warn!(
-                    %error,
-                    "the syscall supervisor of the node does not answer: start it, or correct `link` and `host_port`"
-                ),
+                Err(error) if backoff == BACKOFF.1 && unreachable_log.is_due(Instant::now().into_std()) => {
+                    tracing::warn!(
+                        %error,
+                        "the node's syscall supervisor is unreachable: start it, or correct `link` and `host_port`"
+                    )
+                }
                 Err(_) => {}
             }
             if self.mark_disconnected() {
-                tracing::warn!("the syscall supervisor of the node is gone, dialling again");
+                tracing::warn!("lost connection to the node's syscall supervisor, reconnecting");
                 backoff = BACKOFF.0;
             }
             let _ = timeout(backoff, self.redial.notified()).await;
@@ -162,7 +172,7 @@ impl NodeClient {
             sleep(ESTABLISHED_THRESHOLD).await;
             self.state().disconnected_at = None;
             self.wake_writer.notify_one();
-            tracing::info!("the syscall supervisor of the node is there");
+            tracing::info!("connected to the node's syscall supervisor");
             std::future::pending::<()>().await
         };
         tokio::select! {
@@ -172,21 +182,23 @@ impl NodeClient {
         }
     }
 
-    /// Ends with the connection, also when something comes that is no answer.
+    /// Dispatches responses until the connection closes or a message fails to decode.
     async fn read_responses(&self, mut reader: ReadHalf<Stream>) {
         while let Ok(message) = read_message(&mut reader).await {
             let Ok(response) = SyscallResponse::decode(&message) else {
-                tracing::warn!("the node sent what is no answer");
+                tracing::warn!("received a malformed response from the node");
                 return;
             };
-            let (SyscallResponse::Plan { id, .. } | SyscallResponse::NoPlan { id, .. } | SyscallResponse::Verdict { id, .. }) = &response;
+            let (SyscallResponse::Plan { id, .. }
+            | SyscallResponse::NoPlan { id, .. }
+            | SyscallResponse::Verdict { id, .. }) = &response;
             let mut state = self.state();
             if state.disconnected_at.take().is_some() {
                 self.wake_writer.notify_one();
             }
             state.supports_loader |= response == LOADER_SUPPORTED;
             if let Some(pending) = state.pending.remove(id) {
-                // Who asked may have stopped waiting just now.
+                // The requester may have just timed out.
                 let _ = pending.response_tx.send(response);
             }
         }
@@ -199,7 +211,8 @@ impl NodeClient {
                     return;
                 }
             }
-            // Reports are not acknowledged, so they wait until the node is known to be behind this connection.
+            // Reports are not acknowledged, so hold them until the node is known to be behind this
+            // connection.
             let is_connected = self.state().disconnected_at.is_none();
             if is_connected && self.report_denials(&mut writer).await.is_err() {
                 return;
@@ -208,7 +221,8 @@ impl NodeClient {
         }
     }
 
-    /// Tells of the calls that were refused here. What is not written, however this ends, is told on the next connection.
+    /// Reports the local denials. Cancel safe: any that are not written are sent on the next
+    /// connection.
     async fn report_denials(&self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let denials = self.state().denials.clone();
         for (call, count) in denials {
@@ -220,13 +234,13 @@ impl NodeClient {
         Ok(())
     }
 
-    /// A connection has carried nothing yet, and nobody knows who is behind it.
+    /// Resets the per-connection state.
     fn reset_connection_state(&self) {
         let mut state = self.state();
         (state.first_unsent, state.supports_loader) = (0, false);
     }
 
-    /// Remembers since when nobody is there; whether somebody was.
+    /// Marks the node as disconnected and returns whether it was connected before.
     fn mark_disconnected(&self) -> bool {
         let mut state = self.state();
         let was_connected = state.disconnected_at.is_none();
@@ -253,7 +267,7 @@ impl NodeClient {
 }
 
 impl State {
-    /// The node has been told of so many calls; more may have come since.
+    /// Subtracts reported denials from a counter, which may have grown in the meantime.
     fn subtract_reported(&mut self, call: LocalDenial, reported: u64) {
         if let Some(count) = self.denials.get_mut(&call) {
             *count = count.saturating_sub(reported);
@@ -275,7 +289,14 @@ mod tests {
     fn omits_loader_for_older_nodes() {
         let make_request = |loader: &[u8]| {
             let target = Some(ExecTarget { loader: loader.to_vec(), ..ExecTarget::default() });
-            SyscallRequest::Call(PendingCall { id: 1, thread: 1, arch: ARCH, number: 59, registers: [0; 6], exec: target })
+            SyscallRequest::Call(PendingCall {
+                id: 1,
+                thread: 1,
+                arch: ARCH,
+                number: 59,
+                registers: [0; 6],
+                exec: target,
+            })
         };
         for (supports_loader, expected) in [(true, &b"/ld"[..]), (false, b"")] {
             let (node, (response_tx, _response_rx)) = (NodeClient::new(), oneshot::channel());
@@ -299,20 +320,20 @@ mod tests {
         let calls = [1, 2].map(|number| LocalDenial { arch: ARCH, number, timed_out: true });
         calls.into_iter().for_each(|call| node.count_denial(call));
         let length = SyscallRequest::Denied { arch: ARCH, number: 1, timed_out: true, count: 1 }.encode().len();
-        // Room for the first one alone; then the connection ends.
+        // The buffer holds only the first report. The connection then closes.
         let (mut writer, peer) = duplex(length);
         tokio::select! {
             biased;
-            result = node.report_denials(&mut writer) => assert!(result.is_err(), "there is no room"),
+            result = node.report_denials(&mut writer) => assert!(result.is_err(), "the buffer is full"),
             () = std::future::ready(()) => {}
         }
         drop(peer);
         node.count_denial(calls[1]);
         let (mut writer, mut reader) = duplex(1024);
-        node.report_denials(&mut writer).await.expect("told");
+        node.report_denials(&mut writer).await.unwrap();
         drop(writer);
         let mut written = Vec::new();
-        reader.read_to_end(&mut written).await.expect("read");
+        reader.read_to_end(&mut written).await.unwrap();
         assert_eq!(written, SyscallRequest::Denied { arch: ARCH, number: 2, timed_out: true, count: 2 }.encode());
         assert!(node.state().denials.is_empty());
     }

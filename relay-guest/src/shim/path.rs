@@ -13,31 +13,31 @@ use rustix::io::Errno;
 
 use super::permission::{is_exec_denied, status, status_field};
 
-/// Links in one path; the kernel's limit.
+/// Maximum number of symlinks in one lookup, matching the kernel's limit.
 const MAX_SYMLINKS: usize = 40;
-/// Longest path that has a name, in bytes.
+/// Maximum length of a reported path, in bytes.
 const MAX_PATH_LEN: usize = nova_proto::syscalls::MAX_TEXT_LEN;
-/// Where a path begins that is neither absolute nor given a folder.
+/// The `dirfd` value that selects the working directory.
 pub(super) const AT_FDCWD: i32 = nix::libc::AT_FDCWD;
 
-/// What a thread sees.
+/// The filesystem as seen by one thread.
 #[derive(Debug)]
 pub(super) struct ThreadFsView {
-    /// Its folder in our `/proc`.
+    /// The thread's directory in the forwarder's `/proc`.
     thread: OwnedFd,
     root: OwnedFd,
 }
 
-/// Where a link leads.
+/// The target of a symlink.
 enum LinkTarget {
-    /// The kernel itself opened it.
+    /// A magic link, already opened by the kernel.
     Opened(OwnedFd),
-    /// To a path.
+    /// An ordinary symlink.
     Path(Vec<u8>),
 }
 
 impl ThreadFsView {
-    /// That of a thread.
+    /// Opens the view of `thread`.
     pub(super) fn for_thread(thread: u32) -> Result<Self, Errno> {
         let thread =
             open(format!("/proc/{thread}"), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
@@ -45,7 +45,7 @@ impl ThreadFsView {
         Ok(Self { thread, root })
     }
 
-    /// What a descriptor of the thread leads to, or its folder for [`CURRENT`].
+    /// Opens one of the thread's descriptors, or its working directory for `AT_FDCWD`.
     pub(super) fn descriptor(&self, number: i32) -> Result<OwnedFd, Errno> {
         if number == AT_FDCWD {
             return open_at(&self.thread, "cwd", OFlags::empty());
@@ -53,7 +53,8 @@ impl ThreadFsView {
         open_at(&self.thread, format!("fd/{number}"), OFlags::empty()).map_err(|_| Errno::BADF)
     }
 
-    /// Opens a path that the thread names, only to look at it. `from` is where a relative one begins.
+    /// Resolves `path` as the thread would and opens it with `O_PATH`. Relative paths start at
+    /// `dirfd`.
     pub(super) fn open(&self, dirfd: i32, path: &[u8], follow_last: bool) -> Result<OwnedFd, Errno> {
         let mut dir = if path.starts_with(b"/") { self.open_root()? } else { self.descriptor(dirfd)? };
         let mut components = Vec::new();
@@ -85,24 +86,27 @@ impl ThreadFsView {
         Ok(dir)
     }
 
-    /// The path of an opened file in the thread's root; nothing if it has none there: it was deleted, or is only in memory.
+    /// Returns the path of `file` within the thread's root. The result is empty if it has none,
+    /// such as a deleted file or a memfd.
     pub(super) fn path_of(&self, file: &OwnedFd) -> Vec<u8> {
         let link_text = |file: &OwnedFd| readlinkat(CWD, proc_fd_path(file), Vec::<u8>::new()).map(CString::into_bytes);
         let (Ok(path), Ok(root)) = (link_text(file), link_text(&self.root)) else { return Vec::new() };
         let path = path.strip_prefix(root.strip_suffix(b"/").unwrap_or(&root)).unwrap_or_default();
-        // The kernel's text may lie, as with a file whose name really ends in " (deleted)".
+        // The link text can be misleading, for example if a file name really ends in " (deleted)",
+        // so verify it.
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let verified = openat2(&self.root, path, flags, Mode::empty(), resolve).and_then(|found| is_same_inode(&found, file));
+        let verified =
+            openat2(&self.root, path, flags, Mode::empty(), resolve).and_then(|found| is_same_inode(&found, file));
         if verified == Ok(true) && path.len() <= MAX_PATH_LEN { path.to_vec() } else { Vec::new() }
     }
 
-    /// Whether the thread may neither search nor execute it.
+    /// Returns whether the thread lacks search or execute permission on `file`.
     pub(super) fn is_exec_denied(&self, file: &OwnedFd) -> bool {
         is_exec_denied(&self.thread, file, &proc_fd_path(file))
     }
 
-    /// Opens a name in a folder that the thread may search.
+    /// Opens `name` in `dir`, provided that the thread may search the directory.
     fn lookup(&self, dir: &OwnedFd, name: &[u8]) -> Result<OwnedFd, Errno> {
         match open_at(dir, name, OFlags::NOFOLLOW) {
             Err(Errno::NOTDIR) => Err(Errno::NOTDIR),
@@ -115,7 +119,7 @@ impl ThreadFsView {
         open_at(&self.root, ".", OFlags::empty())
     }
 
-    /// Where the link `name` in the folder `at` leads; `link` is itself.
+    /// Resolves the symlink `name` in `dir`. `link` is the symlink itself, opened with `O_PATH`.
     fn resolve_link(&self, dir: &OwnedFd, name: &[u8], link: &OwnedFd) -> Result<LinkTarget, Errno> {
         if fstatfs(link)?.f_type == PROC_SUPER_MAGIC {
             if matches!(name, b"self" | b"thread-self") {
@@ -149,7 +153,7 @@ impl ThreadFsView {
     }
 }
 
-/// Where our own `/proc` shows an opened file.
+/// Returns the `/proc/self/fd` path of `file`.
 pub(super) fn proc_fd_path(file: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
@@ -158,7 +162,7 @@ fn open_at(dir: &OwnedFd, name: impl rustix::path::Arg, extra_flags: OFlags) -> 
     openat(dir, name, OFlags::PATH | OFlags::CLOEXEC | extra_flags, Mode::empty())
 }
 
-/// Adds the names of a path so that its first is taken next.
+/// Pushes the components of `path` in reverse, so that the first is popped next.
 fn push_components(components: &mut Vec<Vec<u8>>, path: &[u8]) {
     // As for the kernel, a trailing slash requires a directory.
     if path.ends_with(b"/") {
@@ -187,24 +191,24 @@ mod tests {
     use super::*;
 
     fn own_view() -> ThreadFsView {
-        ThreadFsView::for_thread(std::process::id()).expect("our own view")
+        ThreadFsView::for_thread(std::process::id()).unwrap()
     }
 
     fn read(file: &OwnedFd) -> String {
         let mut text = String::new();
-        fs::File::open(proc_fd_path(file)).expect("open").read_to_string(&mut text).expect("read");
+        fs::File::open(proc_fd_path(file)).unwrap().read_to_string(&mut text).unwrap();
         text
     }
 
     #[test]
     fn resolves_symlinks_and_dot_dot() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let real = dir.path().canonicalize().expect("a path");
-        fs::create_dir(real.join("a")).expect("a folder");
-        fs::write(real.join("a/file"), "text").expect("written");
-        symlink("../a/file", real.join("a/relative")).expect("a link");
-        symlink(real.join("a/relative"), real.join("absolute")).expect("a link");
-        symlink("loop", real.join("loop")).expect("a link");
+        let dir = tempfile::tempdir().unwrap();
+        let real = dir.path().canonicalize().unwrap();
+        fs::create_dir(real.join("a")).unwrap();
+        fs::write(real.join("a/file"), "text").unwrap();
+        symlink("../a/file", real.join("a/relative")).unwrap();
+        symlink(real.join("a/relative"), real.join("absolute")).unwrap();
+        symlink("loop", real.join("loop")).unwrap();
         let view = own_view();
         let open = |name: &str| view.open(AT_FDCWD, real.join(name).as_os_str().as_encoded_bytes(), true);
         for name in ["a/file", "a/../a/./file", "absolute", "/../../..//proc/self/root/proc/self/cwd/../.."] {
@@ -215,20 +219,17 @@ mod tests {
             assert_eq!(read(&file), "text", "{name}");
             assert_eq!(view.path_of(&file), real.join("a/file").as_os_str().as_encoded_bytes(), "{name}");
         }
-        assert_eq!(open("loop").expect_err("a loop"), Errno::LOOP);
-        assert_eq!(open("none").expect_err("nothing"), Errno::NOENT);
-        assert_eq!(open("a/file/x").expect_err("no folder"), Errno::NOTDIR);
+        assert_eq!(open("loop").unwrap_err(), Errno::LOOP);
+        assert_eq!(open("none").unwrap_err(), Errno::NOENT);
+        assert_eq!(open("a/file/x").expect_err("not a directory"), Errno::NOTDIR);
         let absolute = real.join("absolute");
-        assert_eq!(
-            view.open(AT_FDCWD, absolute.as_os_str().as_encoded_bytes(), false).expect_err("a link"),
-            Errno::LOOP
-        );
+        assert_eq!(view.open(AT_FDCWD, absolute.as_os_str().as_encoded_bytes(), false).unwrap_err(), Errno::LOOP);
     }
 
     #[test]
     fn agrees_with_kernel_in_second_thread() {
         let compare = || {
-            let view = ThreadFsView::for_thread(rustix::thread::gettid().as_raw_pid().cast_unsigned()).expect("the thread's view");
+            let view = ThreadFsView::for_thread(rustix::thread::gettid().as_raw_pid().cast_unsigned()).unwrap();
             for path in [
                 "/proc/self",
                 "/proc/self/..",
@@ -254,27 +255,27 @@ mod tests {
                 }
             }
         };
-        std::thread::spawn(compare).join().expect("no difference");
+        std::thread::spawn(compare).join().unwrap();
     }
 
     #[test]
     fn follows_magic_links_to_unnamed_files() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x (deleted)");
-        fs::write(&path, "deleted").expect("written");
-        let file = fs::File::open(&path).expect("open");
+        fs::write(&path, "deleted").unwrap();
+        let file = fs::File::open(&path).unwrap();
         let link = format!("/proc/self/fd/{}", file.as_raw_fd());
         let view = own_view();
-        let found = view.open(AT_FDCWD, link.as_bytes(), true).expect("there");
-        assert!(view.path_of(&found).ends_with(b"/x (deleted)"), "its real name");
-        fs::remove_file(&path).expect("removed");
+        let found = view.open(AT_FDCWD, link.as_bytes(), true).unwrap();
+        assert!(view.path_of(&found).ends_with(b"/x (deleted)"), "the suffix is part of the real name");
+        fs::remove_file(&path).unwrap();
         assert_eq!((read(&found).as_str(), view.path_of(&found)), ("deleted", Vec::new()));
 
-        let memory = rustix::fs::memfd_create("x", rustix::fs::MemfdFlags::CLOEXEC).expect("a file in memory");
-        fs::File::from(memory.try_clone().expect("another")).write_all(b"in memory").expect("written");
-        let found = view.descriptor(memory.as_raw_fd()).expect("there");
+        let memory = rustix::fs::memfd_create("x", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+        fs::File::from(memory.try_clone().unwrap()).write_all(b"in memory").unwrap();
+        let found = view.descriptor(memory.as_raw_fd()).unwrap();
         assert_eq!((read(&found).as_str(), view.path_of(&found)), ("in memory", Vec::new()));
-        let exe = view.open(AT_FDCWD, b"/proc/self/exe", true).expect("there");
-        assert!(is_same_inode(&exe, &open("/proc/self/exe", OFlags::PATH, Mode::empty()).expect("open")).expect("compared"));
+        let exe = view.open(AT_FDCWD, b"/proc/self/exe", true).unwrap();
+        assert!(is_same_inode(&exe, &open("/proc/self/exe", OFlags::PATH, Mode::empty()).unwrap()).unwrap());
     }
 }

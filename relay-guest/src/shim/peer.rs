@@ -1,15 +1,17 @@
-//! What an app may do to files, by the process that asks for it to start. What that one starts may do no more: `exec` sets `no_new_privs`.
+//! Determines an app's file privileges from the process that requests its start. The app cannot
+//! gain more, because `nova-shim exec` sets `no_new_privs`.
 
 use tokio::net::UnixStream;
 
-/// Whether it can write files of root, now or as soon as it changes its user back. So it is said of whoever cannot be looked at, too.
+/// Returns whether the peer can write root-owned files, now or after restoring a saved UID. A peer
+/// that cannot be inspected is assumed to be privileged.
 pub(super) fn is_privileged(app: &UnixStream) -> bool {
     let pid = app.peer_cred().ok().and_then(|peer| peer.pid());
     let status = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/status")).ok());
     status.is_none_or(|status| !is_unprivileged(&status))
 }
 
-/// None of its users is root, and it has no capability.
+/// Returns whether `status` shows no root UID and no permitted capabilities.
 fn is_unprivileged(status: &str) -> bool {
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
     let is_non_root = |uids: &str| uids.split_whitespace().all(|uid| uid != "0");
@@ -32,6 +34,6 @@ mod tests {
             let status = format!("Name:\tapp\nUid:\t{uids}\nGid:\t0\t0\t0\t0\nCapPrm:\t{capabilities}\nSeccomp:\t0\n");
             assert_eq!(is_unprivileged(&status), expected, "{status}");
         }
-        assert!(!is_unprivileged(""), "nothing is known of it");
+        assert!(!is_unprivileged(""), "an unknown status counts as privileged");
     }
 }

@@ -1,7 +1,11 @@
-//! What is closed to a thread of the app. The forwarder may look into every folder, but a start must fail as it does without us: a search
-//! along PATH goes on after EACCES, and the app must not learn what a closed folder holds.
+//! Emulates the kernel's search and execute permission checks for a thread of the app.
 //!
-//! This allows nothing, since the kernel checks again. So whatever is not sure counts as open.
+//! The forwarder can read every directory, but an exec must fail as it would without supervision: a
+//! `PATH` search continues after `EACCES`, and the app must not learn the contents of a directory
+//! it cannot search.
+//!
+//! These checks grant nothing, since the kernel repeats them, so uncertain cases count as
+//! permitted.
 
 use std::fs::File;
 use std::io::Read;
@@ -11,13 +15,14 @@ use std::str::SplitWhitespace;
 use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, getxattr, openat};
 use rustix::thread::CapabilitySet;
 
-/// The right to search a folder or to execute a file, for owner, group and others.
+/// The execute bits for owner, group and others.
 const ALL_EXECUTE: u32 = 0o111;
 
-/// Whether the thread with this folder in `/proc` may neither search nor execute `file`, which the path `link` leads to.
+/// Returns whether the thread lacks search or execute permission on `file`. `thread` is its procfs
+/// directory and `link` is a path to `file`.
 pub(super) fn is_exec_denied(thread: &OwnedFd, file: &OwnedFd, link: &str) -> bool {
     let Some(stat) = fstat(file).ok().filter(|stat| stat.st_mode & ALL_EXECUTE != ALL_EXECUTE) else { return false };
-    // Both let in more than the mode says.
+    // ACLs and procfs can grant more access than the mode shows.
     let has_acl = getxattr(link, "system.posix_acl_access", &mut [0_u8; 0]).is_ok();
     let is_procfs = fstatfs(file).is_ok_and(|system| system.f_type == PROC_SUPER_MAGIC);
     !has_acl && !is_procfs && status(thread).and_then(|status| mode_allows(&status, &stat)) == Some(false)
@@ -28,7 +33,7 @@ pub(super) fn status(thread: &OwnedFd) -> Option<String> {
     let file = openat(thread, "status", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let mut bytes = Vec::new();
     File::from(file).read_to_end(&mut bytes).ok()?;
-    // It holds the thread's name, which may be any bytes.
+    // The file includes the thread's name, which need not be UTF-8.
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -43,7 +48,7 @@ fn mode_allows(status: &str, file: &Stat) -> Option<bool> {
     if capabilities.intersects(CapabilitySet::DAC_OVERRIDE | CapabilitySet::DAC_READ_SEARCH) {
         return Some(true);
     }
-    // The last of the four ids is the one for files.
+    // The last of the four IDs is the filesystem ID.
     let (user, group) = (field("Uid:")?.last()?, field("Gid:")?.last()?);
     let bit = if user.parse() == Ok(file.st_uid) {
         Mode::XUSR
@@ -64,7 +69,7 @@ mod tests {
         let status = |capabilities| {
             format!("Uid:\t1\t1\t1\t10\nGid:\t2\t2\t2\t20\nGroups:\t30 31 \nCapEff:\t{capabilities:016x}\n")
         };
-        let mut file = rustix::fs::stat("/").expect("there");
+        let mut file = rustix::fs::stat("/").unwrap();
         for (owner, group, bit) in [(10, 20, 0o100), (0, 20, 0o010), (0, 31, 0o010), (1, 2, 0o001)] {
             (file.st_uid, file.st_gid, file.st_mode) = (owner, group, bit);
             assert_eq!(mode_allows(&status(0), &file), Some(true), "{owner}:{group}");

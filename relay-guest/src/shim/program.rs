@@ -1,4 +1,5 @@
-//! What `execve` and `execveat` would start: the named file, then the interpreter of its `#!` line, and so on, as the kernel finds them.
+//! Finds the files that `execve` or `execveat` would run: the named file and its chain of `#!`
+//! interpreters, resolved as the kernel does.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,23 +16,24 @@ use super::memory::ThreadMemory;
 use super::path::{AT_FDCWD, ThreadFsView, proc_fd_path};
 use super::sys::notify::Notification;
 
-/// What the kernel reads of a file to see how to start it.
+/// Number of bytes that the kernel reads to identify a file's format.
 const BINPRM_BUF_SIZE: usize = 256;
-/// Any right to execute.
+/// The execute bits for owner, group and others.
 const EXECUTABLE: u32 = 0o111;
 
-/// What a call names, before its files are read.
+/// The resolved target of an exec, before its files are hashed.
 #[derive(Debug)]
 pub(super) struct ResolvedExec {
-    /// The program and its interpreters: path in the app's root, and the file if it can be read.
+    /// The program and its interpreters. Each has its path in the app's root, and an open file if
+    /// it is readable.
     pub(super) files: Vec<(Vec<u8>, Option<File>)>,
-    /// As many as are told.
+    /// The argument vector, truncated to the protocol's limits.
     pub(super) arguments: Vec<Vec<u8>>,
-    /// Path in the app's root of what loads the last file; empty: nothing does.
+    /// Path of the last file's dynamic loader in the app's root, or empty if it has none.
     pub(super) loader: Vec<u8>,
 }
 
-/// The registers that matter.
+/// The relevant arguments of `execve` or `execveat`.
 struct ExecArgs {
     dir: i32,
     path: u64,
@@ -39,7 +41,7 @@ struct ExecArgs {
     flags: i32,
 }
 
-/// Whether a call starts a program.
+/// Returns whether `call` is `execve` or `execveat`.
 pub(super) fn is_exec(call: &Notification) -> bool {
     exec_args(call).is_some()
 }
@@ -55,15 +57,12 @@ fn exec_args(call: &Notification) -> Option<ExecArgs> {
     }
 }
 
-/// The kernel reads no more of a register that holds an `int`.
+/// Truncates a register to an `int`, as the kernel does.
 fn low_half(register: u64) -> i32 {
     (register as u32).cast_signed()
 }
 
-/// Looks for what a call would start. It blocks, but not for long.
-///
-/// # Errors
-/// What the kernel would say: there is no such file, or it cannot be executed.
+/// Resolves the target of an exec, or returns the errno that the kernel would. Blocks briefly.
 pub(super) fn resolve(call: &Notification) -> Result<ResolvedExec, Errno> {
     let args = exec_args(call).ok_or(Errno::NOSYS)?;
     let mut memory = ThreadMemory::open(call.thread).map_err(|_| Errno::PERM)?;
@@ -88,7 +87,7 @@ pub(super) fn resolve(call: &Notification) -> Result<ResolvedExec, Errno> {
             Some(path) => next = view.open(AT_FDCWD, &path, true)?,
             None => {
                 let loader_path = files.last().and_then(|(_, file)| elf::loader(file.as_ref()?));
-                // Where it is missing, the kernel says so.
+                // If the loader is missing, the kernel reports the error.
                 let loader = loader_path.and_then(|path| view.open(AT_FDCWD, &path, true).ok());
                 let loader = loader.map(|loader| view.path_of(&loader)).unwrap_or_default();
                 return Ok(ResolvedExec { files, arguments, loader });
@@ -114,18 +113,18 @@ fn read_arguments(memory: &mut ThreadMemory, list: u64) -> io::Result<Vec<Vec<u8
     Ok(arguments)
 }
 
-/// The file for reading; none if it cannot be read. What the kernel does not execute is not even opened: devices, pipes and files of
-/// /proc do things when they are read.
+/// Opens an executable for reading, returning `None` if it is unreadable. Anything the kernel would
+/// not execute is never opened, since reading devices, pipes and procfs files has side effects.
 fn open_program(found: &OwnedFd) -> Result<Option<File>, Errno> {
     let mode = fstat(found)?.st_mode;
     if FileType::from_raw_mode(mode) != FileType::RegularFile || mode & EXECUTABLE == 0 {
         return Err(Errno::ACCESS);
     }
-    // Without blocking: the app may hold a lease on its file.
+    // `O_NONBLOCK`, because the app may hold a lease on the file.
     Ok(OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(proc_fd_path(found)).ok())
 }
 
-/// The interpreter that a file's `#!` line names.
+/// Returns the interpreter named on the file's `#!` line.
 fn read_interpreter(file: &File) -> io::Result<Option<Vec<u8>>> {
     let length = usize::try_from(file.metadata()?.size()).map_or(BINPRM_BUF_SIZE, |size| size.min(BINPRM_BUF_SIZE));
     let mut bytes = [0; BINPRM_BUF_SIZE];
@@ -133,7 +132,8 @@ fn read_interpreter(file: &File) -> io::Result<Option<Vec<u8>>> {
     Ok(parse_shebang(&bytes[..read]))
 }
 
-/// As the kernel reads the line: blanks round the name do not count, and what is cut off by the end of its buffer is none.
+/// Parses a `#!` line like the kernel: blanks around the name are skipped, and a name truncated by
+/// the end of the buffer is rejected.
 fn parse_shebang(first_bytes: &[u8]) -> Option<Vec<u8>> {
     let rest = first_bytes.strip_prefix(b"#!")?;
     let is_truncated = first_bytes.len() == BINPRM_BUF_SIZE && !rest.contains(&b'\n');
@@ -155,11 +155,11 @@ mod tests {
     use super::*;
 
     fn execve(path: &[u8], arguments: &[&[u8]]) -> Result<ResolvedExec, Errno> {
-        let path = CString::new(path).expect("no zero");
-        let arguments: Vec<CString> = arguments.iter().map(|text| CString::new(*text).expect("no zero")).collect();
+        let path = CString::new(path).unwrap();
+        let arguments: Vec<CString> = arguments.iter().map(|text| CString::new(*text).unwrap()).collect();
         let list: Vec<u64> = arguments.iter().map(|text| text.as_ptr() as u64).chain([0]).collect();
         let registers = [path.as_ptr() as u64, list.as_ptr() as u64, 0, 0, 0, 0];
-        let number = u32::try_from(libc::SYS_execve).expect("a number");
+        let number = u32::try_from(libc::SYS_execve).unwrap();
         resolve(&Notification { id: 1, thread: std::process::id(), arch: 0, number, registers })
     }
 
@@ -176,62 +176,61 @@ mod tests {
             ("\x7fELF", None),
             ("", None),
         ] {
-            let found = parse_shebang(text.as_bytes()).map(|name| String::from_utf8(name).expect("text"));
+            let found = parse_shebang(text.as_bytes()).map(|name| String::from_utf8(name).unwrap());
             assert_eq!(found.as_deref(), expected, "{text:?}");
         }
         let long = format!("#!/{}", "x".repeat(300));
-        assert_eq!(parse_shebang(&long.as_bytes()[..BINPRM_BUF_SIZE]), None, "cut off");
+        assert_eq!(parse_shebang(&long.as_bytes()[..BINPRM_BUF_SIZE]), None, "truncated name");
     }
 
     #[test]
     fn resolves_interpreter_chain() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).into_os_string().into_encoded_bytes();
         let write = |name: &str, text: String| {
             let created = OpenOptions::new().write(true).create_new(true).mode(0o755).open(dir.path().join(name));
-            created.and_then(|file| file.write_all_at(text.as_bytes(), 0)).expect("written");
+            created.and_then(|file| file.write_all_at(text.as_bytes(), 0)).unwrap();
         };
         write("inner", "#!/bin/sh\n".into());
         write("outer", format!("#!{}/inner x\n", dir.path().display()));
         write("loop", format!("#!{}/loop\n", dir.path().display()));
-        let found = execve(&path("outer"), &[b"outer", b"\xff"]).expect("found");
+        let found = execve(&path("outer"), &[b"outer", b"\xff"]).unwrap();
         let names: Vec<&[u8]> = found.files.iter().map(|(name, _)| name.as_slice()).collect();
-        let shell =
-            std::path::Path::new("/bin/sh").canonicalize().expect("a shell").into_os_string().into_encoded_bytes();
+        let shell = std::path::Path::new("/bin/sh").canonicalize().unwrap().into_os_string().into_encoded_bytes();
         assert_eq!(names, [path("outer"), path("inner"), shell]);
         assert_eq!(found.arguments, [&b"outer"[..], b"\xff"]);
-        assert_eq!(execve(&path("loop"), &[]).expect_err("a loop"), Errno::LOOP);
+        assert_eq!(execve(&path("loop"), &[]).unwrap_err(), Errno::LOOP);
     }
 
     #[test]
     fn honors_execveat_dirfd_and_nofollow() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let real = dir.path().canonicalize().expect("a path");
-        std::fs::copy("/bin/true", real.join("run")).expect("copied");
-        std::os::unix::fs::symlink("run", real.join("link")).expect("a link");
-        let dir = File::open(&real).expect("open");
-        let number = u32::try_from(libc::SYS_execveat).expect("a number");
+        let dir = tempfile::tempdir().unwrap();
+        let real = dir.path().canonicalize().unwrap();
+        std::fs::copy("/bin/true", real.join("run")).unwrap();
+        std::os::unix::fs::symlink("run", real.join("link")).unwrap();
+        let dir = File::open(&real).unwrap();
+        let number = u32::try_from(libc::SYS_execveat).unwrap();
         let execveat = |name: &CStr, flags: i32| {
-            // The kernel does not look at the upper half.
+            // The kernel ignores the upper 32 bits.
             let dir = u64::from(dir.as_raw_fd().cast_unsigned()) | 1 << 40;
             let registers = [dir, name.as_ptr() as u64, 0, 0, u64::from(flags.cast_unsigned()), 0];
             resolve(&Notification { id: 1, thread: std::process::id(), arch: 0, number, registers })
         };
         let run = real.join("run").into_os_string().into_encoded_bytes();
         for name in [c"run", c"link"] {
-            assert_eq!(execveat(name, 0).expect("found").files[0].0, run, "{name:?}");
+            assert_eq!(execveat(name, 0).unwrap().files[0].0, run, "{name:?}");
         }
-        assert_eq!(execveat(c"link", libc::AT_SYMLINK_NOFOLLOW).expect_err("a link"), Errno::LOOP);
+        assert_eq!(execveat(c"link", libc::AT_SYMLINK_NOFOLLOW).unwrap_err(), Errno::LOOP);
     }
 
     #[test]
     fn marks_truncated_and_omitted_arguments() {
         let long = vec![b'x'; 2 * MAX_ARGUMENT_BYTES];
-        let found = execve(b"/bin/sh", &[&long, b"-c", b"id"]).expect("found").arguments;
+        let found = execve(b"/bin/sh", &[&long, b"-c", b"id"]).unwrap().arguments;
         assert!(found[0].starts_with(b"xxx") && found[0].ends_with(TRUNCATED));
         assert_eq!(found[1..], [b"-c", b"id"]);
         assert_eq!(found.concat().len(), MAX_ARGUMENT_BYTES);
-        let found = execve(b"/bin/sh", &[&b"x"[..]; MAX_ARGUMENTS + 1]).expect("found").arguments;
+        let found = execve(b"/bin/sh", &[&b"x"[..]; MAX_ARGUMENTS + 1]).unwrap().arguments;
         assert_eq!((found.len(), found[MAX_ARGUMENTS - 1].as_slice()), (MAX_ARGUMENTS, TRUNCATED));
     }
 
@@ -246,7 +245,7 @@ mod tests {
             ("", Errno::NOENT),
             (long.as_str(), Errno::NAMETOOLONG),
         ] {
-            assert_eq!(execve(path.as_bytes(), &[]).expect_err("refused"), error, "{path}");
+            assert_eq!(execve(path.as_bytes(), &[]).unwrap_err(), error, "{path}");
         }
     }
 }

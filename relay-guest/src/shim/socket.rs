@@ -1,5 +1,8 @@
-//! The socket between `exec` and `forward`: in the abstract namespace, so that containers of the guest reach it without a mount.
-//! Both speak the messages of [`nova_proto::syscalls`]; the listener's descriptor rides on one byte, and one byte confirms it.
+//! The socket between `nova-shim exec` and `nova-shim forward`. It is in the abstract namespace, so
+//! that the guest's containers can reach it without a mount.
+//!
+//! It carries [`nova_proto::syscalls`] messages. The seccomp listener is then passed with
+//! `SCM_RIGHTS` on a single byte, and acknowledged with another.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -8,20 +11,17 @@ use std::os::unix::net::SocketAddr;
 use nova_proto::syscalls::{HEADER_LEN, parse_header};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Its name, unless told otherwise.
+/// Default socket name.
 pub const DEFAULT_SOCKET: &str = "@nova-shim";
-/// The byte that confirms.
+/// The byte that carries and acknowledges the seccomp listener.
 pub(super) const ACK: u8 = 1;
 
-/// The address of a name, which may begin with `@`, as tools write abstract sockets.
-///
-/// # Errors
-/// When it is too long.
+/// Returns the abstract socket address for `name`, ignoring the conventional leading `@`.
 pub fn abstract_address(name: &str) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(name.strip_prefix('@').unwrap_or(name))
 }
 
-/// The next message, without its length in front. The caller sets a deadline.
+/// Reads one length-prefixed message and returns its body. The caller must apply a timeout.
 pub(super) async fn read_message(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut head = [0; HEADER_LEN];
     reader.read_exact(&mut head).await?;

@@ -1,7 +1,8 @@
-//! A real nova-relay over the Unix link, with the test as its host and as its app. Everything blocks with a time-out.
+//! Runs a real `nova-relay` over the Unix host link, with the test acting as both host and app. All
+//! I/O is blocking, with a timeout.
 
 #[path = "../../../tests/testkit/src/free_port.rs"]
-#[allow(unreachable_pub, reason = "the harness hands it on")]
+#[allow(unreachable_pub, reason = "the harness re-exports this module")]
 mod free_port;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind, parse_header};
 use nova_proto::ids::BootToken;
-use nova_relay::config::{Dependency, IngressTarget, HostLink};
+use nova_relay::config::{Dependency, HostLink, IngressTarget};
 use nova_relay::handover::RelayFds;
 use nova_relay::relay::config::RelayConfig;
 use tempfile::TempDir;
@@ -22,33 +23,33 @@ use tempfile::TempDir;
 pub(crate) use free_port::free_port;
 
 pub(crate) const TOKEN: [u8; 16] = [0xa5; 16];
-/// Nothing in these tests takes longer, except on a machine that is stuck: the relay itself waits up to 20 s for an app.
+/// Upper bound for any step. The relay itself waits up to 20 s for an app.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const FIN: &[u8] = &[1, 0, 0];
 pub(crate) const RST: &[u8] = &[2, 0, 0];
 
 pub(crate) fn data_record(bytes: &[u8]) -> Vec<u8> {
-    let len = u16::try_from(bytes.len()).expect("short").to_be_bytes();
+    let len = u16::try_from(bytes.len()).unwrap().to_be_bytes();
     [&[0, len[0], len[1]], bytes].concat()
 }
 
-/// The host's end of one instance.
+/// The host side of one supervisor instance.
 pub(crate) struct Host {
     listener: UnixListener,
     presences: Vec<UnixStream>,
 }
 
 impl Host {
-    /// The host's end of a guest that somebody else starts.
+    /// Listens on `path`, for a guest that is started separately.
     pub(crate) fn bind(path: &Path) -> Self {
-        Self { listener: UnixListener::bind(path).expect("bind"), presences: Vec::new() }
+        Self { listener: UnixListener::bind(path).unwrap(), presences: Vec::new() }
     }
 
-    /// The next connection that is not a presence, after its hello.
+    /// Accepts the next connection other than a presence connection and reads its hello.
     pub(crate) fn accept(&mut self) -> (Hello, UnixStream) {
         loop {
-            let (mut stream, _) = self.listener.accept().expect("accept");
-            stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+            let (mut stream, _) = self.listener.accept().unwrap();
+            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
             let hello = read_hello(&mut stream);
             if hello.kind != HelloKind::Presence {
                 return (hello, stream);
@@ -57,12 +58,12 @@ impl Host {
         }
     }
 
-    /// The next connection, whatever it is, as bytes.
+    /// Accepts the next connection of any kind and reads `len` raw bytes.
     pub(crate) fn accept_bytes(&mut self, len: usize) -> (Vec<u8>, UnixStream) {
-        let (mut stream, _) = self.listener.accept().expect("accept");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+        let (mut stream, _) = self.listener.accept().unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut bytes = vec![0; len];
-        stream.read_exact(&mut bytes).expect("hello");
+        stream.read_exact(&mut bytes).unwrap();
         (bytes, stream)
     }
 
@@ -73,31 +74,31 @@ impl Host {
 
 fn read_hello(stream: &mut UnixStream) -> Hello {
     let mut head = [0; HEADER_LEN];
-    stream.read_exact(&mut head).expect("head");
-    let head = parse_header(&head).expect("valid head");
+    stream.read_exact(&mut head).unwrap();
+    let head = parse_header(&head).unwrap();
     let mut target = vec![0; head.target_len];
-    stream.read_exact(&mut target).expect("target");
-    head.with_target(&target).expect("valid target")
+    stream.read_exact(&mut target).unwrap();
+    head.with_target(&target).unwrap()
 }
 
 pub(crate) struct Guest {
     pub(crate) config: RelayConfig,
-    /// What nova-init would have made.
+    /// File descriptors that `nova-init` would normally pass to the relay.
     pub(crate) fds: RelayFds,
-    /// The app's listener, declared as ingress.
+    /// The app's listener, configured as an ingress target.
     pub(crate) app: TcpListener,
-    /// Whether the relay has no more rights than in a guest, also where the test is root.
+    /// Whether to drop the relay's privileges as in a real guest, even if the test runs as root.
     pub(crate) is_confined: bool,
     dir: TempDir,
     relay: Option<Child>,
 }
 
 impl Guest {
-    /// Nothing runs yet. `change` may alter the configuration.
+    /// Creates a guest without starting the relay. `configure` may modify the configuration.
     pub(crate) fn new(framed: bool, configure: impl FnOnce(&mut RelayConfig)) -> Self {
-        let dir = tempfile::tempdir().expect("dir");
-        let app = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind");
-        let app_port = app.local_addr().expect("address").port();
+        let dir = tempfile::tempdir().unwrap();
+        let app = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let app_port = app.local_addr().unwrap().port();
         let mut config = RelayConfig {
             boot_token: BootToken(TOKEN),
             link: HostLink::Unix { dir: dir.path().to_owned() },
@@ -126,37 +127,32 @@ impl Guest {
         Host::bind(&self.path(&format!("host_{port}")))
     }
 
-    /// Starts the relay and waits until it says that it is ready.
+    /// Starts the relay and waits for its readiness message.
     pub(crate) fn start(&mut self) {
         let mut relay = self.spawn(Stdio::inherit());
         let mut line = String::new();
-        BufReader::new(relay.stdout.take().expect("pipe")).read_line(&mut line).expect("ready");
+        BufReader::new(relay.stdout.take().unwrap()).read_line(&mut line).unwrap();
         self.relay = Some(relay);
         assert_eq!(line, "ready\n");
     }
 
-    /// Runs a relay that does not start to its end.
+    /// Runs a relay that is expected to fail at startup and returns its output.
     pub(crate) fn run_to_failure(&self) -> Output {
-        self.spawn(Stdio::piped()).wait_with_output().expect("output")
+        self.spawn(Stdio::piped()).wait_with_output().unwrap()
     }
 
     fn spawn(&self, stderr: Stdio) -> Child {
-        let (parent_end, child_end) = UnixStream::pair().expect("a pair");
+        let (parent_end, child_end) = UnixStream::pair().unwrap();
         let program = env!("CARGO_BIN_EXE_nova-relay");
         let mut command = Command::new(if self.is_confined { env!("CARGO_BIN_EXE_nova-init") } else { program });
         if self.is_confined {
             command.args(["exec", "--", program]);
         }
-        let relay = command
-            .stdin(OwnedFd::from(child_end))
-            .stdout(Stdio::piped())
-            .stderr(stderr)
-            .spawn()
-            .expect("the relay must start");
-        // It holds the relay's end too.
+        let relay = command.stdin(OwnedFd::from(child_end)).stdout(Stdio::piped()).stderr(stderr).spawn().unwrap();
+        // `command` holds a copy of the relay's end of the socket.
         drop(command);
-        let config_json = serde_json::to_vec(&self.config).expect("json");
-        self.fds.send(parent_end, &config_json).expect("configuration");
+        let config_json = serde_json::to_vec(&self.config).unwrap();
+        self.fds.send(parent_end, &config_json).unwrap();
         relay
     }
 
@@ -176,42 +172,42 @@ impl Guest {
     }
 
     pub(crate) fn dial_app_side(&self, ip: Ipv4Addr, port: u16) -> TcpStream {
-        let stream = TcpStream::connect((ip, port)).expect("the relay listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+        let stream = TcpStream::connect((ip, port)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream
     }
 
-    /// The host dials the guest.
+    /// Connects from the host to the guest.
     pub(crate) fn dial(&self) -> UnixStream {
-        let stream = UnixStream::connect(self.path("guest_15080")).expect("the relay listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+        let stream = UnixStream::connect(self.path("guest_15080")).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream
     }
 
-    /// The host dials a target and gets a status.
+    /// Connects from the host to `target` and returns the hello status byte along with the stream.
     pub(crate) fn dial_target(&self, kind: HelloKind, target: &str, token: [u8; 16]) -> (u8, UnixStream) {
         let mut stream = self.dial();
         let hello = Hello { kind, framed: self.config.framed, token, target: target.into() };
-        stream.write_all(&hello.encode().expect("valid")).expect("hello");
+        stream.write_all(&hello.encode().unwrap()).unwrap();
         let mut status = [0];
-        stream.read_exact(&mut status).expect("status");
+        stream.read_exact(&mut status).unwrap();
         (status[0], stream)
     }
 
     pub(crate) fn app_port(&self) -> u16 {
-        self.app.local_addr().expect("address").port()
+        self.app.local_addr().unwrap().port()
     }
 
-    /// A whole connection host to app: both ends.
+    /// Opens an ingress connection and returns its host and app ends.
     pub(crate) fn ingress(&self) -> (UnixStream, TcpStream) {
         let (status, host) = self.dial_target(HelloKind::Tcp, &self.app_port().to_string(), TOKEN);
         assert_eq!(status, 0);
-        let (app, _) = self.app.accept().expect("accept");
-        app.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+        let (app, _) = self.app.accept().unwrap();
+        app.set_read_timeout(Some(TIMEOUT)).unwrap();
         (host, app)
     }
 
-    /// A whole connection app to host: both ends.
+    /// Opens an egress connection and returns its app and host ends.
     pub(crate) fn egress(&self, host: &mut Host) -> (TcpStream, UnixStream) {
         let app = self.dial_proxy();
         (app, host.accept().1)
@@ -229,29 +225,29 @@ impl Drop for Guest {
 
 pub(crate) fn read_to_end(mut stream: impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).expect("an end");
+    stream.read_to_end(&mut bytes).unwrap();
     bytes
 }
 
 pub(crate) fn read_exact(mut stream: impl Read, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    stream.read_exact(&mut bytes).expect("bytes");
+    stream.read_exact(&mut bytes).unwrap();
     bytes
 }
 
 /// Returns the full name of the running test, for `--exact`. libtest names the test's thread after it.
 pub(crate) fn test_name() -> String {
-    std::thread::current().name().expect("called on the test's thread").to_owned()
+    std::thread::current().name().unwrap().to_owned()
 }
 
-/// Polls until `probe` gives a value.
+/// Polls until `probe` returns a value. Panics after [`TIMEOUT`].
 pub(crate) fn eventually<T>(description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(Instant::now() < deadline, "not in time: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,4 +1,5 @@
-//! An app that makes the calls that a test tells it to, and says how each ended. It is the test binary itself, started once more.
+//! A scriptable app that makes syscalls on command and prints the resulting errno. It is the test
+//! binary, re-executed.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -15,12 +16,12 @@ use nix::unistd::{Pid, chdir, execv, getsid};
 use super::sys;
 use super::world::test_binary;
 
-/// Set in the copy of the test binary that is the app.
+/// Environment variable that is set when the test binary runs as the app.
 const APP_ENV: &str = "NOVA_TEST_APP";
-/// Before each answer, to tell it from what the test runner prints.
+/// Prefix that distinguishes the app's results from libtest output.
 const RESULT_PREFIX: &str = "errno ";
 
-/// One that runs.
+/// A handle to a running app.
 pub(crate) struct App {
     child: Child,
     stdin: ChildStdin,
@@ -28,25 +29,24 @@ pub(crate) struct App {
 }
 
 impl App {
-    /// Spawns `command`, whose last word must be the test binary.
+    /// Spawns `command`, whose last argument must be the test binary.
     pub(crate) fn start(mut command: Command) -> Self {
-        command.args(["--exact", "shim::app::plays_the_app", "--include-ignored", "--nocapture"]);
-        let mut child =
-            command.env(APP_ENV, "1").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("nova-shim starts");
-        let stdin = child.stdin.take().expect("a pipe");
-        let stdout = BufReader::new(child.stdout.take().expect("a pipe"));
+        command.args(["--exact", "shim::app::app_runs_commands", "--include-ignored", "--nocapture"]);
+        let mut child = command.env(APP_ENV, "1").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let stdin = child.stdin.take().unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap());
         Self { child, stdin, stdout }
     }
 
-    /// Makes it do something; the error that it got, 0 if none.
+    /// Sends `command` to the app and returns the resulting errno, or 0 on success.
     pub(crate) fn run(&mut self, command: &str) -> i32 {
-        writeln!(self.stdin, "{command}").expect("the app lives");
+        writeln!(self.stdin, "{command}").unwrap();
         loop {
             let mut line = String::new();
-            assert_ne!(self.stdout.read_line(&mut line).expect("a line"), 0, "the app ended over: {command}");
-            // The test runner leaves its own line open.
+            assert_ne!(self.stdout.read_line(&mut line).unwrap(), 0, "the app exited while running: {command}");
+            // libtest leaves its own line unterminated, so the prefix may appear mid-line.
             if let Some((_, errno)) = line.split_once(RESULT_PREFIX) {
-                return errno.trim().parse().expect("a number");
+                return errno.trim().parse().unwrap();
             }
         }
     }
@@ -74,11 +74,11 @@ fn app_runs_commands() {
 
 fn serve_commands() {
     for line in std::io::stdin().lines() {
-        let line = line.expect("text");
+        let line = line.unwrap();
         let (command, path) = line.split_once(' ').unwrap_or((line.as_str(), ""));
         let result = match command {
             "session" => getsid(Some(Pid::this())).map(drop),
-            "mount" => mount(None::<&str>, "/no/such/folder", None::<&str>, MsFlags::MS_BIND, None::<&str>),
+            "mount" => mount(None::<&str>, "/no/such/dir", None::<&str>, MsFlags::MS_BIND, None::<&str>),
             "x32" => sys::x32_getpid(),
             "start-in-thread" => exec_in_thread(path),
             "listen" => sys::new_listener(),
@@ -89,39 +89,39 @@ fn serve_commands() {
             "memory" => sys::exec_fd(&memfd_program()),
             "memory-by-path" => sys::spawn(&shared_path(&format!("/proc/self/fd/{}", leaked_memfd_program()))),
             "deleted" => {
-                let file = File::open(path).expect("a file");
-                fs::remove_file(path).expect("removed");
+                let file = File::open(path).unwrap();
+                fs::remove_file(path).unwrap();
                 sys::exec_fd(&file.into())
             }
-            other => panic!("the app does not know {other}"),
+            other => panic!("unknown command: {other}"),
         };
         println!("{RESULT_PREFIX}{}", result.err().map_or(0, |error: Errno| error as i32));
     }
 }
 
 fn to_errno(error: &io::Error) -> Errno {
-    Errno::from_raw(error.raw_os_error().expect("an error of the kernel"))
+    Errno::from_raw(error.raw_os_error().unwrap())
 }
 
-/// Moves a file to the folder above its own.
+/// Moves a file up one directory.
 fn move_up(path: &Path) -> io::Result<()> {
-    let (dir, name) = (path.parent().expect("a folder"), path.file_name().expect("a name"));
+    let (dir, name) = (path.parent().unwrap(), path.file_name().unwrap());
     fs::rename(path, dir.with_file_name(name))
 }
 
 fn shared_path(path: &str) -> sys::SharedPath {
-    sys::SharedPath::new(&CString::new(path).expect("no zero"))
+    sys::SharedPath::new(&CString::new(path).unwrap())
 }
 
-/// Starts the program while another thread writes `b` for the `a` in the name of its folder, and back.
+/// Executes `path` while another thread toggles its directory name between `a` and `b`.
 fn exec_with_path_race(path: &str) -> Result<(), Errno> {
-    let offset = path.rfind("/a/").expect("a folder named a") + 1;
+    let offset = path.rfind("/a/").unwrap() + 1;
     let path = shared_path(path);
     std::thread::scope(|scope| {
         let flipper = scope.spawn(|| path.flip_until_done(offset));
         let result = sys::spawn(&path);
         path.finish();
-        flipper.join().expect("no panic");
+        flipper.join().unwrap();
         result
     })
 }
@@ -131,20 +131,20 @@ fn exec_in_thread(path: &str) -> Result<(), Errno> {
     let exec = || {
         unshare(CloneFlags::CLONE_FS)?;
         chdir("thread")?;
-        execv(&CString::new(path).expect("no zero"), &[c"program"]).map(drop)
+        execv(&CString::new(path).unwrap(), &[c"program"]).map(drop)
     };
-    std::thread::scope(|scope| scope.spawn(exec).join().expect("no panic"))
+    std::thread::scope(|scope| scope.spawn(exec).join().unwrap())
 }
 
-/// A copy of a program that no folder names.
+/// Returns a memfd that contains a copy of `/bin/true`.
 fn memfd_program() -> OwnedFd {
-    let memfd = rustix::fs::memfd_create("program", rustix::fs::MemfdFlags::empty()).expect("a file in memory");
-    let mut file = File::from(memfd.try_clone().expect("a second one"));
-    file.write_all(&fs::read("/bin/true").expect("a program")).expect("written");
+    let memfd = rustix::fs::memfd_create("program", rustix::fs::MemfdFlags::empty()).unwrap();
+    let mut file = File::from(memfd.try_clone().unwrap());
+    file.write_all(&fs::read("/bin/true").unwrap()).unwrap();
     memfd
 }
 
-/// The number of such a file, which stays open.
+/// Leaks such a memfd and returns its descriptor number.
 fn leaked_memfd_program() -> i32 {
     let memfd = memfd_program();
     let fd = memfd.as_raw_fd();

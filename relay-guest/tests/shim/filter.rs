@@ -1,4 +1,5 @@
-//! A filter as a node makes them, but for few calls: what is not named goes on, so that tests need no list of what a runtime does.
+//! Minimal seccomp BPF filters. Unlisted syscalls are allowed, so tests need not enumerate the
+//! syscalls of the Rust runtime.
 
 use nix::libc::{self, c_long};
 
@@ -18,10 +19,10 @@ const X32_SYSCALL_BIT: u32 = 0x4000_0000;
 const AF_VSOCK: u32 = 40;
 const NEW_LISTENER: u32 = 8;
 
-/// Those that tests make, and that a node decides.
+/// Syscalls that are forwarded to the node for a verdict.
 const NOTIFIED_SYSCALLS: [c_long; 4] = [libc::SYS_execve, libc::SYS_execveat, libc::SYS_getsid, libc::SYS_mount];
 
-/// The rows of the filter.
+/// Returns the default filter as an array of `struct sock_filter`.
 pub(crate) fn default_filter() -> Vec<u8> {
     let enosys = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
     let mut program = vec![
@@ -51,7 +52,7 @@ pub(crate) fn default_filter() -> Vec<u8> {
     program.concat()
 }
 
-/// Another filter, which refuses one call with an error and lets all others go on.
+/// Returns a filter that fails `call` with `errno` and allows every other syscall.
 pub(crate) fn deny_one(call: c_long, errno: i32) -> Vec<u8> {
     let deny = libc::SECCOMP_RET_ERRNO | errno.unsigned_abs();
     let program = [
@@ -64,7 +65,7 @@ pub(crate) fn deny_one(call: c_long, errno: i32) -> Vec<u8> {
 }
 
 fn syscall_nr(call: c_long) -> u32 {
-    u32::try_from(call).expect("a number")
+    u32::try_from(call).unwrap()
 }
 
 fn insn(code: u16, jt: u8, jf: u8, value: u32) -> [u8; 8] {

@@ -1,4 +1,4 @@
-//! A guest whose configuration puts the app's syscalls under the node's control.
+//! Tests a guest configured with syscall supervision.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::node::MockNode;
 use crate::common::free_port;
 
-/// Only what a shell does by itself, but for one program.
+/// Uses only shell builtins, except for `/bin/true`.
 const SCRIPT: &str = "
     look() { while read -r name value; do echo \"$1 $name $value\"; done < /proc/$2/status; }
     look own self
@@ -22,7 +22,7 @@ const SCRIPT: &str = "
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn init_starts_forwarder_and_filters_app() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let node = MockNode::new(dir.path().join("host_15011"));
     node.allow("/bin/sh");
     let config = json!({
@@ -32,13 +32,13 @@ fn init_starts_forwarder_and_filters_app() {
         "syscalls": true, "syscall_port": 15011, "shim": env!("CARGO_BIN_EXE_nova-shim"), "ready_timeout_s": 60,
     });
     let file = dir.path().join("guest.json");
-    fs::write(&file, config.to_string()).expect("written");
-    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("its mode");
+    fs::write(&file, config.to_string()).unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
     let output = Command::new("unshare")
         .args(["-Urn", env!("CARGO_BIN_EXE_nova-init"), "--config"])
         .arg(&file)
         .output()
-        .expect("unshare starts");
+        .expect("failed to run unshare");
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(42), "{output:?}");
     for expected in [
@@ -49,20 +49,23 @@ fn init_starts_forwarder_and_filters_app() {
         "other CapBnd: 0000000000080004",
         "program 126",
     ] {
-        assert!(stdout.lines().any(|line| line == expected), "{expected} is missing in {output:?}");
+        assert!(stdout.lines().any(|line| line == expected), "{expected} is missing from {output:?}");
     }
 }
 
 #[test]
 fn documented_shim_path_cannot_be_shadowed() {
     let docs_dir = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs");
-    let read = |name: &str| fs::read_to_string(docs_dir.join(name)).expect("a document");
+    let read = |name: &str| fs::read_to_string(docs_dir.join(name)).unwrap();
     let reference = read("operator.md");
-    let (_, section) = reference.split_once("**Guests whose programs nova-init does not start**").expect("a section");
-    let command = section.split('`').find(|quoted| quoted.contains("nova-shim exec")).expect("a command");
+    let (_, section) = reference.split_once("**Guests whose programs nova-init does not start**").unwrap();
+    let command = section.split('`').find(|quoted| quoted.contains("nova-shim exec")).unwrap();
     let args: Vec<&str> = command.split_whitespace().collect();
     let [program, "exec", "--forwarder-uid", user, "--"] = args[..] else { panic!("{command}") };
-    let dir = Path::new(program).parent().expect("a folder");
-    assert_eq!(dir.parent(), Some(Path::new("/")), "the app could hide {program}, or put another one into PATH");
-    assert!(read("kata.md").contains(&format!("\"relay_uid\": {user}\n")), "who the forwarder of a service is");
+    let dir = Path::new(program).parent().unwrap();
+    assert_eq!(dir.parent(), Some(Path::new("/")), "the app could shadow {program} with a mount or through PATH");
+    assert!(
+        read("kata.md").contains(&format!("\"relay_uid\": {user}\n")),
+        "the documented forwarder UID should match relay_uid"
+    );
 }

@@ -1,5 +1,7 @@
-//! `nova-shim` between apps and a node that the test plays. The filter is a small one by hand; those of profiles are tested where they
-//! are made.
+//! Tests `nova-shim` with real apps and a mock node.
+//!
+//! The seccomp filter is a small hand-written one. Filters generated from profiles are tested with
+//! the profile compiler.
 
 mod app;
 mod crowd;
@@ -21,7 +23,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use nova_proto::syscalls::{PendingCall, ExecTarget};
+use nova_proto::syscalls::{ExecTarget, PendingCall};
 use rustix::net::sockopt::set_socket_linger;
 
 use crate::common::eventually;
@@ -32,21 +34,21 @@ const ENOENT: i32 = 2;
 const EACCES: i32 = 13;
 const ENOSYS: i32 = 38;
 
-/// The starts of programs that the node was asked about.
+/// Returns the exec targets that the node has received.
 fn exec_targets(fixture: &Fixture) -> Vec<ExecTarget> {
     fixture.node.calls().into_iter().filter_map(|call: PendingCall| call.exec).collect()
 }
 
-/// By a program of its own: a file that this process has open for writing could not be started, nor could one that it had open
-/// while another test was starting a program.
+/// Writes an executable script from a child process. A write descriptor in this process could leak
+/// into another test's fork and make `execve` fail with `ETXTBSY`.
 fn write_script(path: &Path, text: &str) {
     let write = "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\"";
-    assert!(Command::new("sh").args(["-c", write]).arg(path).arg(text).status().expect("sh").success());
+    assert!(Command::new("sh").args(["-c", write]).arg(path).arg(text).status().unwrap().success());
 }
 
-/// The same for a program that is there.
+/// Copies an executable from a child process, for the same reason as [`write_script`].
 fn copy_program(from: impl AsRef<OsStr>, to: impl AsRef<OsStr>) {
-    assert!(Command::new("cp").arg(from).arg(to).status().expect("cp").success());
+    assert!(Command::new("cp").arg(from).arg(to).status().unwrap().success());
 }
 
 #[test]
@@ -57,8 +59,8 @@ fn reports_path_digest_and_arguments() {
     let output = fixture.run(&["echo", "some", "words"]);
     assert!(output.status.success() && output.stdout == b"some words\n", "{output:?}");
     let targets = exec_targets(&fixture);
-    let [target] = &targets[..] else { panic!("one start: {targets:?}") };
-    let [file] = &target.files[..] else { panic!("one file: {target:?}") };
+    let [target] = &targets[..] else { panic!("expected one exec: {targets:?}") };
+    let [file] = &target.files[..] else { panic!("expected one file: {target:?}") };
     assert_eq!(file.path, node::canonical("/bin/echo"));
     assert_eq!(file.sha256, Some(node::sha256("/bin/echo")));
     assert_eq!(target.arguments, [&b"echo"[..], b"some", b"words"]);
@@ -75,7 +77,7 @@ fn failed_exec_uses_shell_exit_codes() {
         (output.status.code(), stderr)
     };
     let (code, stderr) = run_failing(&["/bin/echo"]);
-    assert!(code == Some(126) && stderr.contains("log of denials"), "refused by the node: {stderr}");
+    assert!(code == Some(126) && stderr.contains("denial log"), "expected a denial by the node: {stderr}");
     let (code, stderr) = run_failing(&["no-such-program"]);
     assert!(code == Some(127) && stderr.contains("no-such-program"), "{stderr}");
     assert_eq!(run_failing(&["/no/such/program"]).0, Some(127));
@@ -93,7 +95,11 @@ fn installs_every_filter_in_plan() {
     let fixture = Fixture::new();
     fixture.node.add_filter(filter::deny_one(nix::libc::SYS_getsid, ENOSYS));
     let mut app = fixture.app();
-    assert_eq!((app.run("session"), app.run("mount")), (ENOSYS, EPERM), "the first refuses, the second asks");
+    assert_eq!(
+        (app.run("session"), app.run("mount")),
+        (ENOSYS, EPERM),
+        "both the errno filter and the notifying filter should apply"
+    );
 }
 
 #[test]
@@ -102,7 +108,7 @@ fn landlock_overrides_node_verdict() {
     let fixture = Fixture::new();
     let path = fixture.path("program");
     write_script(&path, "#!/bin/sh\necho ran\n");
-    let path = path.to_str().expect("text");
+    let path = path.to_str().unwrap();
     fixture.node.allow(path);
     fixture.node.allow("/bin/sh");
     assert_eq!(fixture.run(&[path]).stdout, b"ran\n");
@@ -117,15 +123,19 @@ fn landlock_overrides_node_verdict() {
 fn landlock_allows_rename_but_not_proc_mem() {
     let fixture = Fixture::new();
     let read_test_memory = format!("read /proc/{}/mem", std::process::id());
-    assert_eq!(fixture.app().run(&read_test_memory), EACCES, "also where it may execute everything");
+    assert_eq!(
+        fixture.app().run(&read_test_memory),
+        EACCES,
+        "memory should be protected even without execute restrictions"
+    );
     fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &world::test_binary()]);
     let mut restricted = fixture.app();
     assert_eq!(restricted.run(&read_test_memory), EACCES);
-    let file = fixture.path("folder/file");
-    fs::create_dir(fixture.path("folder")).expect("a folder");
-    fs::write(&file, "text").expect("written");
+    let file = fixture.path("dir/file");
+    fs::create_dir(fixture.path("dir")).unwrap();
+    fs::write(&file, "text").unwrap();
     assert_eq!(restricted.run(&format!("move-up {}", file.display())), 0);
-    assert!(fixture.path("file").exists(), "it is where it was");
+    assert!(fixture.path("file").exists(), "the file was not moved");
 }
 
 #[test]
@@ -133,16 +143,20 @@ fn landlock_allows_rename_but_not_proc_mem() {
 fn script_requires_allowed_interpreter() {
     let fixture = Fixture::new();
     let (script, interpreter) = (fixture.path("script"), fixture.path("interpreter"));
-    symlink("/bin/sh", &interpreter).expect("a link");
+    symlink("/bin/sh", &interpreter).unwrap();
     write_script(&script, &format!("#! {} -e\necho ran\n", interpreter.display()));
-    let script = script.to_str().expect("text");
+    let script = script.to_str().unwrap();
     fixture.node.allow(script);
     assert_eq!(fixture.run(&[script]).status.code(), Some(126));
     fixture.node.allow("/bin/sh");
     assert_eq!(fixture.run(&[script]).stdout, b"ran\n");
-    let files = exec_targets(&fixture).pop().expect("a start").files;
+    let files = exec_targets(&fixture).pop().unwrap().files;
     let paths: Vec<_> = files.into_iter().map(|file| file.path).collect();
-    assert_eq!(paths, [node::canonical(script), node::canonical("/bin/sh")], "not the link's name");
+    assert_eq!(
+        paths,
+        [node::canonical(script), node::canonical("/bin/sh")],
+        "the interpreter symlink should be resolved"
+    );
 }
 
 #[test]
@@ -150,19 +164,19 @@ fn script_requires_allowed_interpreter() {
 fn hashes_program_in_app_mount_namespace() {
     let fixture = Fixture::new();
     for dir in ["a", "b"] {
-        fs::create_dir(fixture.path(dir)).expect("a folder");
+        fs::create_dir(fixture.path(dir)).unwrap();
         write_script(&fixture.path(dir).join("run"), &format!("#!/bin/sh\necho {dir}\n"));
     }
     let path = fixture.path("b/run");
-    let path = path.to_str().expect("text");
+    let path = path.to_str().unwrap();
     fixture.node.allow(path);
     fixture.node.allow("/bin/sh");
-    let output = fixture.command_with_mount("--bind a b", &[path]).output().expect("unshare starts");
+    let output = fixture.command_with_mount("--bind a b", &[path]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "a\n", "{output:?}");
-    let files = exec_targets(&fixture).pop().expect("a start").files;
+    let files = exec_targets(&fixture).pop().unwrap().files;
     let mounted_script = fixture.path("a/run");
     assert_eq!(files[0].path, node::canonical(path));
-    assert_eq!(files[0].sha256, Some(node::sha256(mounted_script.to_str().expect("text"))));
+    assert_eq!(files[0].sha256, Some(node::sha256(mounted_script.to_str().unwrap())));
 }
 
 #[test]
@@ -171,17 +185,17 @@ fn denies_memfd_and_deleted_programs() {
     let fixture = Fixture::new();
     let mut app = fixture.app();
     let copy = fixture.path("copy");
-    fs::copy("/bin/true", &copy).expect("copied");
-    let copy = copy.to_str().expect("text");
+    fs::copy("/bin/true", &copy).unwrap();
+    let copy = copy.to_str().unwrap();
     fixture.node.allow("/bin/true");
     assert_eq!(app.run("start /bin/true"), 0);
     for command in ["memory", "memory-by-path", &format!("deleted {copy}")] {
         assert_eq!(app.run(command), EPERM, "{command}");
-        let files = exec_targets(&fixture).pop().expect("a start").files;
-        let [file] = &files[..] else { panic!("one file: {files:?}") };
+        let files = exec_targets(&fixture).pop().unwrap().files;
+        let [file] = &files[..] else { panic!("expected one file: {files:?}") };
         assert!(file.path.is_empty() && file.sha256 == Some(node::sha256("/bin/true")), "{command}: {file:?}");
     }
-    assert_eq!(app.run("start /none"), ENOENT, "as the kernel says, so that shells go on looking");
+    assert_eq!(app.run("start /none"), ENOENT, "shells need ENOENT to continue their PATH search");
 }
 
 #[test]
@@ -218,22 +232,22 @@ fn tolerates_processes_killed_mid_syscall() {
 fn landlock_stops_exec_path_race() {
     let fixture = Fixture::new();
     for dir in ["a", "b"] {
-        fs::create_dir(fixture.path(dir)).expect("a folder");
+        fs::create_dir(fixture.path(dir)).unwrap();
     }
     let (marker, allowed) = (fixture.path("mark"), fixture.path("a/run"));
     write_script(&allowed, "#!/bin/sh\nexit 0\n");
     write_script(&fixture.path("b/run"), &format!("#!/bin/sh\necho >> {}\n", marker.display()));
-    let allowed = allowed.to_str().expect("text");
+    let allowed = allowed.to_str().unwrap();
     fixture.node.allow(allowed);
     fixture.node.allow("/bin/sh");
 
-    // Without Landlock the node's word is not enough: that is what the other half is held against.
+    // Control: without Landlock, the race defeats the node's verdict.
     let mut unrestricted = fixture.app();
-    eventually("the other program runs", || {
+    eventually("the race to execute the forbidden program", || {
         unrestricted.run(&format!("flip {allowed}"));
         marker.exists().then_some(())
     });
-    fs::remove_file(&marker).expect("removed");
+    fs::remove_file(&marker).unwrap();
     drop(unrestricted);
 
     let allowed_paths = [fixture.path("a").display().to_string(), world::test_binary()];
@@ -242,8 +256,8 @@ fn landlock_stops_exec_path_race() {
     for _ in 0..300 {
         restricted.run(&format!("flip {allowed}"));
     }
-    assert_eq!(restricted.run(&format!("start {allowed}")), 0, "the good one still runs");
-    assert!(!marker.exists(), "the other one ran");
+    assert_eq!(restricted.run(&format!("start {allowed}")), 0, "the allowed program should still run");
+    assert!(!marker.exists(), "the forbidden program ran");
 }
 
 #[test]
@@ -258,13 +272,13 @@ fn fails_closed_until_node_recovers() {
     fixture.node.set_silent(false);
     assert_eq!(app.run("session"), 0);
     fixture.node.stop();
-    assert_eq!(app.run("session"), EPERM, "nobody answers in time");
-    assert_eq!(app.run("session"), EPERM, "nobody is waited for any more");
+    assert_eq!(app.run("session"), EPERM, "the request should time out");
+    assert_eq!(app.run("session"), EPERM, "the request should fail fast");
     fixture.node.start();
-    eventually("the node decides again", || (app.run("session") == 0).then_some(()));
-    let number = u32::try_from(nix::libc::SYS_getsid).expect("a number");
+    eventually("the forwarder to reconnect", || (app.run("session") == 0).then_some(()));
+    let number = u32::try_from(nix::libc::SYS_getsid).unwrap();
     let is_timeout_report = |report: &(u32, bool, u64)| (report.0, report.1) == (number, true);
-    eventually("it is told what it left unanswered", || fixture.node.denials().iter().any(is_timeout_report).then_some(()));
+    eventually("the timeout to be reported", || fixture.node.denials().iter().any(is_timeout_report).then_some(()));
 }
 
 #[test]
@@ -273,12 +287,12 @@ fn ignores_late_verdict() {
     let fixture = Fixture::new();
     fixture.node.set_hold(Duration::ZERO);
     let mut app = fixture.app();
-    assert_eq!(app.run("session"), 0, "it runs");
-    // So much too late that a forwarder which the machine holds up does not find it in time.
+    assert_eq!(app.run("session"), 0, "the app should be running");
+    // Late enough that even a descheduled forwarder cannot see the verdict before its deadline.
     fixture.node.set_delay(world::VERDICT_TIMEOUT * 6);
     assert_eq!(app.run("session"), EPERM);
     fixture.node.set_delay(Duration::ZERO);
-    assert_eq!(app.run("session"), 0, "and it is no answer to the next call");
+    assert_eq!(app.run("session"), 0, "the late verdict must not apply to the next syscall");
 }
 
 #[test]
@@ -289,8 +303,8 @@ fn validates_forwarder_uid_and_listener_fd() {
     let output = fixture.run_with_forwarder_uid(12345, &["/bin/true"]);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(126) && stderr.contains("--forwarder-uid"), "{stderr}");
-    assert!(!fixture.accepts_as_listener(File::open("/dev/null").expect("open").into()));
-    assert!(fixture.run(&["/bin/true"]).status.success(), "others are served as before");
+    assert!(!fixture.accepts_as_listener(File::open("/dev/null").unwrap().into()));
+    assert!(fixture.run(&["/bin/true"]).status.success(), "the forwarder should keep serving other clients");
 }
 
 #[test]
@@ -300,17 +314,18 @@ fn hold_time_extends_verdict_timeout() {
     fixture.node.set_hold(Duration::from_secs(60));
     let mut app = fixture.app();
     fixture.node.set_delay(Duration::from_millis(world::VERDICT_TIMEOUT_MS + 1000));
-    assert_eq!(app.run("session"), 0, "later than other nodes may answer");
+    assert_eq!(app.run("session"), 0, "the hold time should extend the verdict timeout");
 }
 
-/// A connection with bytes that nobody reads: whoever closes it last waits for as long as `linger`. Its other end comes with it.
+/// Returns a TCP stream with unsent data, whose last `close` blocks for `linger`, along with its
+/// peer.
 fn slow_to_close(linger: Duration) -> (TcpStream, TcpStream) {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bound");
-    let mut slow = TcpStream::connect(listener.local_addr().expect("an address")).expect("connected");
-    let (reader, _) = listener.accept().expect("accepted");
-    slow.set_nonblocking(true).expect("set");
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let mut slow = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let (reader, _) = listener.accept().unwrap();
+    slow.set_nonblocking(true).unwrap();
     while slow.write(&[0; 64 * 1024]).is_ok() {}
-    set_socket_linger(&slow, Some(linger)).expect("set");
+    set_socket_linger(&slow, Some(linger)).unwrap();
     (slow, reader)
 }
 
@@ -323,11 +338,11 @@ fn slow_close_does_not_block_syscalls() {
     let (slow, _reader) = slow_to_close(linger);
     let deadline = Instant::now() + linger;
     let _handover = fixture.pass_to_forwarder(slow.into());
-    // Some of them come after the forwarder has taken it.
+    // Repeat so that some syscalls follow the forwarder's receipt of the descriptor.
     for _ in 0..100 {
         assert_eq!(app.run("session"), 0);
     }
-    assert!(Instant::now() < deadline, "calls waited for the close");
+    assert!(Instant::now() < deadline, "syscalls were blocked by the close");
 }
 
 #[test]
@@ -347,18 +362,18 @@ fn reports_uninspectable_exec() {
     let fixture = Fixture::new();
     let mut app = fixture.app();
     assert_eq!((app.run("start /none"), app.run("start /dev/null")), (ENOENT, EACCES));
-    symlink("loop", fixture.path("loop")).expect("a link");
+    symlink("loop", fixture.path("loop")).unwrap();
     assert_eq!(app.run(&format!("start {}", fixture.path("loop").display())), nix::libc::ELOOP);
-    let number = u32::try_from(nix::libc::SYS_execve).expect("a number");
+    let number = u32::try_from(nix::libc::SYS_execve).unwrap();
     let calls = fixture.node.calls();
     let uninspected = calls.iter().filter(|call| call.number == number && call.exec.is_none());
-    assert_eq!(uninspected.count(), 1, "a search along PATH causes no denials");
+    assert_eq!(uninspected.count(), 1, "a PATH search should not cause denials");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn reports_forbidden_syscall_before_failing_it() {
-    // This node allows every call.
+    // The mock node allows every syscall.
     let fixture = Fixture::new();
     let mut app = fixture.app();
     let x32 = nix::libc::SYS_getpid | 0x4000_0000;
@@ -381,6 +396,6 @@ fn flushes_denials_on_sigterm() {
     // The forwarder is now in its longest reconnect backoff.
     fixture.node.start();
     fixture.terminate_forwarder();
-    let number = u32::try_from(nix::libc::SYS_mount).expect("a number");
-    eventually("the node has the report", || (fixture.node.denials() == [(number, false, 1)]).then_some(()));
+    let number = u32::try_from(nix::libc::SYS_mount).unwrap();
+    eventually("the denial report", || (fixture.node.denials() == [(number, false, 1)]).then_some(()));
 }

@@ -1,4 +1,4 @@
-//! The node's end, as a test wants it.
+//! A scriptable mock of the node's syscall supervisor.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -10,13 +10,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nova_proto::hello::{HEADER_LEN as HELLO_LEN, HelloKind, parse_header as parse_hello};
-use nova_proto::syscalls::{SyscallResponse, PendingCall, HEADER_LEN, LaunchPlan, SyscallRequest, LOADER_SUPPORTED, parse_header};
+use nova_proto::syscalls::{
+    HEADER_LEN, LOADER_SUPPORTED, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse, parse_header,
+};
 use sha2::{Digest, Sha256};
 
 use super::filter::default_filter;
 use crate::common::{TIMEOUT, TOKEN};
 
-/// A node that allows the programs that it was told of, and every other call.
+/// A mock node that allows every syscall except `execve` of programs that are not on its allowlist.
 pub(crate) struct MockNode {
     socket: PathBuf,
     state: Arc<Mutex<State>>,
@@ -38,44 +40,44 @@ struct State {
     denials: Vec<(u32, bool, u64)>,
 }
 
-/// The path without links, as a node is told it.
+/// Returns `path` with symlinks resolved, as the shim reports it.
 pub(crate) fn canonical(path: impl AsRef<Path>) -> Vec<u8> {
-    path.as_ref().canonicalize().expect("a file").into_os_string().into_encoded_bytes()
+    path.as_ref().canonicalize().unwrap().into_os_string().into_encoded_bytes()
 }
 
 pub(crate) fn sha256(path: &str) -> [u8; 32] {
-    Sha256::digest(std::fs::read(path).expect("a file")).into()
+    Sha256::digest(std::fs::read(path).unwrap()).into()
 }
 
 impl MockNode {
     pub(crate) fn new(socket: PathBuf) -> Self {
         let node = Self { socket, state: Arc::default() };
-        // Whoever tests what comes too late takes this back.
+        // A long hold time prevents spurious timeouts. Tests of late verdicts reset it.
         node.set_hold(TIMEOUT);
         node.start();
         node
     }
 
     pub(crate) fn start(&self) {
-        let listener = UnixListener::bind(&self.socket).expect("bound");
+        let listener = UnixListener::bind(&self.socket).unwrap();
         self.state().is_running = true;
         let state = Arc::clone(&self.state);
         thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
-                let mut locked = state.lock().expect("no panic");
+                let mut locked = state.lock().unwrap();
                 if !locked.is_running {
                     return;
                 }
-                locked.connections.push(stream.try_clone().expect("a second one"));
+                locked.connections.push(stream.try_clone().unwrap());
                 drop(locked);
                 let state = Arc::clone(&state);
-                // It ends with the connection.
+                // The thread exits when the connection closes.
                 thread::spawn(move || serve(stream, &state));
             }
         });
     }
 
-    /// As if the program had been killed.
+    /// Closes all connections and the listener, as if the supervisor had been killed.
     pub(crate) fn stop(&self) {
         let mut state = self.state();
         state.is_running = false;
@@ -83,9 +85,9 @@ impl MockNode {
             let _ = connection.shutdown(Shutdown::Both);
         }
         drop(state);
-        // Wakes the thread that accepts, which then ends.
+        // Wake the accept thread so that it exits.
         let _ = UnixStream::connect(&self.socket);
-        std::fs::remove_file(&self.socket).expect("removed");
+        std::fs::remove_file(&self.socket).unwrap();
     }
 
     pub(crate) fn allow(&self, program: &str) {
@@ -100,7 +102,7 @@ impl MockNode {
         self.state().executable_paths = paths.iter().map(|path| path.as_bytes().to_vec()).collect();
     }
 
-    /// Programs start under this one too.
+    /// Adds a seccomp filter to future launch plans.
     pub(crate) fn add_filter(&self, filter: Vec<u8>) {
         self.state().extra_filters.push(filter);
     }
@@ -117,41 +119,42 @@ impl MockNode {
         self.state().delay = delay;
     }
 
-    /// Lets calls wait for people: those of apps that start from now on.
+    /// Sets the time for which syscalls may be held for an operator. Applies to apps started
+    /// afterwards.
     pub(crate) fn set_hold(&self, time: Duration) {
-        self.state().hold_ms = u32::try_from(time.as_millis()).expect("fits");
+        self.state().hold_ms = u32::try_from(time.as_millis()).unwrap();
     }
 
-    /// All that it was asked about, in order.
+    /// Returns all syscalls received so far, in order.
     pub(crate) fn calls(&self) -> Vec<PendingCall> {
         self.state().calls.clone()
     }
 
-    /// What the guest refused by itself: number of the call, whether for want of an answer, and how often.
+    /// Returns the denials reported by the guest as `(syscall number, timed out, count)`.
     pub(crate) fn denials(&self) -> Vec<(u32, bool, u64)> {
         self.state().denials.clone()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic")
+        self.state.lock().unwrap()
     }
 }
 
-/// Until the connection ends, or something comes that is no question.
+/// Serves requests until the connection closes.
 fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     let mut hello = [0; HELLO_LEN];
     if stream.read_exact(&mut hello).is_err() {
         return;
     }
-    let hello = parse_hello(&hello).and_then(|head| head.with_target(b"")).expect("a hello");
+    let hello = parse_hello(&hello).and_then(|head| head.with_target(b"")).unwrap();
     assert!(hello.kind == HelloKind::Syscalls && !hello.framed && hello.token == TOKEN, "{hello:?}");
-    // It may be gone already.
+    // The forwarder may have disconnected already.
     let _ = stream.write_all(&LOADER_SUPPORTED.encode());
     while let Ok(request) = read_request(&mut stream) {
-        let response = state.lock().expect("no panic").respond(request);
+        let response = state.lock().unwrap().respond(request);
         let received_at = Instant::now();
-        // Looked at again and again: a test may want the answer sooner.
-        while received_at.elapsed() < state.lock().expect("no panic").delay {
+        // Poll, so that a test can shorten the delay of a pending response.
+        while received_at.elapsed() < state.lock().unwrap().delay {
             thread::sleep(Duration::from_millis(1));
         }
         if response.is_some_and(|response| stream.write_all(&response.encode()).is_err()) {
@@ -163,9 +166,9 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
 fn read_request(stream: &mut UnixStream) -> io::Result<SyscallRequest> {
     let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head)?;
-    let mut message = vec![0; parse_header(head).expect("a length")];
+    let mut message = vec![0; parse_header(head).unwrap()];
     stream.read_exact(&mut message)?;
-    Ok(SyscallRequest::decode(&message).expect("a question"))
+    Ok(SyscallRequest::decode(&message).unwrap())
 }
 
 impl State {
@@ -175,7 +178,14 @@ impl State {
                 Some(reason) => SyscallResponse::NoPlan { id, reason: reason.clone() },
                 None => {
                     let filters = self.extra_filters.iter().cloned().chain([default_filter()]).collect();
-                    SyscallResponse::Plan { id, plan: LaunchPlan { filters, executable_paths: self.executable_paths.clone(), hold_ms: self.hold_ms } }
+                    SyscallResponse::Plan {
+                        id,
+                        plan: LaunchPlan {
+                            filters,
+                            executable_paths: self.executable_paths.clone(),
+                            hold_ms: self.hold_ms,
+                        },
+                    }
                 }
             },
             SyscallRequest::Call(call) => {

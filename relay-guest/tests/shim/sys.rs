@@ -1,5 +1,6 @@
-//! What the app does that no crate offers: starts from memory that another thread changes, and a listener of its own.
-#![allow(unsafe_code, reason = "hostile programs make calls that no careful one makes; see each block")]
+//! Raw syscalls for the hostile app, such as racing `execve` against writes to its path and
+//! requesting a seccomp listener.
+#![allow(unsafe_code, reason = "simulates hostile programs with raw syscalls; see each SAFETY comment")]
 
 use std::ffi::{CStr, c_char};
 use std::hint::spin_loop;
@@ -10,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use nix::errno::Errno;
 use nix::libc::{self, c_int, c_long};
 
-/// A path in memory that threads may change while the kernel reads it.
+/// A NUL-terminated path that one thread may modify while the kernel reads it.
 pub(crate) struct SharedPath {
     bytes: Vec<AtomicU8>,
     is_done: AtomicBool,
@@ -22,7 +23,7 @@ impl SharedPath {
         Self { bytes, is_done: AtomicBool::new(false) }
     }
 
-    /// Writes `a` and `b` in turns.
+    /// Toggles the byte at `offset` between `a` and `b` until [`Self::finish`] is called.
     pub(crate) fn flip_until_done(&self, offset: usize) {
         while !self.is_done.load(Ordering::Relaxed) {
             for letter in *b"ba" {
@@ -37,12 +38,14 @@ impl SharedPath {
     }
 }
 
-/// Starts a program and waits for its end. The child reads the path in our memory, not in a copy.
+/// Spawns `path` and waits for it to exit. `posix_spawn` shares the address space until the exec,
+/// so the kernel reads the live buffer.
 pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
     let (mut pid, path) = (0, path.bytes.as_ptr().cast());
     let arguments = [c"program".as_ptr().cast_mut(), ptr::null_mut()];
     let environment = [ptr::null_mut()];
-    // SAFETY: the path ends in zero whatever its other bytes are; both lists end in a null pointer; all live until the call ends.
+    // SAFETY: `path` stays NUL-terminated however its other bytes change. Both arrays are
+    // null-terminated, and all three outlive the call.
     let errno = unsafe {
         libc::posix_spawn(&raw mut pid, path, ptr::null(), ptr::null(), arguments.as_ptr(), environment.as_ptr())
     };
@@ -53,11 +56,12 @@ pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Starts the program that a descriptor leads to, without any path.
+/// Executes an open file with `execveat(AT_EMPTY_PATH)` in a child process.
 pub(crate) fn exec_fd(program: &OwnedFd) -> Result<(), Errno> {
     let arguments = [c"program".as_ptr(), ptr::null()];
     let environment: [*const c_char; 1] = [ptr::null()];
-    // SAFETY: between fork and its end the child makes two calls and allocates nothing; the lists end in a null pointer.
+    // SAFETY: after `fork`, the child only calls the async-signal-safe `execveat` and `_exit` and
+    // does not allocate. Both arrays are null-terminated.
     let pid = unsafe {
         let pid = libc::fork();
         if pid == 0 {
@@ -79,12 +83,13 @@ pub(crate) fn exec_fd(program: &OwnedFd) -> Result<(), Errno> {
     }
 }
 
-/// Asks for a listener of the app's own, whose filter would allow everything.
+/// Tries to install an allow-all seccomp filter with a notification listener owned by the app.
 pub(crate) fn new_listener() -> Result<(), Errno> {
     let mut allow = libc::sock_filter { code: 0x06, jt: 0, jf: 0, k: libc::SECCOMP_RET_ALLOW };
     let filter = libc::sock_fprog { len: 1, filter: &raw mut allow };
     let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
-    // SAFETY: the kernel copies the one instruction, which lives until the call ends.
+    // SAFETY: `filter` points to one valid instruction, and both outlive the call. The kernel
+    // copies them.
     let result: c_long =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const filter) };
     Errno::result(result).map(drop)
@@ -96,10 +101,10 @@ pub(crate) fn x32_getpid() -> Result<(), Errno> {
     Errno::result(unsafe { libc::syscall(libc::SYS_getpid | 0x4000_0000) }).map(drop)
 }
 
-/// The exit code of a child.
+/// Waits for a child and returns its exit code.
 fn wait(pid: c_int) -> c_int {
     let mut status = 0;
-    // SAFETY: the kernel writes one number, which is ours.
+    // SAFETY: `status` is a valid, writable `c_int`.
     unsafe { libc::waitpid(pid, &raw mut status, 0) };
     libc::WEXITSTATUS(status)
 }

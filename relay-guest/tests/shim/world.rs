@@ -1,4 +1,4 @@
-//! A forwarder between a node and apps.
+//! Test fixture that runs the real forwarder between a mock node and apps.
 
 use std::cell::RefCell;
 use std::io::{BufRead, BufReader, IoSlice, Read, Write};
@@ -27,12 +27,12 @@ use super::node::MockNode;
 use crate::common::TOKEN;
 
 const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
-/// Where the node holds no calls: enough for a busy machine, and for a silent node to be waited for.
+/// Verdict timeout without a hold time. Long enough for a loaded machine, yet short enough for
+/// tests to wait out.
 pub(crate) const VERDICT_TIMEOUT_MS: u64 = 5000;
-/// The same.
 pub(crate) const VERDICT_TIMEOUT: Duration = Duration::from_millis(VERDICT_TIMEOUT_MS);
 
-/// Everything that a test needs.
+/// A running forwarder, its mock node and a scratch directory.
 pub(crate) struct Fixture {
     pub(crate) node: MockNode,
     dir: TempDir,
@@ -41,24 +41,23 @@ pub(crate) struct Fixture {
     userns: Option<Child>,
 }
 
-/// The program of these tests, which is also the app of some.
+/// Returns the path of the test binary, which doubles as the app.
 pub(crate) fn test_binary() -> String {
-    std::env::current_exe().expect("the test binary").display().to_string()
+    std::env::current_exe().unwrap().display().to_string()
 }
 
 impl Fixture {
     pub(crate) fn new() -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let node = MockNode::new(dir.path().join("host_15010"));
         let socket = format!("@nova-shim{}", dir.path().display());
         let userns = (!geteuid().is_root()).then(spawn_userns_holder);
         let mut config = ForwardConfig::new(BootToken(TOKEN), HostLink::Unix { dir: dir.path().to_owned() });
         (config.socket, config.answer_ms) = (socket.clone(), VERDICT_TIMEOUT_MS);
         let mut command = command_in(userns.as_ref(), Path::new(SHIM));
-        let mut forwarder =
-            command.arg("forward").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the forwarder starts");
-        let config_json = serde_json::to_vec(&config).expect("JSON");
-        forwarder.stdin.take().expect("a pipe").write_all(&config_json).expect("written");
+        let mut forwarder = command.arg("forward").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let config_json = serde_json::to_vec(&config).unwrap();
+        forwarder.stdin.take().unwrap().write_all(&config_json).unwrap();
         assert_eq!(first_line(&mut forwarder), "ready\n");
         Self { node, dir, socket, forwarder: RefCell::new(forwarder), userns }
     }
@@ -67,7 +66,7 @@ impl Fixture {
         self.dir.path().join(name)
     }
 
-    /// `nova-shim exec` of a command.
+    /// Builds a `nova-shim exec` invocation of `command`.
     pub(crate) fn command(&self, command: &[&str]) -> Command {
         let mut exec = command_in(self.userns.as_ref(), Path::new(SHIM));
         exec.args(["exec", "--socket", &self.socket, "--"]).args(command);
@@ -75,17 +74,18 @@ impl Fixture {
     }
 
     pub(crate) fn run(&self, command: &[&str]) -> Output {
-        self.command(command).output().expect("nova-shim starts")
+        self.command(command).output().unwrap()
     }
 
-    /// The same for a forwarder of this user.
+    /// Like [`Self::run`], but requires the forwarder to run as `uid`.
     pub(crate) fn run_with_forwarder_uid(&self, uid: u32, command: &[&str]) -> Output {
         let mut exec = command_in(self.userns.as_ref(), Path::new(SHIM));
         exec.args(["exec", "--socket", &self.socket, "--forwarder-uid", &uid.to_string(), "--"]).args(command);
-        exec.output().expect("nova-shim starts")
+        exec.output().unwrap()
     }
 
-    /// `nova-shim exec` of a command where `mount` was called with these arguments in the world's folder, which only the command sees.
+    /// Like [`Self::command`], but in a private mount namespace in which `mount` is first run with
+    /// the given arguments from the scratch directory.
     pub(crate) fn command_with_mount(&self, mount: &str, command: &[&str]) -> Command {
         self.command_in_namespaces(&[], mount, command)
     }
@@ -99,84 +99,88 @@ impl Fixture {
         unshare
     }
 
-    /// Whether the forwarder has this file open.
+    /// Returns whether the forwarder has `file` open.
     pub(crate) fn forwarder_has_open(&self, file: &Path) -> bool {
         let descriptors = format!("/proc/{}/fd", self.forwarder.borrow().id());
-        let mut descriptors = std::fs::read_dir(descriptors).expect("its descriptors").flatten();
+        let mut descriptors = std::fs::read_dir(descriptors).unwrap().flatten();
         descriptors.any(|descriptor| std::fs::read_link(descriptor.path()).is_ok_and(|opened| opened == file))
     }
 
-    /// An app that does what it is told.
+    /// Starts a scriptable app under the shim.
     pub(crate) fn app(&self) -> App {
         let program = test_binary();
         self.node.allow(&program);
         App::start(self.command(&[&program]))
     }
 
-    /// Gives a descriptor to the forwarder, as any program of the guest can. The forwarder rests meanwhile, so that it closes it last.
+    /// Passes a descriptor to the forwarder, as any guest process can. The forwarder is stopped
+    /// meanwhile so that it holds the last reference.
     pub(crate) fn pass_to_forwarder(&self, descriptor: OwnedFd) -> UnixStream {
         let forwarder = Pid::from_raw(self.forwarder.borrow().id().cast_signed());
         let stream = self.request_plan();
-        kill(forwarder, Signal::SIGSTOP).expect("stopped");
-        send_fd(&stream, descriptor).expect("sent");
-        kill(forwarder, Signal::SIGCONT).expect("goes on");
+        kill(forwarder, Signal::SIGSTOP).unwrap();
+        send_fd(&stream, descriptor).unwrap();
+        kill(forwarder, Signal::SIGCONT).unwrap();
         stream
     }
 
-    /// Asks the forwarder as `nova-shim exec` does, but hands over this; whether that is served.
+    /// Performs the `nova-shim exec` handshake with `descriptor` in place of a seccomp listener.
+    /// Returns whether the forwarder accepts it.
     pub(crate) fn accepts_as_listener(&self, descriptor: OwnedFd) -> bool {
         let mut stream = self.request_plan();
-        send_fd(&stream, descriptor).expect("sent");
+        send_fd(&stream, descriptor).unwrap();
         matches!(stream.read(&mut [0]), Ok(1))
     }
 
-    /// Whether the forwarder lets somebody pass a descriptor who has not asked it for a plan.
+    /// Returns whether a client that has not requested a plan can pass a descriptor to the
+    /// forwarder.
     pub(crate) fn accepts_fd_before_plan(&self) -> bool {
-        let file = std::fs::File::open("/dev/null").expect("open");
+        let file = std::fs::File::open("/dev/null").unwrap();
         send_fd(&self.connect(), file.into()).is_ok()
     }
 
     fn request_plan(&self) -> UnixStream {
         let mut stream = self.connect();
-        stream.write_all(&SyscallRequest::Start { id: 1, arch: 1 }.encode()).expect("written");
+        stream.write_all(&SyscallRequest::Start { id: 1, arch: 1 }.encode()).unwrap();
         let mut head = [0; HEADER_LEN];
-        stream.read_exact(&mut head).expect("an answer");
-        stream.read_exact(&mut vec![0; parse_header(head).expect("a length")]).expect("the plan");
+        stream.read_exact(&mut head).unwrap();
+        stream.read_exact(&mut vec![0; parse_header(head).unwrap()]).unwrap();
         stream
     }
 
-    /// Connections of another user that say nothing. Only root can make them.
+    /// Opens `count` idle connections as `uid`. Requires root.
     pub(crate) fn idle_connections_as(&self, uid: u32, count: usize) -> Vec<UnixStream> {
-        let address = abstract_address(&self.socket).expect("a name");
-        // The user changes for this thread alone, and the kernel notes who connects.
+        let address = abstract_address(&self.socket).unwrap();
+        // The UID changes for this thread only, and the kernel records it at `connect` for
+        // `SO_PEERCRED`.
         let connecting = thread::spawn(move || {
-            set_thread_uid(Uid::from_raw(uid)).expect("another user");
-            (0..count).map(|_| UnixStream::connect_addr(&address).expect("the forwarder listens")).collect()
+            set_thread_uid(Uid::from_raw(uid)).unwrap();
+            (0..count).map(|_| UnixStream::connect_addr(&address).unwrap()).collect()
         });
-        connecting.join().expect("no panic")
+        connecting.join().unwrap()
     }
 
     fn connect(&self) -> UnixStream {
-        let address = abstract_address(&self.socket).expect("a name");
-        UnixStream::connect_addr(&address).expect("the forwarder listens")
+        let address = abstract_address(&self.socket).unwrap();
+        UnixStream::connect_addr(&address).unwrap()
     }
 
-    /// From now on the forwarder runs on this core alone.
+    /// Pins the forwarder to one CPU.
     pub(crate) fn pin_forwarder(&self, core: &str) {
         let pinned = Command::new("taskset").args(["-apc", core, &self.forwarder.borrow().id().to_string()]).output();
-        assert!(pinned.expect("taskset starts").status.success());
+        assert!(pinned.expect("failed to run taskset").status.success());
     }
 
     pub(crate) fn terminate_forwarder(&self) {
         let mut forwarder = self.forwarder.borrow_mut();
-        kill(Pid::from_raw(forwarder.id().cast_signed()), Signal::SIGTERM).expect("signalled");
-        assert!(forwarder.wait().expect("ended").success());
+        kill(Pid::from_raw(forwarder.id().cast_signed()), Signal::SIGTERM).unwrap();
+        assert!(forwarder.wait().unwrap().success());
     }
 
     pub(crate) fn kill_forwarder(&self) {
         let mut forwarder = self.forwarder.borrow_mut();
-        forwarder.kill().expect("killed");
-        forwarder.wait().expect("ended");
+        forwarder.kill().unwrap();
+        forwarder.wait().unwrap();
     }
 }
 
@@ -189,7 +193,7 @@ impl Drop for Fixture {
     }
 }
 
-/// Sends a descriptor with one byte, and closes ours.
+/// Sends `descriptor` with one byte of data and closes the local copy.
 fn send_fd(stream: &UnixStream, descriptor: OwnedFd) -> rustix::io::Result<usize> {
     let descriptors = [descriptor.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -198,13 +202,14 @@ fn send_fd(stream: &UnixStream, descriptor: OwnedFd) -> rustix::io::Result<usize
     sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())
 }
 
-/// Users other than root may look into processes only in a namespace of their own, on machines that restrict ptrace.
+/// Spawns a process that holds a new user namespace. Where ptrace is restricted, an unprivileged
+/// user can only inspect processes inside such a namespace.
 fn spawn_userns_holder() -> Child {
     let mut holder = Command::new("unshare")
         .args(["-Ur", "sh", "-c", "echo; exec sleep 1000"])
         .stdout(Stdio::piped())
         .spawn()
-        .expect("unshare starts");
+        .expect("failed to run unshare");
     assert_eq!(first_line(&mut holder), "\n");
     holder
 }
@@ -218,6 +223,6 @@ fn command_in(userns: Option<&Child>, program: &Path) -> Command {
 
 fn first_line(child: &mut Child) -> String {
     let mut line = String::new();
-    BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line).expect("a line");
+    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
     line
 }

@@ -1,8 +1,8 @@
-//! The answer to each question.
+//! Admin request handlers.
 
 use std::time::{Instant, SystemTime};
 
-use nova_daemon::admin::{ErrorCode, AdminError};
+use nova_daemon::admin::{AdminError, ErrorCode};
 use nova_model::{Backend, Port};
 use serde::Serialize;
 use serde_json::Value;
@@ -15,7 +15,7 @@ use crate::conn::ConnectionInfo;
 use crate::endpoint::refusals::EndpointRejection;
 use crate::endpoint::{Endpoint, EndpointStage};
 
-/// Answers one question. May block: decisions, and a search of the audit log.
+/// Handles one request. May block while it evaluates the policy or searches the audit log.
 pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, AdminError> {
     match request {
         Request::Instance => to_json(&state.instance),
@@ -33,7 +33,9 @@ pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, Admi
 }
 
 fn to_json(response: &impl Serialize) -> Result<Value, AdminError> {
-    let to_failure = |error| AdminError::new(ErrorCode::Failed, format!("the answer cannot be written: {error}"), "report this");
+    let to_failure = |error| {
+        AdminError::new(ErrorCode::Failed, format!("failed to serialize the response: {error}"), "report this as a bug")
+    };
     serde_json::to_value(response).map_err(to_failure)
 }
 
@@ -82,7 +84,8 @@ fn missing_resources(state: &AdminState, endpoint: &Endpoint) -> Vec<String> {
     guest.into_iter().chain(absent.map(|name| format!("credential:{name}"))).collect()
 }
 
-/// An update that was refused. Its pod may have another row: the endpoint as it was before the update.
+/// Describes a rejected update. The pod may also be listed with the endpoint as it was before the
+/// update.
 fn rejected_view(rejection: EndpointRejection) -> EndpointView {
     let EndpointRejection { pod, generation, phase, reason, message } = rejection;
     EndpointView {

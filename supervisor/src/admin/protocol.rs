@@ -1,278 +1,261 @@
-//! What is asked and answered on the operator's socket, one JSON object a line.
+//! Requests and responses of the admin socket, encoded as one JSON object per line.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A question.
+/// An admin request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// The name of this instance.
+    /// Returns the name of this instance.
     Instance,
-    /// The endpoint table.
+    /// Lists the endpoints.
     Endpoints,
-    /// Live connections.
+    /// Lists open connections.
     Connections,
-    /// The active bundle and the last errors.
+    /// Reports the active bundle and recent load errors.
     Policy,
-    /// Whether the node can serve.
+    /// Reports whether the node can serve.
     Ready,
-    /// Counters and gauges.
+    /// Returns all counters and gauges.
     Metrics,
-    /// Decides an input on the active policy and says which test of which rule failed.
+    /// Evaluates an input against the active policy, and reports which check of which rule failed.
     Explain {
         /// A canonical decision input.
         input: Value,
     },
-    /// Explains a call that is written as a pair, at each of its ends that is on this node.
+    /// Explains a call given in query syntax, at each of its ends that is on this node.
     ExplainPair {
-        /// `x -> service-a GET /v1/orders`
+        /// For example, `x -> service-a GET /v1/orders`.
         pair: String,
-        /// Revision to ask; default: the active one.
+        /// The revision to evaluate. Defaults to the active one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<String>,
     },
-    /// Looks at the socket of a pod's app, and dials it.
+    /// Inspects the Unix socket of a pod's app, and tries to connect to it.
     ExplainSocket {
-        /// The pod's uid.
+        /// The pod's UID.
         pod: String,
     },
-    /// Decides an input on the active policy.
+    /// Evaluates an input against the active policy.
     Decide {
         /// A canonical decision input.
         input: Value,
     },
-    /// Decides a recorded input again, on the revision of then and on the active one.
+    /// Re-evaluates a recorded input against both its original revision and the active one.
     Replay {
-        /// From an audit line or the header `x-nova-decision-id`.
+        /// The ID from an audit record or from the `x-nova-decision-id` header.
         decision_id: String,
     },
 }
 
-/// An endpoint, for an operator.
+/// An entry in the response to [`Request::Endpoints`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointView {
-    /// The workload's id; empty for an update that was refused.
+    /// The workload ID. Empty for a rejected update.
     pub workload: String,
-    /// Tenant.
     pub tenant: String,
-    /// Pod.
     pub pod_uid: String,
-    /// Generation.
     pub generation: u64,
-    /// The endpoint's addresses, with spaces between them.
+    /// The endpoint's addresses, separated by spaces.
     pub ip: String,
     /// How the guest is reached.
     pub backend: String,
-    /// How far it may serve.
+    /// The data-plane stage, such as `serving` or `draining`.
     pub stage: String,
-    /// Phase last told to novalet; empty before the first.
+    /// The phase last reported to novalet. Empty before the first report.
     pub phase: String,
-    /// Reason last told to novalet.
+    /// The reason code last reported to novalet.
     pub reason: String,
-    /// The reason as a sentence.
+    /// A human-readable description of `reason`.
     pub message: String,
-    /// `name:port/mode/protocol`
+    /// Each port as `name:port/mode/protocol`.
     pub ports: Vec<String>,
-    /// Open connections.
+    /// Number of open connections.
     pub connections: usize,
-    /// Most connections that may be open.
     pub max_connections: usize,
-    /// Memory that the connections hold, in bytes.
+    /// Memory held by the connections, in bytes.
     pub memory: usize,
-    /// Seconds until its SVID ends; `None`: it has none.
+    /// Seconds until the SVID expires. `None` if there is no SVID.
     pub svid_seconds_left: Option<u64>,
-    /// What calls of its app lack here: `guest` if that has never called this instance, `credential:<name>` for each one without a value.
+    /// Prerequisites for egress that this instance is missing: `guest` if the guest has never
+    /// connected to it, and `credential:<name>` for each credential without a value.
     #[serde(default)]
     pub lacks: Vec<String>,
 }
 
-/// The socket of a pod's app, for an operator. What is not known is empty.
+/// The response to [`Request::ExplainSocket`]. Unknown fields are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketView {
-    /// The pod's uid.
     pub pod_uid: String,
-    /// The workload's id.
     pub workload: String,
-    /// What the pod asked for: `<volume>/<file>`.
+    /// The socket that the pod requested, as `<volume>/<file>`.
     pub delivery: String,
-    /// Where the socket is.
+    /// The socket's path on the node.
     pub path: String,
-    /// The file system of its folder with its flags, as the supervisor sees it.
+    /// The file system type and mount flags of its directory, as seen by the supervisor.
     pub mount: String,
-    /// What came of a connection just now: `connected`, or why there was none.
+    /// The result of a test connection: `connected`, or the failure reason.
     pub dial: String,
-    /// What that means, and what to do; empty after a connection.
+    /// An explanation and remedy for the failure. Empty on success.
     pub remedy: String,
-    /// Phase last told to novalet.
+    /// The phase last reported to novalet.
     pub phase: String,
-    /// Reason last told to novalet, or why the pod has no such socket.
+    /// The reason code last reported to novalet, or the reason why the pod has no socket.
     pub reason: String,
-    /// The reason as a sentence.
+    /// A human-readable description of `reason`.
     pub message: String,
 }
 
-/// A live connection, for an operator.
+/// An entry in the response to [`Request::Connections`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionView {
-    /// Id in the audit log.
+    /// The connection's ID in the audit log.
     pub decision_id: String,
     /// `ingress` or `egress`.
     pub direction: String,
     /// The endpoint's workload.
     pub workload: String,
-    /// The other side.
+    /// The remote peer.
     pub peer: String,
     /// Port name or destination.
     pub what: String,
-    /// Age in milliseconds.
     pub age_ms: u64,
 }
 
-/// Whether the node can serve.
+/// The response to [`Request::Ready`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadyView {
-    /// The node's id.
     pub node: String,
-    /// Whether all checks hold.
+    /// Whether all checks pass.
     pub ready: bool,
-    /// Each check.
     pub checks: Vec<CheckView>,
-    /// How many connections the process may carry, and what is used of that.
     pub connections: BudgetView,
-    /// Memory of connections.
     pub memory: MemoryView,
-    /// Where SVIDs and roots come from.
     pub identity: IdentityView,
-    /// Problems that do not keep the node from serving.
+    /// Problems that do not prevent the node from serving.
     pub warnings: Vec<String>,
 }
 
-/// Where SVIDs and roots come from.
+/// The state of the identity source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentityView {
-    /// `source` of `[identity]`.
+    /// The configured value of `[identity] source`.
     pub source: String,
     /// The node's trust domain.
     pub trust_domain: String,
-    /// Seconds since the source said whom to trust.
+    /// Seconds since the source last confirmed the trust bundles.
     pub roots_age_seconds: u64,
 }
 
-/// The connections of the process.
+/// The process-wide connection budget and its usage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetView {
-    /// Most connections that the process may carry, from its limit of open files.
+    /// Maximum number of connections, derived from the open file limit.
     pub budget: usize,
-    /// Open connections of all endpoints.
+    /// Open connections across all endpoints.
     pub open: usize,
-    /// Connections that each endpoint has to itself.
+    /// Connections reserved for each endpoint.
     pub guaranteed: usize,
-    /// Connections that all endpoints share beyond that.
+    /// Size of the pool that endpoints share beyond their reservations.
     pub shared: usize,
     /// Shared connections in use.
     pub shared_open: usize,
 }
 
-/// The memory that connections hold, in bytes.
+/// Memory usage of connections, in bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryView {
-    /// Most memory that all connections together may hold.
+    /// The limit for all connections combined.
     pub budget: usize,
-    /// Memory that they hold now.
+    /// Current usage.
     pub held: usize,
 }
 
-/// One check.
+/// The result of one readiness check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckView {
-    /// Short name.
     pub name: String,
-    /// Whether it holds.
     pub ok: bool,
-    /// What is wrong and what to do; empty when it holds.
+    /// The problem and its remedy. Empty if the check passes.
     pub message: String,
 }
 
-/// A policy's decision about an input.
+/// A policy decision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DecisionView {
-    /// Revision that decided.
+    /// The policy revision that made the decision.
     pub revision: String,
     /// `allow`, `deny` or `would_deny`.
     pub verdict: String,
-    /// Label of the reason.
+    /// The reason code.
     pub reason: String,
-    /// Rule that decided; empty when none did.
+    /// ID of the deciding rule. Empty if there is none.
     pub rule: String,
-    /// Name of the credential; empty when there is none.
+    /// Name of the credential to inject. Empty if there is none.
     pub credential: String,
 }
 
-/// A policy's decision, and why it is so.
+/// A policy decision with its explanation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExplanationView {
-    /// The decision.
     #[serde(flatten)]
     pub decision: DecisionView,
     /// The workload's rules, candidates first.
     pub rules: Vec<RuleView>,
-    /// Rules left out for length.
+    /// Number of rules omitted to limit the response size.
     pub omitted: usize,
-    /// What would have allowed it; empty when it was allowed.
+    /// A change that would allow the input. Empty if it was allowed.
     pub hint: String,
 }
 
-/// One end of a pair, explained.
+/// The explanation for one end of a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndView {
     /// The decision input at this end.
     pub input: Value,
-    /// The decision, and why it is so.
     pub explanation: ExplanationView,
 }
 
-/// One rule, tested.
+/// The evaluation of one rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleView {
-    /// Its id.
+    /// The rule ID.
     pub rule: String,
-    /// Whether the rule is about this pair.
+    /// Whether the rule applies to this caller and destination.
     pub candidate: bool,
-    /// Whether the rule only audits.
+    /// Whether the rule is in audit mode.
     pub audit: bool,
-    /// Its tests, in order.
+    /// The rule's checks, in evaluation order.
     pub tests: Vec<TestView>,
 }
 
-/// One test of a rule.
+/// One check of a rule against the input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestView {
-    /// What is tested: `peer`, `method`, `path`, ...
+    /// The attribute checked, such as `peer`, `method` or `path`.
     pub test: String,
-    /// What the rule wants.
+    /// The value that the rule requires.
     pub wanted: String,
-    /// What the input has.
+    /// The value in the input.
     pub got: String,
-    /// Whether the input passes the test.
     pub ok: bool,
 }
 
-/// A recorded decision, decided again.
+/// The response to [`Request::Replay`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayView {
-    /// Its id.
     pub decision_id: String,
-    /// When it was recorded.
+    /// Timestamp of the audit record.
     pub time: String,
     /// The decision as the audit log recorded it.
     pub recorded: DecisionView,
     /// The recorded input.
     pub input: Value,
-    /// The decision on the revision of that moment; none when the node no longer has that revision, see `notes`.
+    /// The decision under the original revision. `None` if the node no longer has it; see `notes`.
     pub then: Option<ExplanationView>,
-    /// The decision on the active revision; none when no policy is active.
+    /// The decision under the active revision. `None` if no policy is active.
     pub now: Option<ExplanationView>,
-    /// What an operator must know to read this.
+    /// Caveats for interpreting the result.
     pub notes: Vec<String>,
 }

@@ -1,9 +1,9 @@
-//! Deciding again: an input that the operator gives, or one that the audit log recorded.
+//! Evaluates the policy on demand, for an input from the operator or from the audit log.
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_daemon::admin::{ErrorCode, AdminError};
+use nova_daemon::admin::{AdminError, ErrorCode};
 use nova_daemon::audit;
 use nova_engine::engine::Policy;
 use nova_engine::input::Input;
@@ -13,24 +13,19 @@ use serde_json::Value;
 
 use super::protocol::{DecisionView, EndView, ExplanationView, ReplayView};
 use super::{AdminState, view};
-use crate::authz::{dry_run, attach_features};
+use crate::authz::{attach_features, dry_run};
 use crate::policy::bundles::MAX_STORED_BUNDLES;
 
-/// Longest decision id that is looked for.
 const MAX_DECISION_ID_LEN: usize = 64;
 
-/// Why the active policy decides an input as it does.
+/// Explains the active policy's decision for `input`.
 pub(super) fn explain(state: &AdminState, input: Value) -> Result<ExplanationView, AdminError> {
     let input = prepare_input(state, input)?;
     Ok(view::effective_explanation(state, &*active_policy(state)?, &input))
 }
 
-/// Explains a call that is written as a pair, on the active policy or an earlier revision.
-pub(super) fn explain_pair(
-    state: &AdminState,
-    pair: &str,
-    revision: Option<&str>,
-) -> Result<Vec<EndView>, AdminError> {
+/// Explains a call given in query syntax, under the active policy or an earlier revision.
+pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str>) -> Result<Vec<EndView>, AdminError> {
     let bad_input = |error: QueryError| {
         let remedy = "write \"x -> service-a:8443 GET /v1/orders\", \"x -> api.example.com:443\" or \"spiffe://... -> a:https GET /p\"";
         AdminError::new(ErrorCode::BadInput, error.to_string(), remedy)
@@ -43,7 +38,7 @@ pub(super) fn explain_pair(
             AdminError::new(
                 ErrorCode::NotFound,
                 message,
-                "take one from an audit line, or leave it out to ask the active policy",
+                "use a revision from an audit record, or omit it to query the active policy",
             )
         })?,
     };
@@ -62,7 +57,7 @@ pub(super) fn explain_pair(
     Ok(inputs.map(|input| explain_end(&input)).collect())
 }
 
-/// What the active policy decides.
+/// Returns the active policy's decision for `input`.
 pub(super) fn decide(state: &AdminState, input: Value) -> Result<DecisionView, AdminError> {
     let input = prepare_input(state, input)?;
     let policy = active_policy(state)?;
@@ -70,22 +65,26 @@ pub(super) fn decide(state: &AdminState, input: Value) -> Result<DecisionView, A
     Ok(view::effective_decision(state, &policy, &input, &decision).0)
 }
 
-/// Decides a recorded input on the revision of that moment and on the active one.
+/// Re-evaluates a recorded input against both its original revision and the active one.
 pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView, AdminError> {
     check_id(decision_id)?;
     let record = audit::find(&state.audit_file, "decision_id", decision_id)?;
     let recorded = view::recorded(&record);
     let input = Input::from_audit_record(&record).map_err(|error| {
-        let message = format!("the line of decision {decision_id} cannot be decided again: {error}");
+        let message = format!("failed to replay the audit record of decision {decision_id}: {error}");
         AdminError::new(
             ErrorCode::Failed,
             message,
-            "use a release of the time of the line; if it is this one, the line was changed",
+            "use the release that wrote the record; if that is this release, the record was modified",
         )
     })?;
     let Some(input) = input else {
-        let message = format!("decision {decision_id} ended as {} before policy was asked", recorded.reason);
-        return Err(AdminError::new(ErrorCode::NoDecision, message, "its reason says why; there is nothing to decide again"));
+        let message = format!("decision {decision_id} ended as {} before the policy was evaluated", recorded.reason);
+        return Err(AdminError::new(
+            ErrorCode::NoDecision,
+            message,
+            "see the record's reason; there is no decision to replay",
+        ));
     };
     let mut notes = Vec::new();
     let then = recorded_policy(state, &recorded.revision, &mut notes).map(|policy| view::explanation(&policy, &input));
@@ -109,11 +108,12 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     })
 }
 
-/// The operator's input, as this supervisor would ask. A method that is always refused is a mistake here: no rule is ever asked about it.
+/// Parses the operator's input and adds this supervisor's capabilities. Rejects methods that are
+/// always denied, since they never reach the policy.
 fn prepare_input(state: &AdminState, input: Value) -> Result<Input, AdminError> {
     let input = attach_features(parse_input(input)?, &state.capabilities);
     never::check(input.method().unwrap_or_default(), None).map_err(|error| {
-        AdminError::new(ErrorCode::BadInput, error.to_string(), "ask about the method that the call would have")
+        AdminError::new(ErrorCode::BadInput, error.to_string(), "use the method of the actual request")
     })?;
     Ok(input)
 }
@@ -123,15 +123,15 @@ fn parse_input(input: Value) -> Result<Input, AdminError> {
         AdminError::new(
             ErrorCode::BadInput,
             format!("not a decision input: {error}"),
-            "give direction and phase, then source, dest_host and dest_port (egress) or target, port and src_ip \
-             (ingress), and method and path for phase request",
+            "specify direction and phase, then source, dest_host and dest_port (egress) or target, port and \
+             src_ip (ingress), and method and path for phase request",
         )
     })
 }
 
 fn active_policy(state: &AdminState) -> Result<Arc<Policy>, AdminError> {
     state.policy.load().ok_or_else(|| {
-        let remedy = "publish a bundle signed for this node; `policy` tells what was wrong with the last one";
+        let remedy = "publish a bundle signed for this node; `policy` shows why the last one was rejected";
         AdminError::new(ErrorCode::NoPolicy, "no policy is active, so everything is denied", remedy)
     })
 }
@@ -139,40 +139,42 @@ fn active_policy(state: &AdminState) -> Result<Arc<Policy>, AdminError> {
 fn check_id(decision_id: &str) -> Result<(), AdminError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     if decision_id.is_empty() || decision_id.len() > MAX_DECISION_ID_LEN || !decision_id.bytes().all(is_allowed) {
-        let remedy = "take it from the header x-nova-decision-id or from an audit line";
-        return Err(AdminError::new(ErrorCode::BadInput, "that is not a decision id", remedy));
+        let remedy = "copy it from the x-nova-decision-id header or from an audit record";
+        return Err(AdminError::new(ErrorCode::BadInput, "invalid decision id", remedy));
     }
     Ok(())
 }
 
 fn recorded_policy(state: &AdminState, revision: &str, notes: &mut Vec<String>) -> Option<Arc<Policy>> {
     if revision.is_empty() {
-        notes.push("no policy was active then".to_owned());
+        notes.push("no policy was active at the time".to_owned());
         return None;
     }
     let policy = state.feed.by_revision(revision, SystemTime::now());
     if policy.is_none() {
         notes.push(format!(
-            "revision {revision} is no longer in the store, which keeps the last {MAX_STORED_BUNDLES}: only today's verdict is shown"
+            "revision {revision} is no longer in the store, which keeps the last {MAX_STORED_BUNDLES}: only \
+             the current verdict is shown"
         ));
     }
     policy
 }
 
-/// Says why record and replay differ. The engine would decide the same again, so something else refused the call.
+/// Explains a mismatch between the recorded and the replayed verdict. The engine is deterministic,
+/// so a later stage must have denied the call.
 fn explain_mismatch(replayed: &DecisionView, recorded: &DecisionView, detail: &str) -> Option<String> {
     let detail = if detail.is_empty() { String::new() } else { format!(" ({detail})") };
     match (replayed.verdict.as_str(), recorded.verdict.as_str()) {
         (policy, "deny") if policy != "deny" => Some(format!(
-            "policy allowed it then; it was refused afterwards for another reason: {}{detail}",
+            "the policy allowed the call, but it was later denied for another reason: {}{detail}",
             recorded.reason
         )),
         (policy, "error") if policy != "deny" => Some(format!(
-            "policy allowed it then; the call failed afterwards for another reason: {}{detail}",
+            "the policy allowed the call, but it later failed for another reason: {}{detail}",
             recorded.reason
         )),
         ("deny", recorded) if recorded != "deny" => Some(
-            "the record says that it was allowed, the replay denies it: report this with the bundle and the line"
+            "the audit record shows an allow, but the replay denies it: report this with the bundle and the record"
                 .into(),
         ),
         _ => None,

@@ -1,12 +1,12 @@
-//! What is known of the socket of a pod's app, and whether it answers now.
+//! Diagnoses the Unix socket of a pod's app.
 
 use std::path::Path;
 use std::time::Duration;
 
-use nova_daemon::admin::{ErrorCode, AdminError};
+use nova_daemon::admin::{AdminError, ErrorCode};
 use nova_model::Backend;
 use nova_proto::broker::BrokerError;
-use nova_proto::uds::{UdsRejectReason, SocketFile};
+use nova_proto::uds::{SocketFile, UdsRejectReason};
 use tokio::runtime::Handle;
 
 use super::AdminState;
@@ -14,9 +14,11 @@ use super::protocol::SocketView;
 use crate::control::delivery::is_mismatched;
 use crate::endpoint::EndpointSpec;
 
-const RUNTIME_MISMATCH_MESSAGE: &str = "the pod runs in a guest, whose sockets nobody on the node can reach; its ports must name the socket with target_unix";
+const RUNTIME_MISMATCH_MESSAGE: &str = "the pod runs in a guest, whose sockets are unreachable from the node; its ports must name the socket \
+     with target_unix";
 
-/// Looks at the socket of a pod, and dials it. May block, and must run on a thread of the runtime that may.
+/// Inspects a pod's socket and tries to connect to it. Must run on one of the runtime's blocking
+/// threads.
 pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, AdminError> {
     let endpoints = state.endpoints.load();
     let Some(endpoint) = endpoints.iter().find(|endpoint| endpoint.spec().pod_uid.as_str() == pod) else {
@@ -30,10 +32,10 @@ pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, Admin
             return Ok(SocketView { reason, message: RUNTIME_MISMATCH_MESSAGE.to_owned(), ..base_view(&spec) });
         }
         Backend::Vsock { .. } | Backend::Hybrid { .. } => {
-            let remedy = "ask about a pod whose backend is uds; `endpoints` lists them";
+            let remedy = "choose a pod whose backend is uds; `endpoints` lists them";
             return Err(AdminError::new(
                 ErrorCode::BadInput,
-                format!("pod {pod} has a guest, and no socket on the node"),
+                format!("pod {pod} runs in a guest and has no socket on the node"),
                 remedy,
             ));
         }
@@ -60,18 +62,18 @@ fn probe(state: &AdminState, spec: &EndpointSpec, file: &SocketFile) -> SocketVi
     let mount = path.parent().and_then(|dir| describe_mount(&mountinfo, dir));
     SocketView {
         path: path.display().to_string(),
-        mount: mount.unwrap_or_else(|| "nothing is mounted there, as this supervisor sees it".to_owned()),
+        mount: mount.unwrap_or_else(|| "nothing is mounted there in the supervisor's mount namespace".to_owned()),
         dial: error.map_or("connected", BrokerError::as_str).to_owned(),
         remedy: error.map_or("", BrokerError::remedy).to_owned(),
         ..base
     }
 }
 
-/// An endpoint that was refused has no socket, but a reason.
+/// Reports the rejection reason for a pod whose endpoint was rejected.
 fn explain_rejected(state: &AdminState, pod: &str) -> Result<SocketView, AdminError> {
     let rows = state.endpoints.rejections().list();
     let Some(rejection) = rows.into_iter().find(|rejection| rejection.pod == pod) else {
-        let remedy = "write the pod's uid; `endpoints` lists those of this node";
+        let remedy = "specify the pod's uid; `endpoints` lists the pods on this node";
         return Err(AdminError::new(ErrorCode::NotFound, format!("this node has no pod {pod}"), remedy));
     };
     Ok(SocketView {
@@ -83,7 +85,8 @@ fn explain_rejected(state: &AdminState, pod: &str) -> Result<SocketView, AdminEr
     })
 }
 
-/// Kind and flags of what is mounted at `folder`, on top if there is more than one. `table` is that of proc(5).
+/// Returns the file system type and flags of the topmost mount at `dir`. `mountinfo` is in the
+/// format of proc(5).
 fn describe_mount(mountinfo: &str, dir: &Path) -> Option<String> {
     let dir = dir.to_str()?;
     let row = mountinfo.lines().rfind(|row| row.split(' ').nth(4) == Some(dir))?;

@@ -1,9 +1,9 @@
-//! Decisions and explanations of the policy crate as an operator gets them.
+//! Converts policy decisions and explanations to admin responses.
 
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::explain;
-use nova_engine::explain::{RuleEvaluation, Check};
+use nova_engine::explain::{Check, RuleEvaluation};
 use nova_engine::input::Input;
 use serde_json::Value;
 
@@ -26,7 +26,8 @@ pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {
     }
 }
 
-/// The decision on a call that this node would make now, and a remedy if the node lacks the credential of a grant.
+/// Returns the decision that this node would enforce now. If it lacks the credential for an allowed
+/// call, returns a denial and a remedy.
 pub(super) fn effective_decision(
     state: &AdminState,
     policy: &Policy,
@@ -48,7 +49,7 @@ pub(super) fn effective_decision(
     }
 }
 
-/// As [`explanation`], for a call that this node would make now: a grant also needs its credential.
+/// Like [`explanation`], but also checks that this node can inject the rule's credential.
 pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: &Input) -> ExplanationView {
     let explained = explanation(policy, input);
     let (decision, remedy) = effective_decision(state, policy, input, &dry_run(policy, input));
@@ -61,17 +62,22 @@ pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: 
 fn remedy(error: CredentialDenialReason) -> &'static str {
     match error {
         CredentialDenialReason::Host => "its declaration does not list this host; ask its owner to add it",
-        CredentialDenialReason::Plaintext => "it goes out with requests over TLS only; use tls: originate, or intercept",
+        CredentialDenialReason::Plaintext => {
+            "it is only injected into requests sent over TLS; use tls: originate or tls: intercept"
+        }
         CredentialDenialReason::Pod => "no pod of the workload on this node lists it in `credentials`",
         CredentialDenialReason::Missing => {
-            "this node has no value for it: write it into [credentials] dir or into the store; `ready` says what is wrong with one"
+            "this node has no value for it: add one to [credentials] dir or to the store; `ready` reports \
+             invalid values"
         }
-        CredentialDenialReason::Stale => "the store has not answered for [credentials] max_stale; `ready` says why",
-        CredentialDenialReason::Form => "its value is not what its form needs",
+        CredentialDenialReason::Stale => {
+            "the store has not responded within [credentials] max_stale; `ready` shows why"
+        }
+        CredentialDenialReason::Form => "its value is not valid for its form",
     }
 }
 
-/// The engine's own verdict, and the tests behind it.
+/// Returns the engine's verdict along with the checks that led to it.
 pub(super) fn explanation(policy: &Policy, input: &Input) -> ExplanationView {
     let verdict = dry_run(policy, input);
     let explanation = explain::explain(policy, input);
@@ -89,7 +95,7 @@ fn rule_view(evaluation: RuleEvaluation) -> RuleView {
     RuleView { rule, candidate, audit, tests: tests.into_iter().map(test).collect() }
 }
 
-/// The decision that an audit line records.
+/// Extracts the decision from an audit record.
 pub(super) fn recorded(record: &Value) -> DecisionView {
     let text = |field: &str| record[field].as_str().unwrap_or_default().to_owned();
     DecisionView {

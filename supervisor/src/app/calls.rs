@@ -1,15 +1,18 @@
-//! The sockets on which an app of this node calls out. They are in the folder of its pod, and there is one for the proxy and one for each of
-//! its dependencies:
+//! Egress sockets for apps that run on the node. The pod's directory holds one for the proxy and
+//! one for each dependency:
 //!
 //! ```text
-//! mesh.sock                 any destination, which Host or the authority names
-//! mesh.<host>_<port>.sock   this one, whatever the client names: clients of `unix://` know no other host than `localhost` or a path
+//! mesh.sock                 any destination, as named by Host or the authority
+//! mesh.<host>_<port>.sock   a fixed destination, for `unix://` clients that can only
+//!                           send `localhost` or a path as the host
 //! ```
 //!
-//! The broker makes them and gives each instance the same ones. Nothing waits for them: an app that does not call out needs none.
+//! The socket broker creates them and passes the same sockets to each instance. Startup does not
+//! wait for them, since an app that makes no outbound calls needs none.
 //!
-//! Whoever accepts a call must serve it. So an instance that cannot, or that is about to end, leaves all calls to the other one while that
-//! serves them. When neither does, both accept: an answer that says why is better than none.
+//! The instance that accepts a connection must serve it. An instance that cannot serve, or is
+//! shutting down, therefore stops accepting while its peer serves. If neither can serve, both
+//! accept, because an error response is better than none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,7 +21,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use nova_daemon::broker::serve_brokered_listener;
-use nova_proto::broker::{BrokerRequest, BrokerOperation};
+use nova_proto::broker::{BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{EGRESS_SOCKET, SocketFile};
 
@@ -28,16 +31,17 @@ use crate::endpoint::EndpointSpec;
 use crate::net::pair::InstancePair;
 use crate::proxy::accept::EgressSocket;
 
-/// Most dependencies with a socket: the folder has room for few files, and the app needs some.
+/// Maximum number of dependencies with their own socket. The pod's directory holds few files, and
+/// the app needs some of them.
 const MAX_DEPENDENCY_SOCKETS: usize = 16;
-/// How often the dependencies are looked at, which an order may change, and the other instance, which may be killed.
+/// Interval at which to check for changed dependencies and for the death of the peer instance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Accepts on all of them, until it is dropped.
+/// Accepts on all of an endpoint's egress sockets until dropped.
 pub(super) struct EgressListeners(#[allow(dead_code, reason = "held for its Drop")] ScopedTask);
 
 impl EgressListeners {
-    /// Accepts within the current runtime, on sockets of the broker that listens on `broker`.
+    /// Starts accepting on the current runtime. `broker` is the path of the socket broker.
     pub(super) fn open(broker: PathBuf, acceptor: EgressAcceptor, pair: InstancePair) -> Self {
         Self(ScopedTask::spawn(reconcile_loop(broker, Arc::new(acceptor), pair)))
     }
@@ -49,7 +53,8 @@ async fn reconcile_loop(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: In
     loop {
         let (spec, mut stage, serves) = (acceptor.spec(), acceptor.watch_stage(), acceptor.serves_calls());
         if !serves {
-            // Before the other one is asked: else both could leave the calls to each other.
+            // Stop advertising before querying the peer, or both instances could defer to each
+            // other.
             advertisement = None;
         }
         let defer_to_peer = !serves && pair.peer_serves_egress(spec.ip).await;
@@ -65,29 +70,41 @@ async fn reconcile_loop(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: In
     }
 }
 
-/// The sockets that the endpoint should have. Of each that it cannot have, the log says so once.
+/// Returns the sockets that the endpoint should have. Logs once for each dependency that cannot
+/// have one.
 fn desired_sockets(spec: &EndpointSpec, warned: &mut BTreeSet<String>) -> BTreeMap<SocketFile, EgressSocket> {
     let proxy = SocketFile::new(EGRESS_SOCKET).map(|file| (file, EgressSocket::Proxy));
     let mut desired: BTreeMap<_, _> = proxy.into_iter().collect();
     for dependency in &spec.dependencies {
         let target = format!("{}:{}", dependency.host, dependency.port);
-        let file = SocketFile::for_egress(dependency.host.as_str(), dependency.port).filter(|_| desired.len() <= MAX_DEPENDENCY_SOCKETS);
+        let file = SocketFile::for_egress(dependency.host.as_str(), dependency.port)
+            .filter(|_| desired.len() <= MAX_DEPENDENCY_SOCKETS);
         if let Some(file) = file {
             desired.insert(file, EgressSocket::Dependency(target));
         } else if !warned.contains(&target) {
-            let remedy = "its app can call it on mesh.sock; the first 16 have a socket each, if the name of that fits into 54 bytes";
-            tracing::warn!(pod = %spec.pod_uid, dependency = target, "a dependency has no socket of its own: {remedy}");
+            let remedy = "the app can reach it through mesh.sock; only the first 16 dependencies get a socket, and \
+                 only if its name fits in 54 bytes";
+            tracing::warn!(pod = %spec.pod_uid, dependency = target, "dependency has no dedicated socket: {remedy}");
             warned.insert(target);
         }
     }
     desired
 }
 
-fn spawn_listener(broker: &Path, pod: &PodUid, file: &SocketFile, acceptor: &Arc<EgressAcceptor>, socket: EgressSocket) -> ScopedTask {
+fn spawn_listener(
+    broker: &Path,
+    pod: &PodUid,
+    file: &SocketFile,
+    acceptor: &Arc<EgressAcceptor>,
+    socket: EgressSocket,
+) -> ScopedTask {
     let request = BrokerRequest { operation: BrokerOperation::Listen, pod: pod.clone(), file: file.clone() };
     let (broker, acceptor) = (broker.to_owned(), Arc::clone(acceptor));
     ScopedTask::spawn(async move {
-        serve_brokered_listener(&broker, &request, |listener| Arc::clone(&acceptor).accept_egress_socket(listener, socket.clone())).await;
+        serve_brokered_listener(&broker, &request, |listener| {
+            Arc::clone(&acceptor).accept_egress_socket(listener, socket.clone())
+        })
+        .await;
     })
 }
 
@@ -101,8 +118,7 @@ mod tests {
     #[test]
     fn lists_proxy_and_dependency_sockets() {
         let mut spec = EndpointSpec::clone(&crate::endpoint::table::tests::endpoint("a", "10.0.0.1", 3).spec());
-        let dependency =
-            |host: &str| Dependency { host: Host::parse(host).expect("a host"), port: 443, guest_ip: None };
+        let dependency = |host: &str| Dependency { host: Host::parse(host).unwrap(), port: 443, guest_ip: None };
         spec.dependencies = vec![dependency("db.t.nova"), dependency(&"h".repeat(60))];
         let mut warned = BTreeSet::new();
         let desired = |spec: &EndpointSpec, warned: &mut _| {

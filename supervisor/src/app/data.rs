@@ -1,4 +1,4 @@
-//! What each data-plane thread runs.
+//! The services that each data-plane thread runs.
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,11 +28,11 @@ use crate::net::ssrf_guard::AddressGuard;
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::{EgressSocket, Service};
 use crate::proxy::egress::{Egress, PresenceSender};
-use crate::proxy::ingress::{Ingress, AuthnContext};
+use crate::proxy::ingress::{AuthnContext, Ingress};
 use crate::proxy::serve::WorkerContext;
 use crate::tls::{PeerVerifier, TlsVersions};
 
-/// What all data-plane threads share. To handle a request they only read it, and take no lock.
+/// State shared by all data-plane threads. The request path only reads it, and takes no lock.
 #[derive(Clone)]
 pub(super) struct SharedState {
     pub(super) endpoints: Arc<EndpointTable>,
@@ -77,7 +77,7 @@ impl SharedState {
     }
 }
 
-/// One thread's services.
+/// The per-thread connection handlers.
 pub(super) struct WorkerService {
     ingress: Rc<Ingress>,
     egress: Rc<Egress>,
@@ -86,10 +86,11 @@ pub(super) struct WorkerService {
 }
 
 impl WorkerService {
-    /// Makes the services of this thread, on its runtime.
+    /// Creates the services for the current thread. Must be called on its runtime.
     pub(super) fn new(shared: SharedState) -> io::Result<Self> {
         let SharedState { endpoints, policy, registry, inputs, .. } = shared;
-        // Every record changes the reference count of the sink, so each thread has a count of its own.
+        // Every record updates the sink's reference count, so give each thread its own `Arc` to
+        // avoid contention.
         let audit = Arc::new(AuditSink::clone(&shared.audit));
         let decider = Decider::new(Arc::clone(&policy), Arc::clone(&audit), inputs.credentials);
         let decider = Rc::new(decider.with_features(inputs.parents.features()));
@@ -101,8 +102,10 @@ impl WorkerService {
             resolver: Resolver::new(&shared.resolver)?,
         };
         let dialer = Rc::new(Dialer::new(endpoints, shared.links, egress_config));
-        let context = WorkerContext { decider, dialer: Rc::clone(&dialer), audit: Arc::clone(&audit), policy, registry };
-        let authn = AuthnContext { verifier: shared.verifier, certificates: inputs.certificates, tokens: inputs.tokens };
+        let context =
+            WorkerContext { decider, dialer: Rc::clone(&dialer), audit: Arc::clone(&audit), policy, registry };
+        let authn =
+            AuthnContext { verifier: shared.verifier, certificates: inputs.certificates, tokens: inputs.tokens };
         let ingress = Rc::new(Ingress::new(context.clone(), authn));
         let egress = Rc::new(Egress::new(context, shared.presence_tx, inputs.pod_cas));
         Ok(Self { ingress, egress, dialer, audit })

@@ -1,4 +1,4 @@
-//! Warnings about CAs of pods that end soon, or have ended, and what to do about it.
+//! Warnings about per-pod interception CAs that have expired or will soon.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -9,7 +9,7 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::table::EndpointTable;
 use crate::identity::{CaExpiry, PodCaIssuer};
 
-/// Watches the CAs of all pods.
+/// A component that checks the CA of every pod for expiry.
 pub(super) struct PodCaExpiryMonitor {
     pod_cas: Arc<PodCaIssuer>,
     endpoints: Arc<EndpointTable>,
@@ -27,7 +27,7 @@ impl Component for PodCaExpiryMonitor {
     }
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
-        // Guests trust the operator's root, so they trust each new CA below it.
+        // Guests trust the operator's root, and so also every new CA issued under it.
         if self.pod_cas.has_operator_root() {
             return Vec::new();
         }
@@ -39,14 +39,14 @@ fn expiry_warning(endpoint: &Arc<Endpoint>, now: SystemTime) -> Option<String> {
     let time = |time| humantime::format_rfc3339_seconds(time).to_string();
     let expiry = endpoint.pod_ca.expiry(now)?;
     let spec = endpoint.spec();
-    let subject = format!("the CA that intercepts for {} ({})", spec.workload.id, spec.pod_uid);
+    let subject = format!("the interception CA of {} ({})", spec.workload.id, spec.pod_uid);
     Some(match expiry {
-        CaExpiry::Expired => format!("{subject} is over, and its guest has not installed another: restart the pod"),
+        CaExpiry::Expired => format!("{subject} has expired, and its guest has not installed another: restart the pod"),
         CaExpiry::NoSuccessor { expires_at: ends } => {
-            format!("{subject} ends at {}, and its guest has not installed another: restart the pod", time(ends))
+            format!("{subject} expires at {}, and its guest has not installed another: restart the pod", time(ends))
         }
         CaExpiry::HasSuccessor { expires_at: ends, successor_created_at: by } => format!(
-            "{subject} ends at {}: programs in it that started before {} must be restarted by then",
+            "{subject} expires at {}: processes in the guest that started before {} must be restarted by then",
             time(ends),
             time(by)
         ),

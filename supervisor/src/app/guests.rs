@@ -1,6 +1,7 @@
-//! Accepts the connections of guests, and of apps of this node that call out on a socket. Each first needs a place under
-//! the endpoint's caps and a turn under its rate, then goes to a data-plane thread. A connection that waits for its place
-//! does not hold up the others.
+//! Accepts outbound connections from guests, and from apps on the node that use an egress socket.
+//!
+//! Each connection must pass the endpoint's connection limit and rate limit before it is dispatched
+//! to a data-plane thread. A connection that waits for admission does not block the others.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -15,16 +16,16 @@ use nova_engine::input::Direction;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-use crate::audit::{AuditSink, RecordKind, Record};
+use crate::audit::{AuditSink, Record, RecordKind};
 use crate::endpoint::{Admission, Endpoint, EndpointSpec, EndpointStage};
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::{EgressSocket, GuestConnection, Workers};
 use crate::reason::Reason;
 
-/// How long a connection of a guest may wait for its turn when they come faster than the endpoint's rate.
+/// Maximum time that the endpoint's rate limit may delay a connection before it is rejected.
 const MAX_RATE_LIMIT_DELAY: Duration = Duration::from_secs(10);
 
-/// The way from one guest to the data-plane threads.
+/// Admits the outbound connections of one endpoint and dispatches them to the data-plane threads.
 pub(super) struct EgressAcceptor {
     workers: Workers,
     endpoint: Arc<Endpoint>,
@@ -43,22 +44,24 @@ impl EgressAcceptor {
         Self { workers: workers.clone(), endpoint, audit, policy }
     }
 
-    /// The endpoint, as it is now.
+    /// Returns the endpoint's current spec.
     pub(super) fn spec(&self) -> Arc<EndpointSpec> {
         self.endpoint.spec()
     }
 
-    /// How far the endpoint may serve, from now on.
+    /// Subscribes to changes of the endpoint's stage.
     pub(super) fn watch_stage(&self) -> watch::Receiver<EndpointStage> {
         self.endpoint.watch_stage()
     }
 
-    /// Whether a call that comes now is served, however long it takes, and as well as by the other instance.
+    /// Returns whether this instance can serve a new call to completion, and no worse than its peer
+    /// could.
     pub(super) fn serves_calls(&self) -> bool {
         self.policy.serves_new_calls(&self.endpoint)
     }
 
-    /// Counts a connection as soon as there is room for it. If caps or rate leave no room, refuses it with a record.
+    /// Waits for admission. If the connection limit or rate limit rejects the connection, writes an
+    /// audit record and returns `None`.
     async fn admit(self: Arc<Self>) -> Option<Admitted> {
         let accepted_at = Instant::now();
         let admission = self.endpoint.admit(None).await.map_err(Reason::from);
@@ -69,7 +72,8 @@ impl EgressAcceptor {
         admitted.map_err(|reason| self.reject(reason, accepted_at)).ok()
     }
 
-    /// Hands a counted connection to a thread, as soon as few others of its endpoint are on their way there.
+    /// Dispatches an admitted connection to a worker, once few enough of the endpoint's connections
+    /// are pending.
     async fn dispatch(&self, stream: GuestSocket, socket: Option<EgressSocket>, (admission, delay): Admitted) {
         let pending = self.endpoint.acquire_accept_permit().await;
         if !self.workers.dispatch_guest(GuestConnection { admission, delay, pending, stream, socket }) {
@@ -83,8 +87,10 @@ impl EgressAcceptor {
         record.deny(reason);
     }
 
-    /// Accepts one connection of the socket after the other. While this waits, new ones stay in the kernel's queue of
-    /// this guest: for moments, or until the next second if the guest has used up its denials of this one.
+    /// Runs the accept loop of a hybrid vsock guest.
+    ///
+    /// While the loop waits, new connections stay in this guest's listen backlog. The wait is
+    /// brief, or lasts until the next second if the guest has exhausted its denial budget.
     async fn accept_hybrid(self: Arc<Self>, listener: HybridListener) {
         let mut backoff = self.workers.pressure().accept_loop();
         loop {
@@ -98,15 +104,16 @@ impl EgressAcceptor {
         }
     }
 
-    /// The same for an app of this node that calls out `on` a socket. Another instance may accept on it as well.
+    /// Runs the accept loop of an egress socket, which another instance may accept on as well.
     pub(super) async fn accept_egress_socket(self: Arc<Self>, listener: UnixListener, socket: EgressSocket) {
         let mut backoff = self.workers.pressure().accept_loop();
         loop {
             let stream = backoff.next("an app", || listener.accept_socket()).await;
-            // Else a drain could end before the call is counted.
+            // Keeps a drain from completing before the connection is counted.
             let accepting = self.endpoint.register_acceptor();
             let (acceptor, socket) = (Arc::clone(&self), Some(socket.clone()));
-            // In a task of its own: this one ends when the socket is left, or another has taken its place, and no caller may end with it.
+            // Use a separate task: this one is aborted when the socket is given up or replaced,
+            // which must not drop an accepted connection.
             let task = tokio::spawn(async move {
                 acceptor.admit_and_dispatch(stream, socket).await;
                 drop(accepting);
@@ -115,7 +122,7 @@ impl EgressAcceptor {
         }
     }
 
-    /// Hands a connection over, or leaves it to a task of its own where it has to wait for its place.
+    /// Dispatches a connection, or spawns a task for it if it has to wait for admission.
     async fn admit_and_dispatch(self: &Arc<Self>, stream: GuestSocket, socket: Option<EgressSocket>) {
         let mut admitting = Box::pin(Arc::clone(self).admit());
         match futures_util::poll!(&mut admitting) {
@@ -139,7 +146,7 @@ impl EgressAcceptor {
         }
     }
 
-    /// Hands over the counted connections that came over the AF_VSOCK socket, which all guests share.
+    /// Dispatches the admitted connections from the shared `AF_VSOCK` listener.
     async fn forward(self: Arc<Self>, mut admitted_rx: mpsc::UnboundedReceiver<AdmittedStream>) {
         while let Some((stream, admitted)) = admitted_rx.recv().await {
             self.dispatch(stream, None, admitted).await;
@@ -147,14 +154,14 @@ impl EgressAcceptor {
     }
 }
 
-/// The socket of one VM; removed when dropped.
+/// The listener for one hybrid vsock guest. Dropping it removes the socket file.
 pub(super) struct HybridGuest {
     socket: PathBuf,
     accept_task: AbortHandle,
 }
 
 impl HybridGuest {
-    /// Accepts on `listener`, within the current runtime.
+    /// Starts accepting on the current runtime.
     pub(super) fn listen(listener: HybridListener, acceptor: EgressAcceptor) -> Self {
         let socket = listener.path().to_owned();
         Self { socket, accept_task: tokio::spawn(Arc::new(acceptor).accept_hybrid(listener)).abort_handle() }
@@ -163,27 +170,30 @@ impl HybridGuest {
 
 impl Drop for HybridGuest {
     fn drop(&mut self) {
-        // Removed here and not when the task ends, which is later: by then the path may belong to the next generation.
+        // Remove the file now. By the time the aborted task ends, the path may belong to the next
+        // generation.
         let _ = std::fs::remove_file(&self.socket);
         self.accept_task.abort();
     }
 }
 
-/// A place under the caps, and how long the connection must wait for its turn.
+/// A connection's reservation, and the delay imposed by the rate limit.
 type Admitted = (Admission, Duration);
 type AdmittedStream = (GuestSocket, Admitted);
 
-/// The guests that dial over AF_VSOCK, by CID. They share one socket, so its accept loop must not wait for any of them.
+/// The `AF_VSOCK` guests, by CID. They share one listener, so its accept loop must never wait on a
+/// single guest.
 #[derive(Default)]
 pub(super) struct VsockRegistry {
     entries: Mutex<HashMap<u32, VsockEntry>>,
-    /// Guests that have none.
+    /// Tracks connections from unregistered CIDs.
     pub(super) unknown_cids: Arc<UnknownGuests>,
 }
 
 impl VsockRegistry {
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u32, VsockEntry>> {
-        // Every critical section is one call on the map: a panic elsewhere leaves it whole.
+        // Every critical section is a single map operation, so a poisoned lock still holds a
+        // consistent map.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -191,11 +201,11 @@ impl VsockRegistry {
 #[derive(Clone)]
 struct VsockEntry {
     acceptor: Arc<EgressAcceptor>,
-    /// Needs no bound: each connection in it has a place under the endpoint's cap.
+    /// Implicitly bounded, because each queued connection counts against the endpoint's limit.
     admitted_tx: mpsc::UnboundedSender<AdmittedStream>,
 }
 
-/// Accepts from all vsock guests on one socket.
+/// Runs the accept loop of the shared `AF_VSOCK` listener.
 pub(super) async fn accept_vsock(listener: VsockListener, registry: Arc<VsockRegistry>, mut backoff: AcceptBackoff) {
     loop {
         let (cid, stream) = backoff.next("vsock guests", || listener.accept()).await;
@@ -205,7 +215,7 @@ pub(super) async fn accept_vsock(listener: VsockListener, registry: Arc<VsockReg
             continue;
         };
         let mut admitting = Box::pin(Arc::clone(&guest.acceptor).admit());
-        // Fails when the guest has just gone; then its connection is dropped.
+        // Sending fails if the guest was just removed, which drops the connection.
         let enqueue = move |admitted| drop(guest.admitted_tx.send((stream, admitted)));
         match futures_util::poll!(&mut admitting) {
             Poll::Ready(Some(admitted)) => enqueue(admitted),
@@ -215,7 +225,8 @@ pub(super) async fn accept_vsock(listener: VsockListener, registry: Arc<VsockReg
     }
 }
 
-/// The entry of a CID in [`ByCid`]. Dropping it removes the entry, unless a newer endpoint has the CID by now.
+/// A guest's entry in the [`VsockRegistry`]. Dropping it removes the entry, unless a newer endpoint
+/// has taken over the CID.
 pub(super) struct VsockGuest {
     cid: u32,
     registry: Arc<VsockRegistry>,
@@ -223,7 +234,7 @@ pub(super) struct VsockGuest {
 }
 
 impl VsockGuest {
-    /// Accepts the connections of `cid`, within the current runtime.
+    /// Starts accepting connections from `cid` on the current runtime.
     pub(super) fn register(registry: &Arc<VsockRegistry>, cid: u32, acceptor: EgressAcceptor) -> Self {
         let acceptor = Arc::new(acceptor);
         let (admitted_tx, queue) = mpsc::unbounded_channel();

@@ -1,4 +1,4 @@
-//! What an operator should know of the node's own SVIDs, and how old the roots are.
+//! Warnings and metrics for the node's SVIDs and trust bundles.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -9,11 +9,11 @@ use nova_daemon::part::Component;
 use crate::endpoint::table::EndpointTable;
 use crate::identity::{IdentitySource, Svid};
 
-/// The SVIDs that are in force.
+/// A component that monitors the SVIDs in use.
 pub(super) struct SvidMonitor {
     pub(super) source: Arc<dyn IdentitySource>,
     pub(super) endpoints: Arc<EndpointTable>,
-    /// The longest life of an SVID that this site wants.
+    /// The longest SVID lifetime that the operator accepts without a warning.
     pub(super) max_ttl: Option<Duration>,
 }
 
@@ -38,7 +38,8 @@ impl Component for SvidMonitor {
             longest.zip(self.max_ttl).filter(|((_, svid), max)| svid.lifetime > *max).map(|((workload, svid), max)| {
                 let (lifetime, max) = (humantime::format_duration(svid.lifetime), humantime::format_duration(max));
                 format!(
-                    "the SVID of {workload} lives for {lifetime}, longer than max_ttl ({max}): have shorter ones issued"
+                    "the SVID of {workload} is valid for {lifetime}, longer than max_ttl ({max}): configure \
+                     the issuer with a shorter TTL"
                 )
             });
         let overdue: Vec<_> = svids.iter().filter(|(_, svid)| is_overdue(svid, now)).collect();
@@ -46,24 +47,31 @@ impl Component for SvidMonitor {
             let remaining = Duration::from_secs(svid.not_after.duration_since(now).unwrap_or_default().as_secs());
             let (remaining, count) = (humantime::format_duration(remaining), overdue.len());
             format!(
-                "SVIDs that should have been renewed by now: {count}; that of {workload} ends in {remaining}: look at the identity source \
-                 (with SPIRE at its server, too)"
+                "SVIDs overdue for renewal: {count}; the SVID of {workload} expires in {remaining}: check \
+                 the identity source (with SPIRE, also its server)"
             )
         });
         let unlocked = svids.iter().filter(|(_, svid)| !svid.is_locked).count();
-        let remedy = "raise the limit of locked memory (LimitMEMLOCK)";
+        let remedy = "raise the locked memory limit (LimitMEMLOCK)";
         let unlocked = (unlocked > 0).then(|| format!("{unlocked} private keys may be swapped to disk: {remedy}"));
         too_long.into_iter().chain(overdue).chain(unlocked).collect()
     }
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
         let age = self.source.roots_age().as_secs();
-        snapshot.gauge("nova_trust_roots_age_seconds", "Time since the identity source said whom to trust.", &[], age);
+        snapshot.gauge(
+            "nova_trust_roots_age_seconds",
+            "Time since the identity source last confirmed the trust bundles.",
+            &[],
+            age,
+        );
     }
 }
 
-/// Whether less than a third of its life is left. Sources renew at half of it; certificates that live longer than a week are often renewed
-/// by hand, some days before their end.
+/// Returns whether less than a third of the SVID's lifetime remains. Sources renew at half.
+///
+/// The lifetime is capped at a week, because longer-lived certificates are often renewed manually a
+/// few days before they expire.
 fn is_overdue(svid: &Svid, now: SystemTime) -> bool {
     const WEEK: Duration = Duration::from_hours(7 * 24);
     svid.not_after.duration_since(now).unwrap_or_default() < svid.lifetime.min(WEEK) / 3

@@ -1,5 +1,7 @@
-//! What the supervisor reads at its start and follows from then on: identities, keys, certificates, secrets. `check` opens the same
-//! as the start, so the two agree.
+//! External inputs that the supervisor loads at startup and then watches: identities, keys,
+//! certificates and secrets.
+//!
+//! The `check` command uses the same code as startup, so the two always agree.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use crate::config::{Config, InterceptionConfig, Mode};
 use crate::credentials::Credentials;
 use crate::dial::ParentProxies;
 use crate::identity::{DevCa, IdentityError, IdentitySource, PodCaIssuer};
-use crate::jwt::{TokenIssuers, JwksError, RefreshTiming};
+use crate::jwt::{JwksError, RefreshTiming, TokenIssuers};
 use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::Certificates;
 
@@ -27,20 +29,21 @@ pub(super) struct Inputs {
     pub(super) parents: Arc<ParentProxies>,
 }
 
-/// Mistakes, each with its section.
+/// Collected errors, each prefixed with its configuration section.
 #[derive(Default)]
 struct Diagnostics(Vec<String>);
 
 impl Inputs {
-    /// Opens everything that the configuration names. `dev_ca` gives the CA of the dev identity source.
+    /// Opens every input that the configuration names. `dev_ca` provides the CA of the dev identity
+    /// source.
     ///
-    /// # Errors
-    /// Every mistake, as a sentence with its section and what to do.
+    /// Returns all errors at once, each with its configuration section and a remedy.
     pub(super) fn open(config: &Config, dev_ca: impl FnOnce() -> Result<DevCa, String>) -> Result<Self, Vec<String>> {
         let mut diagnostics = Diagnostics::default();
         let identity = config.identity.open(config.node.mode == Mode::Dev, dev_ca);
         let identity = diagnostics.record("[identity]", identity);
-        let trust = identity.clone().map(|source| TrustManager::open(source, config.trust.clone()).map_err(error_chain));
+        let trust =
+            identity.clone().map(|source| TrustManager::open(source, config.trust.clone()).map_err(error_chain));
         let trust = trust.and_then(|result| diagnostics.record("[identity]", result));
         let certificates =
             diagnostics.record("[[certificates]]", Certificates::open(&config.certificates).map_err(error_chain));
@@ -64,9 +67,10 @@ impl Inputs {
         assemble().ok_or(diagnostics.0)
     }
 
-    /// The inputs that follow files or warn the operator.
+    /// Returns the inputs that watch files or produce warnings.
     pub(super) fn components(&self) -> Vec<Arc<dyn Component>> {
-        let mut components: Vec<Arc<dyn Component>> = vec![Arc::clone(&self.trust) as _, Arc::clone(&self.credentials) as _];
+        let mut components: Vec<Arc<dyn Component>> =
+            vec![Arc::clone(&self.trust) as _, Arc::clone(&self.credentials) as _];
         components.extend(self.certificates.iter().map(|certificate| Arc::clone(certificate) as _));
         components.extend(self.tokens.iter().map(|issuer| Arc::clone(issuer) as _));
         components.extend(self.parents.iter().map(|parent| Arc::clone(parent) as _));
@@ -74,7 +78,7 @@ impl Inputs {
         components
     }
 
-    /// Starts the tasks of those inputs that follow more than files.
+    /// Spawns the background tasks of inputs that watch something other than files.
     pub(super) fn spawn_watchers(&self) {
         tokio::spawn(Arc::clone(&self.identity).run());
         tokio::spawn(Arc::clone(&self.trust).watch_source());
@@ -88,13 +92,14 @@ impl Diagnostics {
     }
 }
 
-/// An error with its causes.
+/// Formats an error with its chain of sources.
 #[must_use]
 pub fn error_chain(error: impl Error) -> String {
     causes::format_error_chain(&error)
 }
 
-/// The configured issuers, and our own trust domain if the identity source knows its keys.
+/// Opens the configured token issuers, plus our own trust domain if the identity source provides
+/// its JWT keys.
 fn open_issuers(config: &Config, identity: Option<&dyn IdentitySource>) -> Result<TokenIssuers, JwksError> {
     let guard = AddressGuard::new(config.lab_destinations.clone(), config.resolver.nat64.clone());
     let issuers = TokenIssuers::open(&config.tokens, &guard)?;

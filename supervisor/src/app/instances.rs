@@ -1,5 +1,5 @@
-//! What two instances of a node must know to share its calls: that there are two, where no node agent says so, and whether this one can
-//! decide.
+//! Inputs to load sharing between a node's two instances: whether a peer exists when no node agent
+//! reports it, and whether this instance can record its decisions.
 
 use std::path::{Component, Path, PathBuf, absolute};
 use std::sync::Arc;
@@ -13,12 +13,13 @@ use crate::control::ControlHandle;
 use crate::net::pair::InstancePair;
 use crate::policy::active::PolicyCell;
 
-/// How often the audit log is looked at.
+/// Interval at which the audit log's health is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long it must take no lines, or take them again, before callers and guests go to the other instance, or come back.
+/// How long the audit log must keep failing, or keep working, before traffic moves to the other
+/// instance or back.
 const DEBOUNCE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Tells `control` how many instances serve the endpoints of a file.
+/// Reports to `control` how many instances serve the same endpoints file.
 pub(super) async fn watch_instance_count(pair: InstancePair, file: PathBuf, control: ControlHandle) {
     let mut peer = pair.watch_peer_reader(&normalize_lexically(&file));
     while let Some(is_present) = peer.next().await {
@@ -26,8 +27,10 @@ pub(super) async fn watch_instance_count(pair: InstancePair, file: PathBuf, cont
     }
 }
 
-/// The path from the root on, without `..`. No link is followed: one on the way may lead to another folder with each release, and two
-/// instances that have begun before and after that read the same file all the same.
+/// Makes `file` absolute and removes `..` components without resolving symlinks.
+///
+/// A symlink in the path may point to a new directory with each release, and instances started
+/// before and after a release must still agree that they read the same file.
 fn normalize_lexically(file: &Path) -> PathBuf {
     let mut normalized = PathBuf::new();
     for component in absolute(file).as_deref().unwrap_or(file).components() {
@@ -40,7 +43,7 @@ fn normalize_lexically(file: &Path) -> PathBuf {
     normalized
 }
 
-/// Tells `policy` whether its decisions can be written down.
+/// Reports to `policy` whether the audit log is writable.
 pub(super) async fn watch_audit_log(audit: Arc<AuditSink>, policy: Arc<PolicyCell>) {
     let mut writable = Debounce { value: audit.is_writable(), differs_since: None };
     loop {
@@ -49,10 +52,10 @@ pub(super) async fn watch_audit_log(audit: Arc<AuditSink>, policy: Arc<PolicyCel
     }
 }
 
-/// What is told of something that may change for a moment.
+/// A boolean that changes only after its input has differed for [`DEBOUNCE_PERIOD`].
 struct Debounce {
     value: bool,
-    /// Since when it is otherwise.
+    /// When the input started to differ from `value`.
     differs_since: Option<Instant>,
 }
 
@@ -75,13 +78,13 @@ mod tests {
 
     #[test]
     fn normalizes_path_without_resolving_symlinks() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let current = dir.path().join("current");
-        symlink(".", &current).expect("a link");
+        symlink(".", &current).unwrap();
         for path in ["endpoints.yaml", "./endpoints.yaml", "b/../endpoints.yaml"] {
             assert_eq!(normalize_lexically(&current.join(path)), current.join("endpoints.yaml"));
         }
-        assert_eq!(normalize_lexically(Path::new("a/../b")), absolute("b").expect("a folder"));
+        assert_eq!(normalize_lexically(Path::new("a/../b")), absolute("b").unwrap());
     }
 
     #[test]
@@ -90,9 +93,9 @@ mod tests {
         let mut sample = |input, ticks: std::ops::Range<u32>| -> Vec<bool> {
             ticks.map(|tick| writable.update(input, start + POLL_INTERVAL * tick)).collect()
         };
-        assert_eq!(sample(false, 0..12), [true; 12], "not yet for as long as it must last");
+        assert_eq!(sample(false, 0..12), [true; 12], "the debounce period has not elapsed");
         assert_eq!(sample(true, 12..13), [true]);
-        assert_eq!(sample(false, 13..26), [[true; 12].as_slice(), &[false]].concat(), "it begins anew");
+        assert_eq!(sample(false, 13..26), [[true; 12].as_slice(), &[false]].concat(), "the debounce period restarts");
         assert_eq!(sample(true, 26..38), [false; 12]);
         assert_eq!(sample(true, 38..39), [true]);
     }

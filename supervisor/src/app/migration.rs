@@ -1,4 +1,5 @@
-//! Whether the kernel hands callers over whom a listener has not accepted.
+//! Checks the `net.ipv4.tcp_migrate_req` sysctl, which moves unaccepted connections from a closing
+//! listener to another one.
 
 use std::fs;
 use std::time::SystemTime;
@@ -7,18 +8,19 @@ use nova_daemon::part::Component;
 
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
 
-/// Warns where it resets them instead. One instance notices it as well: a port that changes gets listeners of its own.
+/// Warns if the kernel resets such connections instead. This affects a single instance too, because
+/// a changed port gets new listeners.
 pub(super) struct TcpMigrationCheck;
 
 impl Component for TcpMigrationCheck {
     fn name(&self) -> String {
-        "migration of callers".to_owned()
+        "TCP request migration".to_owned()
     }
 
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
         let is_off = fs::read_to_string(TCP_MIGRATE_REQ_PATH).is_ok_and(|value| value.trim() == "0");
-        let warning = "net.ipv4.tcp_migrate_req is 0: callers who have only just connected are reset when a port changes or an instance \
-             ends; set it to 1 in this network namespace";
+        let warning = "net.ipv4.tcp_migrate_req is 0: connections that are not yet accepted are reset when a port \
+             changes or an instance exits; set it to 1 in this network namespace";
         is_off.then(|| warning.to_owned()).into_iter().collect()
     }
 }

@@ -1,10 +1,12 @@
-//! Starts everything in the one order that is safe, and stops it in the reverse.
+//! Startup and shutdown. Components start in the following order and stop in reverse:
 //!
 //! ```text
-//! route helper -> privileges dropped -> inputs -> run directory -> sandbox -> audit log -> policy -> slot and operator's socket
-//! -> data-plane threads -> control -> answers to operators
+//! route helper -> drop privileges -> inputs -> run directory -> sandbox -> audit log
+//!   -> policy -> slot lock and admin socket -> data-plane threads -> control -> admin API
 //! ```
-//! The helper must exist before privileges go, and privileges must go before a thread or a hostile byte comes.
+//!
+//! The route helper must be spawned before privileges are dropped, and privileges must be dropped
+//! before any thread starts or any untrusted input is read.
 
 mod calls;
 mod data;
@@ -39,7 +41,7 @@ use nova_daemon::{clock, sys};
 use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
 
-use self::data::{WorkerService, SharedState};
+use self::data::{SharedState, WorkerService};
 use self::inputs::{Inputs, error_chain};
 use self::parts::ShutdownFlag;
 use crate::admin::{self, AdminState};
@@ -53,58 +55,50 @@ use crate::limits::memory;
 use crate::net::pair::InstancePair;
 use crate::net::routes::{RouteHelper, Routes, ensure_forwarding_disabled};
 use crate::net::run_dir::{RunDir, RunDirError};
-use crate::net::slot::{SlotLock, SlotError};
+use crate::net::slot::{SlotError, SlotLock};
 use crate::policy::bundles::{BundleFeed, BundleStore};
 use crate::proxy::accept::Workers;
 
-/// Why the supervisor does not start or had to stop.
+/// A fatal error during startup or shutdown.
 #[derive(Debug, thiserror::Error)]
 pub enum AppError {
-    /// The route helper.
-    #[error("managed routes")]
+    /// The route helper failed.
+    #[error("failed to set up managed routes")]
     Routes(#[from] crate::net::routes::RouteError),
-    /// Privileges could not be dropped.
-    #[error("dropping privileges")]
+    #[error("failed to drop privileges")]
     Privileges(#[from] privileges::PrivilegeError),
-    /// The sandbox could not be entered.
-    #[error("entering the sandbox")]
+    #[error("failed to enter the sandbox")]
     Sandbox(#[from] SandboxError),
-    /// The run directory.
+    /// The run directory is unusable.
     #[error(transparent)]
     RunDir(#[from] RunDirError),
-    /// Mistakes that would keep the supervisor from serving, found before it changed anything.
+    /// Preflight checks failed, before the supervisor changed anything.
     #[error("{}", .0.join("\n"))]
     Diagnostics(Vec<String>),
-    /// The bundle store.
-    #[error("bundle store")]
+    #[error("failed to open the bundle store")]
     Store(#[from] crate::policy::bundles::StoreError),
-    /// Another instance has the slot.
-    #[error("slot of this instance")]
+    /// The slot could not be locked, typically because another instance holds it.
+    #[error("failed to acquire this instance's slot")]
     Slot(#[from] SlotError),
-    /// The operator's socket.
-    #[error("operator's socket")]
+    #[error("failed to open the admin socket")]
     AdminSocket(#[from] AdminSocketError),
-    /// The audit log.
-    #[error("the audit log {path} cannot be opened; create its folder, or correct [audit] file")]
+    #[error("failed to open the audit log {path}; create its directory, or correct [audit] file")]
     Audit {
-        /// The file.
         path: PathBuf,
-        /// What the kernel says.
         #[source]
         source: io::Error,
     },
-    /// The supervisor stopped while lines of the audit log could not be written.
-    #[error("{lines} lines are missing in the audit log {path}, which could not be written; free space on its disk")]
+    /// The supervisor stopped with audit records that could not be written.
+    #[error("{lines} records could not be written to the audit log {path}; free space on its disk")]
     AuditRecordsLost {
-        /// How many.
+        /// Number of lost records.
         lines: u64,
-        /// The file.
         path: PathBuf,
     },
-    /// The supervisor stopped while a write to the audit log did not return.
-    #[error("the last lines of the audit log {0} may be missing: a write to it did not return")]
+    /// The supervisor stopped while a write to the audit log was blocked.
+    #[error("the last records of the audit log {0} may be missing: a write to it did not return")]
     AuditStuck(PathBuf),
-    /// An error of the operating system.
+    /// An operating system error, with a description of the failed operation.
     #[error("{0}")]
     System(&'static str, #[source] io::Error),
 }
@@ -112,24 +106,25 @@ pub enum AppError {
 /// Runs the supervisor until SIGTERM, SIGINT or SIGQUIT.
 ///
 /// # Errors
-/// [`AppError`] when something that it cannot do without is missing.
+/// Fails if a startup step fails, or if audit records were lost at shutdown.
 pub fn run(config: Config) -> Result<(), AppError> {
     let started = Instant::now();
     sys::pin_trim_threshold();
     crate::protocol::headers::register_identity_headers(&config.identity_headers);
-    let max_open_files = privileges::raise_file_limit().map_err(system_error("raising the limit of open files"))?;
+    let max_open_files = privileges::raise_file_limit().map_err(system_error("failed to raise the open file limit"))?;
     let budget = ConnectionBudget::from_limits(max_open_files, memory::connection_memory_limit());
     let unconfined = preflight::check_confinement(&config);
     if !unconfined.is_empty() {
         return Err(AppError::Diagnostics(unconfined));
     }
-    // Handing it to another user takes privileges, and the route helper runs in it. Otherwise a failed start creates nothing.
+    // Create the run directory early only if necessary: changing its owner needs privileges, and
+    // the route helper runs in it. Otherwise a failed start leaves nothing behind.
     if config.node.run_as.is_some() || matches!(config.routes, RouteConfig::Managed { .. }) {
         RunDir::open(&config.run_dir, config.node.run_as)?;
     }
     let routes = Arc::new(setup_routes(&config)?);
     privileges::drop(CapabilitySet::NET_BIND_SERVICE, config.node.run_as)?;
-    // Checked after privileges are dropped, as the user who will need the files.
+    // Check file access after dropping privileges, as the user that will open the files.
     if !preflight::check_files(&config).is_empty() {
         return Err(AppError::Diagnostics(preflight::diagnostics(&config)));
     }
@@ -143,9 +138,13 @@ pub fn run(config: Config) -> Result<(), AppError> {
         .thread_name("control")
         .enable_all()
         .build()
-        .map_err(system_error("starting the control runtime"))?;
-    let result =
-        runtime.block_on(serve(&config, inputs, certificate, ProcessState { started, budget, routes, pair, confinement }));
+        .map_err(system_error("failed to start the control runtime"))?;
+    let result = runtime.block_on(serve(
+        &config,
+        inputs,
+        certificate,
+        ProcessState { started, budget, routes, pair, confinement },
+    ));
     runtime.shutdown_background();
     result
 }
@@ -168,22 +167,24 @@ fn confine(config: &Config) -> Result<Confinement, AppError> {
 
 async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process: ProcessState) -> Result<(), AppError> {
     let ProcessState { started, budget, routes, pair, confinement } = process;
-    let mut shutdown_signal = ShutdownSignal::install().map_err(system_error("watching for signals"))?;
+    let mut shutdown_signal = ShutdownSignal::install().map_err(system_error("failed to install signal handlers"))?;
     inputs.spawn_watchers();
     let (presence_tx, presence_rx) = mpsc::unbounded_channel();
     let shared = SharedState::open(config, inputs, budget, presence_tx)?;
     let (credentials, identity) = (Arc::clone(&shared.inputs.credentials), Arc::clone(&shared.inputs.identity));
     tokio::spawn(credentials.run_refresh(Arc::clone(&shared.endpoints), identity));
     let feed = open_feed(config, &shared)?;
-    // What else an instance must have for itself, before it opens anything that callers or guests would notice.
+    // Acquire this instance's exclusive resources before opening anything that clients or guests
+    // could notice.
     let dedicated = config.node.dedicated.as_ref().map(|workload| workload.as_str());
     let _slot = SlotLock::acquire(&pair.run_dir, config.guests.host_port, dedicated)?;
     let admin_socket = AdminSocket::bind(&config.admin_socket)?;
-    // The store is ours now: a second supervisor with the same configuration has ended there, and changed nothing.
+    // A second supervisor with the same configuration would have failed by now, without side
+    // effects, so the store is ours.
     if let (IdentityConfig::Dev { bundle_out: Some(path), .. }, Some(certificate)) = (&config.identity, dev_ca) {
-        std::fs::write(path, certificate).map_err(system_error("writing bundle_out of [identity]"))?;
+        std::fs::write(path, certificate).map_err(system_error("failed to write [identity] bundle_out"))?;
     }
-    // So is the log, and no stream was opened yet.
+    // The audit log is ours too, and no stream has been opened yet.
     let (leftovers, audit) = (LostStreamScan::new(&config.audit.file), Arc::clone(&shared.audit));
     tokio::task::spawn_blocking(move || leftovers.write_lost_records(&audit));
     let (plane, workers) = start_data_plane(config, &shared, pair.clone())?;
@@ -206,16 +207,17 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
         shutdown_signal.wait().await;
         stopping.begin();
         startup_timer.abort();
-        tracing::info!("stopping: endpoints drain");
+        tracing::info!("shutting down: draining endpoints");
         control.shutdown().await;
     };
     let serve_result = admin::serve(&admin_socket, admin_state, stopped).await;
-    // Last: what the threads have recorded, and not handed over yet, must reach the file.
+    // Stop the workers last, so that their buffered audit records reach the file.
     workers.stop().await;
-    // If this task panics, the supervisor's log says so; the audit lines of the other threads are safe.
+    // A panic in this task is logged, and does not affect the audit records of other threads.
     let _ = tokio::spawn(flush_audit(Arc::clone(&shared.audit))).await;
-    let audit_result = ensure_audit_flushed(&shared.audit, &config.audit.file).inspect_err(|error| tracing::error!("{error}"));
-    serve_result.map_err(system_error("serving the operator's socket"))?;
+    let audit_result =
+        ensure_audit_flushed(&shared.audit, &config.audit.file).inspect_err(|error| tracing::error!("{error}"));
+    serve_result.map_err(system_error("failed to serve the admin socket"))?;
     audit_result
 }
 
@@ -236,14 +238,15 @@ fn setup_routes(config: &Config) -> Result<Routes, AppError> {
     })
 }
 
-/// The CA of the dev source: the one that was handed over, or a new one.
+/// Returns the CA of the dev identity source: the inherited one if `ca_fd` is set, or a new one.
 fn load_dev_ca(config: &IdentityConfig) -> Result<DevCa, String> {
     let IdentityConfig::Dev { ca_fd: Some(fd), .. } = config else { return DevCa::generate().map_err(error_chain) };
-    let fd = sys::take_inherited_fd(*fd).map_err(|error| format!("ca_fd names no inherited descriptor: {error}"))?;
+    let fd =
+        sys::take_inherited_fd(*fd).map_err(|error| format!("ca_fd is not an inherited file descriptor: {error}"))?;
     DevCa::from_fd(fd).map_err(error_chain)
 }
 
-/// Whether every line reached the file.
+/// Flushes the audit log, and fails if any record did not reach the file.
 fn ensure_audit_flushed(audit: &AuditSink, path: &std::path::Path) -> Result<(), AppError> {
     match audit.flush().map(|pending| pending + audit.lost()) {
         Some(0) => Ok(()),
@@ -252,7 +255,8 @@ fn ensure_audit_flushed(audit: &AuditSink, path: &std::path::Path) -> Result<(),
     }
 }
 
-/// Hands over the audit lines of the control thread, which writes some as well: it refuses guests.
+/// Periodically submits the control thread's audit records, which it writes when it rejects guest
+/// connections.
 async fn tick_audit_sink(audit: Arc<AuditSink>) {
     let mut ticks = tokio::time::interval(audit::FLUSH_INTERVAL);
     loop {
@@ -261,7 +265,7 @@ async fn tick_audit_sink(audit: Arc<AuditSink>) {
     }
 }
 
-/// Writes the audit lines of the thread that this task runs on.
+/// Flushes the audit records of the thread that this task runs on.
 async fn flush_audit(audit: Arc<AuditSink>) {
     let _ = audit.flush();
 }
@@ -270,27 +274,34 @@ fn open_feed(config: &Config, shared: &SharedState) -> Result<Arc<BundleFeed>, A
     let (policy, trust) = (Arc::clone(&shared.policy), Arc::clone(&shared.inputs.trust));
     let on_activate = Box::new(move |policy: &_| trust.apply_policy(policy));
     let feed = BundleFeed::open(&config.policy, &config.node.id, policy, on_activate)?;
-    let feed = Arc::new(feed.with_trust_domain(config.identity.trust_domain()).dedicated_to(config.node.dedicated.clone()));
+    let feed =
+        Arc::new(feed.with_trust_domain(config.identity.trust_domain()).dedicated_to(config.node.dedicated.clone()));
     feed.start(SystemTime::now());
     tokio::spawn(Arc::clone(&feed).watch());
     Ok(feed)
 }
 
-fn start_data_plane(config: &Config, shared: &SharedState, pair: InstancePair) -> Result<(plane::NodeDataPlane, Workers), AppError> {
+fn start_data_plane(
+    config: &Config,
+    shared: &SharedState,
+    pair: InstancePair,
+) -> Result<(plane::NodeDataPlane, Workers), AppError> {
     let worker_state = shared.clone();
     let workers = Workers::start(config.node.workers, move || WorkerService::new(worker_state.clone()))
-        .map_err(system_error("starting the data plane"))?;
+        .map_err(system_error("failed to start the data plane"))?;
     let plane = plane::NodeDataPlane::new(workers.clone(), shared, config, pair);
     if config.guests.vsock {
-        plane.listen_vsock().map_err(system_error("listening on AF_VSOCK"))?;
+        plane.listen_vsock().map_err(system_error("failed to listen on AF_VSOCK"))?;
     }
-    if let Some(watchdog) = Watchdog::from_environment().map_err(system_error("reading NOTIFY_SOCKET and WATCHDOG_USEC"))? {
+    if let Some(watchdog) =
+        Watchdog::from_environment().map_err(system_error("failed to read NOTIFY_SOCKET and WATCHDOG_USEC"))?
+    {
         tokio::spawn(feed_watchdog(watchdog, workers.clone()));
     }
     Ok((plane, workers))
 }
 
-/// For as long as this thread and all those of the data plane run.
+/// Feeds the systemd watchdog while this thread and all data-plane threads are responsive.
 async fn feed_watchdog(watchdog: Watchdog, workers: Workers) {
     while workers.are_alive().await {
         watchdog.feed().await;
@@ -353,7 +364,12 @@ async fn forward_presence(mut presence_rx: mpsc::UnboundedReceiver<(PodUid, u64,
     }
 }
 
-fn build_admin_state(config: &Config, shared: &SharedState, feed: Arc<BundleFeed>, components: Arc<ComponentRegistry>) -> AdminState {
+fn build_admin_state(
+    config: &Config,
+    shared: &SharedState,
+    feed: Arc<BundleFeed>,
+    components: Arc<ComponentRegistry>,
+) -> AdminState {
     AdminState {
         node: config.node.id.clone(),
         instance: config.node.instance.clone(),

@@ -1,4 +1,5 @@
-//! The parts of the supervisor that follow files, warn the operator, keep the node from being ready, or have metrics.
+//! Assembles the supervisor's components, which watch files and report readiness, warnings and
+//! metrics.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ pub(super) fn all(
     components.push(Arc::clone(&shared.audit) as _);
     components.push(Arc::new(ConfigWarnings::from_config(config)));
     components.push(Arc::new(TcpMigrationCheck));
-    components.push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: Arc::clone(&shared.endpoints) }));
+    components
+        .push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: Arc::clone(&shared.endpoints) }));
     components.push(Arc::new(AppSocketMonitor {
         sockets: Arc::clone(&shared.links.sockets),
         endpoints: Arc::clone(&shared.endpoints),
@@ -44,7 +46,7 @@ pub(super) fn all(
     components
 }
 
-/// Metrics of finished calls, for the workloads that are on this node.
+/// Metrics of completed calls, limited to the workloads that are currently on this node.
 struct TrafficMetrics {
     audit: Arc<AuditSink>,
     endpoints: Arc<EndpointTable>,
@@ -57,12 +59,13 @@ impl Component for TrafficMetrics {
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
         let endpoints = self.endpoints.load();
-        let local_workloads: HashSet<_> = endpoints.iter().map(|endpoint| endpoint.spec().workload.id.to_string()).collect();
+        let local_workloads: HashSet<_> =
+            endpoints.iter().map(|endpoint| endpoint.spec().workload.id.to_string()).collect();
         self.audit.measure(snapshot, |workload| local_workloads.contains(workload));
     }
 }
 
-/// Whether the supervisor was told to stop.
+/// A readiness check that fails once shutdown has begun.
 #[derive(Default)]
 pub(super) struct ShutdownFlag(AtomicBool);
 
@@ -83,27 +86,28 @@ impl Component for ShutdownFlag {
 
     fn problem(&self) -> Option<String> {
         let is_stopping = self.0.load(Ordering::Relaxed);
-        is_stopping.then(|| "the supervisor was told to stop, and takes no new calls: start it again".to_owned())
+        is_stopping.then(|| "the supervisor is shutting down and accepts no new calls: start it again".to_owned())
     }
 }
 
-/// Warnings about settings that are not for production, and about what is missing to call out: names, and CAs of the system.
+/// Warnings about settings unfit for production, and about missing DNS configuration or system CAs.
 struct ConfigWarnings(Vec<String>);
 
 impl ConfigWarnings {
     fn from_config(config: &Config) -> Self {
         let dev = (config.node.mode == Mode::Dev).then(|| match config.identity {
             IdentityConfig::Dev { .. } => {
-                "mode is dev: SVIDs come from an embedded CA that nobody else trusts".to_owned()
+                "mode is dev: SVIDs come from an embedded CA that is not trusted anywhere else".to_owned()
             }
-            _ => "mode is dev: what is unsafe outside a lab is allowed".to_owned(),
+            _ => "mode is dev: settings that are unsafe outside a lab are allowed".to_owned(),
         });
         let ranges = &config.lab_destinations;
         let lab =
-            (!ranges.is_empty()).then(|| format!("[lab] allow_destinations opens {ranges:?} in the address guard"));
+            (!ranges.is_empty()).then(|| format!("[lab] allow_destinations exempts {ranges:?} from the address guard"));
         let has_resolver = !config.resolver.servers.is_empty() || !config.resolver.hosts.is_empty();
         let no_resolver = (!has_resolver).then(|| {
-            "[resolver] has neither servers nor hosts: names lead to workloads of this node alone, others to 502"
+            "[resolver] has neither servers nor hosts: only workloads on this node resolve, and other names \
+             fail with 502"
                 .to_owned()
         });
         Self(dev.into_iter().chain(lab).chain(no_resolver).chain(web_roots_warning().map(str::to_owned)).collect())

@@ -1,4 +1,5 @@
-//! Joins the control service to the data plane: sockets, threads, guest acceptors.
+//! Implements the control service's interface to the data plane: listeners, worker threads and
+//! guest acceptors.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,7 +16,7 @@ use tokio::sync::watch;
 
 use super::calls::EgressListeners;
 use super::data::SharedState;
-use super::guests::{self, VsockRegistry, EgressAcceptor, HybridGuest, VsockGuest};
+use super::guests::{self, EgressAcceptor, HybridGuest, VsockGuest, VsockRegistry};
 use super::stale;
 use super::task::ScopedTask;
 use crate::audit::AuditSink;
@@ -32,16 +33,16 @@ use crate::policy::active::PolicyCell;
 use crate::proxy::accept::Workers;
 use crate::tls::Certificates;
 
-/// A health check takes at most this long; the control service bounds it further.
+/// Upper bound on a health check. The control service applies its own timeout as well.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 type PortKey = (usize, String);
 
-/// The data plane, as the control service drives it.
+/// The [`DataPlane`] implementation that the control service drives.
 pub(super) struct NodeDataPlane {
     workers: Workers,
     audit: Arc<AuditSink>,
     policy: Arc<PolicyCell>,
-    /// The credentials, if they come from a store, which can be away.
+    /// Set if credentials come from a remote store, which can become unavailable.
     remote_credentials: Option<Arc<Credentials>>,
     links: AppConnector,
     certificates: Arc<Certificates>,
@@ -49,9 +50,10 @@ pub(super) struct NodeDataPlane {
     pair: InstancePair,
     runtime: tokio::runtime::Handle,
     vsock_registry: Arc<VsockRegistry>,
-    /// One sender for each time that the port began to listen, while connections of that time are open.
+    /// One sender for each time that the port started listening, kept while its connections remain
+    /// open.
     open_ports: Mutex<HashMap<PortKey, Vec<watch::Sender<PortStage>>>>,
-    /// By endpoint.
+    /// Keyed by `endpoint_key`.
     draining_ports: Arc<Mutex<HashMap<usize, Vec<DrainingPort>>>>,
 }
 
@@ -75,21 +77,23 @@ impl NodeDataPlane {
         }
     }
 
-    /// Accepts the calls of the endpoint's app, within the current runtime, until the result is dropped.
+    /// Accepts the endpoint's outbound connections on the current runtime, until the returned guard
+    /// is dropped.
     fn start_acceptor(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
         let spec = endpoint.spec();
         let acceptor = EgressAcceptor::new(&self.workers, endpoint, &self.audit, &self.policy);
         match &spec.guest.backend {
             Backend::Vsock { cid } => Ok(Box::new(VsockGuest::register(&self.vsock_registry, *cid, acceptor))),
             Backend::Hybrid { file, vmm_uid, .. } => {
-                // Without novalet, the supervisor's own user most likely started the VMM.
+                // Without novalet, the VMM most likely runs as the supervisor's own user.
                 let vmm_uid = vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw());
                 let path = self.links.root.join(spec.pod_uid.as_str()).join(file);
                 let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
                 let listener = HybridListener::bind(&path, self.host_port, vmm_uid).map_err(with_path)?;
                 Ok(Box::new(HybridGuest::listen(listener, acceptor)))
             }
-            // Only the broker can give both instances the same socket. Without it, there is none on which such an app could call out.
+            // Only the broker can share a socket between both instances. Without one, the app has
+            // no egress socket.
             Backend::Uds { .. } => match self.links.sockets.broker() {
                 Some(broker) => Ok(Box::new(EgressListeners::open(broker.to_owned(), acceptor, self.pair.clone()))),
                 None => Ok(Box::new(())),
@@ -97,12 +101,12 @@ impl NodeDataPlane {
         }
     }
 
-    /// Guests that dial over AF_VSOCK and have no endpoint.
+    /// Returns the tracker of `AF_VSOCK` connections from CIDs that have no endpoint.
     pub(super) fn unknown_cids(&self) -> Arc<UnknownGuests> {
         Arc::clone(&self.vsock_registry.unknown_cids)
     }
 
-    /// Accepts from all vsock guests on one socket.
+    /// Starts the `AF_VSOCK` listener that all vsock guests share.
     pub(super) fn listen_vsock(&self) -> io::Result<()> {
         let _context = self.runtime.enter();
         let listener = VsockListener::bind(self.host_port)?;
@@ -111,17 +115,18 @@ impl NodeDataPlane {
         Ok(())
     }
 
-    /// Lets the connections of a port finish, and cuts them after the drain timeout.
+    /// Lets a port's connections finish, and aborts any that remain after the drain timeout.
     fn drain_port(&self, endpoint: &Arc<Endpoint>, port: &Port, stage_tx: watch::Sender<PortStage>) {
         stage_tx.send_replace(PortStage::Draining);
         let (stage_tx, key) = (Arc::new(stage_tx), endpoint_key(endpoint));
         let draining = DrainingPort { spec: port.clone(), stage_tx: Arc::clone(&stage_tx) };
         lock(&self.draining_ports).entry(key).or_default().push(draining);
         let (timeout, draining_ports) = (endpoint.spec().drain_timeout, Arc::clone(&self.draining_ports));
-        // While this is held, no other endpoint has its place in memory.
+        // The weak reference keeps the allocation alive, so that no other endpoint can get the same
+        // key.
         let key_guard = Arc::downgrade(endpoint);
         self.runtime.spawn(async move {
-            // Until the port's last connection has ended. What is left after the drain timeout is cut.
+            // Wait for the port's last connection to close, or for the drain timeout.
             let _ = tokio::time::timeout(timeout, stage_tx.closed()).await;
             stage_tx.send_replace(PortStage::Closed);
             let mut draining_ports = lock(&draining_ports);
@@ -139,7 +144,7 @@ impl NodeDataPlane {
 impl DataPlane for NodeDataPlane {
     fn bind(&self, endpoint: &Arc<Endpoint>, port: &Port) -> io::Result<Vec<OwnedFd>> {
         if let Some(name) = port.tls.certificate.as_deref().filter(|name| self.certificates.get(name).is_none()) {
-            return Err(io::Error::other(format!("[[certificates]] of supervisor.toml has none named {name:?}")));
+            return Err(io::Error::other(format!("supervisor.toml has no [[certificates]] entry named {name:?}")));
         }
         let spec = endpoint.spec();
         let bind_per_thread = |ip| (0..self.workers.count()).map(move |_| Ok(listen::bind(ip, port.port)?.into()));
@@ -172,7 +177,12 @@ impl DataPlane for NodeDataPlane {
 
     fn supersede(&self, endpoint: &Arc<Endpoint>, port: &Port) {
         let draining_ports = lock(&self.draining_ports);
-        for draining in draining_ports.get(&endpoint_key(endpoint)).into_iter().flatten().filter(|draining| is_incompatible_replacement(port, &draining.spec)) {
+        for draining in draining_ports
+            .get(&endpoint_key(endpoint))
+            .into_iter()
+            .flatten()
+            .filter(|draining| is_incompatible_replacement(port, &draining.spec))
+        {
             draining.stage_tx.send_replace(PortStage::Closed);
         }
     }
@@ -196,7 +206,7 @@ impl DataPlane for NodeDataPlane {
     }
 }
 
-/// A port that was taken away, until its last connection has ended.
+/// A removed port that still has open connections.
 struct DrainingPort {
     spec: Port,
     stage_tx: Arc<watch::Sender<PortStage>>,
@@ -211,6 +221,7 @@ fn endpoint_key(endpoint: &Arc<Endpoint>) -> usize {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // Every critical section is one call on the map: a panic elsewhere leaves it whole.
+    // Every critical section is a single map operation, so a poisoned lock still holds a consistent
+    // map.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

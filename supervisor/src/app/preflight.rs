@@ -1,5 +1,5 @@
-//! What the start would fail on, found without a change to anything: `check` prints it, and `run` looks first as well, so that
-//! the two agree.
+//! Side-effect-free checks for problems that would make startup fail. Both `check` and `run` use
+//! them, so the two always agree.
 
 use std::fs::FileType;
 use std::path::{Path, PathBuf};
@@ -21,15 +21,16 @@ use crate::net::routes::{ensure_forwarding_disabled, ensure_isolated_namespace};
 use crate::net::run_dir::RunDir;
 use crate::policy::bundles::BundleStore;
 
-/// Every mistake, as a sentence with its section and what to do.
+/// Returns every configuration error, each with its section and a remedy.
 #[must_use]
 pub fn diagnostics(config: &Config) -> Vec<String> {
-    // An inherited descriptor can be read only once, so a new CA stands in for the one that it holds.
+    // An inherited descriptor can be read only once, so substitute a new CA for the one that it
+    // holds.
     let inputs = Inputs::open(config, || DevCa::generate().map_err(error_chain));
     [check_files(config), inputs.err().unwrap_or_default()].concat()
 }
 
-/// Mistakes in files that the supervisor writes, and in files that are not part of [`Inputs`].
+/// Checks the files that the supervisor writes, and the files that are not part of [`Inputs`].
 pub(super) fn check_files(config: &Config) -> Vec<String> {
     let mut diagnostics = check_path_conflicts(config);
     let mut record = |section: &str, result: Result<(), String>| {
@@ -51,19 +52,21 @@ pub(super) fn check_files(config: &Config) -> Vec<String> {
     diagnostics
 }
 
-/// Returns why the start would refuse this user, kernel or run directory. To be called with the privileges of the start.
+/// Returns the reasons why startup would reject this user, kernel or run directory. Call this with
+/// the privileges that startup would have.
 #[must_use]
 pub fn check_confinement(config: &Config) -> Vec<String> {
     let uid = privileges::final_uid(config.node.run_as);
-    // Apps learn the uid of the process that connects or writes to their socket.
+    // Apps can see the UID of the process that connects or writes to their socket.
     let is_root_to_apps = uid == 0 && config.sockets.is_some() && config.node.mode == Mode::Production;
-    let sockets = "[sockets]: apps would take every client for root\nset [node] uid and gid, and use a broker";
+    let sockets = "[sockets]: apps would see every client as root\nset [node] uid and gid, and use a broker";
     let sandbox = sandbox::check(&config.sandbox, uid).err().map(error_chain);
     let run_dir = RunDir::check(&config.run_dir, config.node.run_as).err().map(error_chain);
     [sandbox, is_root_to_apps.then(|| sockets.to_owned()), run_dir].into_iter().flatten().collect()
 }
 
-/// Why the start would refuse the network namespace of this process. To be called with the privileges of the start.
+/// Returns the reason why startup would reject this process's network namespace. Call this with the
+/// privileges that startup would have.
 #[must_use]
 pub fn check_network_namespace(config: &Config) -> Option<String> {
     let result = match &config.routes {
@@ -74,12 +77,12 @@ pub fn check_network_namespace(config: &Config) -> Option<String> {
     result.err().map(|error| format!("[routes]: {}", error_chain(error)))
 }
 
-/// Endpoints of the endpoints file that would not serve, each with the reason. They are no mistakes: the supervisor
-/// starts and serves the others.
+/// Lists the entries of the endpoints file that would not be served, each with the reason. These
+/// are only warnings, since the supervisor starts and serves the rest.
 #[must_use]
 pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     let EndpointSource::File { path } = &config.endpoints else { return Vec::new() };
-    // If the whole file or the whole identity source cannot be used, that is a mistake: [`mistakes`] reports it.
+    // An unusable file or identity source is an error, which `diagnostics` reports.
     let Ok(Update::Snapshot { rows, .. }) = load_endpoints(config, path) else { return Vec::new() };
     let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(error_chain)) else { return Vec::new() };
     let sockets = AppSockets::new(config.sockets.clone());
@@ -90,13 +93,14 @@ pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     rows.into_iter().filter_map(unserved_reason).map(|problem| format!("{}: {problem}", path.display())).collect()
 }
 
-/// The same of placements, which a node agent will make endpoints of.
+/// Like [`unserved_endpoints`], for placements that a node agent will turn into endpoints.
 #[must_use]
 pub fn unserved_placements(config: &Config, file: &Path, table: &Table) -> Vec<String> {
     let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(error_chain)) else { return Vec::new() };
     let unserved_reasons = |placement: &Placement| {
         let no_socket = config.sockets.is_none() && uses_node_socket(placement);
-        let no_socket = no_socket.then(|| format!("endpoint {}: {}", placement.endpoint.workload.id, delivery::SOCKETS_DISABLED));
+        let no_socket =
+            no_socket.then(|| format!("endpoint {}: {}", placement.endpoint.workload.id, delivery::SOCKETS_DISABLED));
         let problems = missing_svid(&inputs, &placement.endpoint).into_iter().chain(no_socket);
         problems.map(|problem| format!("{}:{}: {problem}", file.display(), placement.position.line)).collect::<Vec<_>>()
     };
@@ -105,21 +109,27 @@ pub fn unserved_placements(config: &Config, file: &Path, table: &Table) -> Vec<S
 
 fn missing_svid<G>(inputs: &Inputs, endpoint: &Endpoint<G>) -> Option<String> {
     let svid = inputs.identity.subscribe(IdentityRequest::for_endpoint(endpoint)).borrow().clone();
-    // A source that has to be asked answers only while the supervisor runs.
+    // A remote identity source responds only while the supervisor runs, so only definite failures
+    // count.
     let (SvidState::Pending(reason) | SvidState::Revoked(reason)) = svid else { return None };
     Some(format!("endpoint {}: it has no SVID: {reason}", endpoint.workload.id))
 }
 
-/// Whether this instance would get the endpoint.
+/// Returns whether the placement would be assigned to this instance.
 fn is_assigned_here(config: &Config, placement: &Placement) -> bool {
     let dedicated_workload = config.node.dedicated.as_ref();
-    let matches_instance = if placement.dedicated { dedicated_workload == Some(&placement.endpoint.workload.id) } else { dedicated_workload.is_none() };
+    let matches_instance = if placement.dedicated {
+        dedicated_workload == Some(&placement.endpoint.workload.id)
+    } else {
+        dedicated_workload.is_none()
+    };
     matches_instance && placement.node.as_ref().is_none_or(|node| *node == config.node.id)
 }
 
-/// Whether the app runs on the node and is called on its socket there.
+/// Returns whether the app runs on the node and is reached through a Unix socket.
 fn uses_node_socket(placement: &Placement) -> bool {
-    let has_socket_target = placement.endpoint.workload.ports.iter().any(|port| matches!(port.target, PortTarget::Socket(_)));
+    let has_socket_target =
+        placement.endpoint.workload.ports.iter().any(|port| matches!(port.target, PortTarget::Socket(_)));
     let is_requested = has_socket_target || placement.socket.requested.is_some() || placement.socket.policy.is_some();
     let is_container = placement.launch.as_ref().is_some_and(|launch| launch.is_container);
     matches!(placement.backend, Some(Backend::Uds { .. })) || is_container && is_requested
@@ -129,27 +139,31 @@ fn load_endpoints(config: &Config, path: &Path) -> Result<Update, EndpointsFileE
     endpoints_file(config, path).load()
 }
 
-/// The endpoints file, as this instance reads it.
+/// Returns the endpoints file source, configured for this instance.
 pub(super) fn endpoints_file(config: &Config, path: &Path) -> FileSource {
-    let source = FileSource::new(path.to_owned(), config.node.id.clone()).with_trust_domain(config.identity.trust_domain());
+    let source =
+        FileSource::new(path.to_owned(), config.node.id.clone()).with_trust_domain(config.identity.trust_domain());
     source.dedicated_to(config.node.dedicated.clone())
 }
 
-/// Whether `path` is a file of the right kind that we may write to, or could become one in its folder.
+/// Checks that `path` is a writable file of an accepted type, or can be created in its directory.
 fn check_output_path(path: &Path, is_accepted_type: impl Fn(&FileType) -> bool) -> Result<(), String> {
     let display = path.display();
     if let Ok(metadata) = path.metadata() {
         if !is_accepted_type(&metadata.file_type()) {
             let kind = files::describe_type(metadata.file_type());
-            return Err(format!("{display} is {kind}: remove it, or write the path of a file"));
+            return Err(format!("{display} is {kind}: remove it, or specify the path of a file"));
         }
-        let not_writable =
-            |error| format!("{display} cannot be written ({error}): give it and its directory to the supervisor's user");
+        let not_writable = |error| {
+            format!(
+                "{display} cannot be written ({error}): make the supervisor's user the owner of it and its directory"
+            )
+        };
         return files::check_writable(path).map_err(not_writable);
     }
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if dir.metadata().is_ok_and(|meta| !meta.is_dir()) {
-        return Err(format!("{} is no folder: correct the path {display}", dir.display()));
+        return Err(format!("{} is not a directory: correct the path {display}", dir.display()));
     }
     files::check_writable(dir).map_err(|error| {
         let dir = dir.display();
@@ -157,7 +171,8 @@ fn check_output_path(path: &Path, is_accepted_type: impl Fn(&FileType) -> bool) 
     })
 }
 
-/// Paths that the supervisor would write to although they are also set for something else, which it would destroy.
+/// Reports output paths that are also configured for another purpose, whose file the supervisor
+/// would overwrite.
 fn check_path_conflicts(config: &Config) -> Vec<String> {
     let mut inputs: Vec<(&str, &Path)> = vec![("[policy] keys", &config.policy.keys)];
     if let EndpointSource::File { path } = &config.endpoints {
@@ -189,13 +204,13 @@ fn check_path_conflicts(config: &Config) -> Vec<String> {
     let mut diagnostics = Vec::new();
     while let Some((role, path)) = outputs.pop() {
         for (other, _) in outputs.iter().chain(&inputs).filter(|(_, other)| resolve_path(other) == resolve_path(path)) {
-            diagnostics.push(format!("{role} and {other} are both {}: give each a path of its own", path.display()));
+            diagnostics.push(format!("{role} and {other} are both {}: use a different path for each", path.display()));
         }
     }
     diagnostics
 }
 
-/// The file that a path leads to through links, also before the file exists.
+/// Resolves the symlinks in `path`, even if the file itself does not exist yet.
 fn resolve_path(path: &Path) -> PathBuf {
     let via_parent = || {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));

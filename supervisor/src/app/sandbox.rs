@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use nova_daemon::sandbox::Sandbox;
 
 use crate::config::{
-    BundleSource, ServiceUrl, Config, CredentialConfig, EndpointSource, KeySource, ServiceTransport, VaultConfig, VaultLogin,
+    BundleSource, Config, CredentialConfig, EndpointSource, KeySource, ServiceTransport, ServiceUrl, VaultConfig,
+    VaultLogin,
 };
 use crate::identity::IdentityConfig;
 

@@ -1,4 +1,4 @@
-//! What an operator hears of the sockets of apps on the node.
+//! Metrics and warnings for the Unix sockets of apps on the node.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -11,7 +11,6 @@ use crate::control::delivery::is_mismatched;
 use crate::endpoint::table::EndpointTable;
 use crate::net::apps::AppSockets;
 
-/// Counts and warnings.
 pub(super) struct AppSocketMonitor {
     pub(super) sockets: Arc<AppSockets>,
     pub(super) endpoints: Arc<EndpointTable>,
@@ -28,7 +27,7 @@ impl Component for AppSocketMonitor {
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
         for (result, count) in self.sockets.dial_counts() {
-            let help = "Connections to sockets of apps on the node, by what came of them.";
+            let help = "Connection attempts to sockets of apps on the node, by result.";
             snapshot.counter("nova_socket_dials_total", help, &[("result", &result)], count);
         }
         let rejected = self.endpoints.rejections().list();
@@ -36,7 +35,7 @@ impl Component for AppSocketMonitor {
         for reason in UdsRejectReason::ALL {
             let count = rejected.iter().filter(|row| row.reason == reason.as_str()).count();
             let count = if reason == UdsRejectReason::RuntimeMismatch { count + mismatched } else { count };
-            let help = "Endpoints that are not reached on the socket that was asked for, now.";
+            let help = "Endpoints that currently cannot be reached on their requested socket.";
             snapshot.gauge("nova_sockets_refused", help, &[("reason", &reason)], count as u64);
         }
     }

@@ -1,4 +1,4 @@
-//! Says once how long it took from the start until everything served that shall serve.
+//! Logs the time from process start until all initial endpoints are serving.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,7 +9,8 @@ use tokio::sync::watch;
 use crate::endpoint::EndpointStage;
 use crate::endpoint::table::EndpointTable;
 
-/// Waits for the endpoints of the first snapshot that are READY. One of them that ends meanwhile is waited for no longer.
+/// Waits for the `READY` endpoints of the first snapshot, skipping any that are removed in the
+/// meantime.
 pub(super) async fn log_time_to_serving(started: Instant, table: Arc<EndpointTable>) {
     table.until_synced().await;
     let stages = ready_stages(&table);
@@ -19,11 +20,11 @@ pub(super) async fn log_time_to_serving(started: Instant, table: Arc<EndpointTab
         let _ = stage.wait_for(|stage| *stage >= EndpointStage::Serving).await;
     }
     let seconds = format!("{:.3}", started.elapsed().as_secs_f64());
-    tracing::info!(endpoints, %seconds, "all endpoints that are READY serve");
+    tracing::info!(endpoints, %seconds, "all READY endpoints are serving");
 }
 
-/// Not the endpoints themselves: one whose app never answers would keep all others in memory, and in the count of those that share the
-/// process.
+/// Returns stage receivers rather than endpoints. Otherwise one app that never becomes healthy
+/// would keep all other endpoints in memory, and counted against the shared connection budget.
 fn ready_stages(table: &EndpointTable) -> Vec<watch::Receiver<EndpointStage>> {
     let endpoints = table.load();
     let ready = endpoints.iter().filter(|endpoint| endpoint.spec().state == State::Ready);

@@ -1,8 +1,8 @@
-//! Work that goes on for as long as somebody holds it.
+//! A task handle that aborts on drop.
 
 use tokio::task::AbortHandle;
 
-/// Ends when it is dropped.
+/// A spawned task that is aborted when this handle is dropped.
 pub(super) struct ScopedTask(AbortHandle);
 
 impl ScopedTask {

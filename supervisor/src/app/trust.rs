@@ -1,5 +1,5 @@
-//! Keeps [`TrustCell`] up to date with the identity source, files and the active policy: our own roots, those of
-//! federated domains, revocation lists, and the policy's external CAs.
+//! Keeps the [`TrustCell`] in sync with the identity source, files and the active policy. It holds
+//! our own roots, federated roots, CRLs and the policy's external CAs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +17,7 @@ use crate::config::{FederatedConfig, TrustConfig};
 use crate::identity::{CrlSet, FederatedBundle, IdentityError, IdentitySource, RootSet, crl_files};
 use crate::tls::TrustCell;
 
-/// Where trusted CAs come from, and the cell that holds them for the data plane.
+/// Merges all sources of trust into the [`TrustCell`] that the data plane reads.
 pub(super) struct TrustManager {
     source: Arc<dyn IdentitySource>,
     config: TrustConfig,
@@ -25,18 +25,20 @@ pub(super) struct TrustManager {
     extra: Mutex<ExtraTrust>,
 }
 
-/// What is trusted beside our own roots. While a file cannot be used, what was last read of it counts.
+/// Trust material other than our own roots. If a file becomes unusable, its last good contents stay
+/// in effect.
 #[derive(Default)]
 struct ExtraTrust {
     federated: BTreeMap<String, FederatedBundle>,
     crls: Arc<CrlSet>,
-    /// External CAs of the active policy. `has_named_peers` are those whose peers some rule names by DNS or common name.
+    /// External CAs of the active policy.
     external: BTreeMap<String, Arc<RootSet>>,
+    /// The external CAs whose peers a rule matches by DNS name or common name.
     name_matching_cas: BTreeSet<String>,
 }
 
 impl TrustManager {
-    /// Reads everything once.
+    /// Loads the initial trust material.
     pub(super) fn open(source: Arc<dyn IdentitySource>, config: TrustConfig) -> Result<Self, IdentityError> {
         let mut extra = ExtraTrust::default();
         if let Some(error) = extra.load(&config).into_iter().next() {
@@ -52,27 +54,27 @@ impl TrustManager {
         &self.cell
     }
 
-    /// Trusts the external CAs of `policy`, which is about to become active, and no others.
+    /// Replaces the external CAs with those of `policy`, which is about to become active.
     pub(super) fn apply_policy(&self, policy: &Policy) {
         let external = external_cas(policy).unwrap_or_else(|error| {
-            // The old CAs may include one that this policy has removed.
-            tracing::error!(%error, "the policy's external CAs cannot be used: no external caller is trusted");
+            // Fail closed: the old CAs may include one that this policy removes.
+            tracing::error!(%error, "failed to load the policy's external CAs: no external caller is trusted");
             BTreeMap::new()
         });
         self.update(|extra| (extra.external, extra.name_matching_cas) = (external, name_matching_cas(policy)));
     }
 
-    /// Takes over each change of our own roots from the identity source, for ever.
+    /// Applies every trust bundle update from the identity source.
     pub(super) async fn watch_source(self: Arc<Self>) {
         let mut bundles = self.source.trust_bundles();
-        // They may have come since `open` looked, and may not change again for days.
+        // The bundles may have changed since `open`, and may not change again for days.
         bundles.mark_changed();
         while bundles.changed().await.is_ok() {
             self.update(|_| {});
         }
     }
 
-    /// Changes what is trusted and puts the result into the cell, one change after the other.
+    /// Applies `update` and publishes the merged result. The lock serializes concurrent updates.
     fn update<T>(&self, change: impl FnOnce(&mut ExtraTrust) -> T) -> T {
         let mut extra = self.extra.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut extra);
@@ -80,7 +82,7 @@ impl TrustManager {
         let federated = merge_federated(&self.config.federated, own.all_federated(), &extra.federated);
         let trusted = own.with_federated(federated).with_crls(Arc::clone(&extra.crls));
         let merged = trusted.with_external(extra.external.clone()).unwrap_or_else(|error| {
-            tracing::error!(%error, "the policy's external CAs cannot be used: no external caller is trusted");
+            tracing::error!(%error, "failed to load the policy's external CAs: no external caller is trusted");
             trusted
         });
         self.cell.store(Arc::new(merged.with_named_peer_cas(extra.name_matching_cas.clone())));
@@ -114,7 +116,7 @@ impl Component for TrustManager {
     fn reload(&self) -> Result<(), String> {
         let errors = self.update(|extra| extra.load(&self.config));
         let problems: Vec<_> = errors.iter().map(|error| causes::format_error_chain(error)).collect();
-        let message = || format!("what was read before stays in force: {}", problems.join("; "));
+        let message = || format!("keeping the previous contents: {}", problems.join("; "));
         if problems.is_empty() { Ok(()) } else { Err(message()) }
     }
 }
@@ -138,16 +140,23 @@ impl ExtraTrust {
     }
 }
 
-/// The domains that the source brings, under the names that the configuration gives them, and those of files. A name that two could have is
-/// nobody's: a rule for one of them would be about the other.
+/// Merges federated domains from the identity source, under their configured names, with those from
+/// files.
+///
+/// A domain whose default name is ambiguous is dropped, because a rule for one domain would also
+/// match the other.
 fn merge_federated(
     configured: &[FederatedConfig],
     from_source: &BTreeMap<String, FederatedBundle>,
     from_files: &BTreeMap<String, FederatedBundle>,
 ) -> BTreeMap<String, FederatedBundle> {
-    let configured_name = |domain: &str| configured.iter().find(|entry| entry.trust_domain == domain).map(|entry| &entry.name);
-    let unnamed: Vec<&String> =
-        from_source.iter().filter(|(domain, _)| configured_name(domain).is_none()).map(|(_, entry)| &entry.name).collect();
+    let configured_name =
+        |domain: &str| configured.iter().find(|entry| entry.trust_domain == domain).map(|entry| &entry.name);
+    let unnamed: Vec<&String> = from_source
+        .iter()
+        .filter(|(domain, _)| configured_name(domain).is_none())
+        .map(|(_, entry)| &entry.name)
+        .collect();
     let is_free = |name: &String| {
         let is_configured = configured.iter().any(|entry| entry.name == *name);
         name != LOCAL_CA && !is_configured && unnamed.iter().filter(|other| **other == name).count() == 1
@@ -158,7 +167,8 @@ fn merge_federated(
             tracing::error!(
                 domain,
                 name = entry.name,
-                "no peer of this trust domain is trusted: its name is another one's too; give it one in [identity] federated"
+                "not trusting this trust domain because its name conflicts with another; give it a unique \
+                 name in [identity] federated"
             );
             continue;
         };
@@ -172,11 +182,12 @@ fn external_cas(policy: &Policy) -> Result<BTreeMap<String, Arc<RootSet>>, Ident
         let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
         Ok((name.clone(), Arc::new(RootSet::from_policy(name, certificates)?)))
     };
-    // Those without certificates are trust domains that the identity source or the configuration knows.
+    // Entries without certificates are federated trust domains, whose roots come from the identity
+    // source or the configuration.
     policy.external_cas().iter().filter(|(_, certificates)| !certificates.is_empty()).map(roots).collect()
 }
 
-/// The external CAs whose peers some rule names by DNS or common name.
+/// Returns the external CAs whose peers a rule matches by DNS name or common name.
 fn name_matching_cas(policy: &Policy) -> BTreeSet<String> {
     let by_name = |peers: &ExternalPeers| !(peers.dns.is_empty() && peers.dns_suffix.is_empty() && peers.cn.is_empty());
     let ports = policy.data().ingress.values().flat_map(|ports| ports.values());
@@ -193,13 +204,14 @@ mod tests {
         let domain_entry = |domain: &str| {
             (domain.to_owned(), FederatedBundle { name: FederatedBundle::default_name(domain), roots: Arc::default() })
         };
-        let from_source = BTreeMap::from(["a.test", "b.test", "b-test", "c.test", "partner", "spiffe"].map(domain_entry));
+        let from_source =
+            BTreeMap::from(["a.test", "b.test", "b-test", "c.test", "partner", "spiffe"].map(domain_entry));
         let named = |trust_domain: &str, name: &str| FederatedConfig {
             trust_domain: trust_domain.to_owned(),
             bundle: None,
             name: name.to_owned(),
         };
-        // That domain is not there yet, and its name is kept for it.
+        // `partner.test` has no bundle yet, but its name is reserved.
         let configured = [named("c.test", "c"), named("partner.test", "partner")];
         let merged = merge_federated(&configured, &from_source, &BTreeMap::new());
         let names: Vec<_> = merged.iter().map(|(domain, entry)| (domain.as_str(), entry.name.as_str())).collect();

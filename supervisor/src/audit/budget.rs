@@ -1,6 +1,8 @@
-//! How many bytes the audit lines of an endpoint may take. An endpoint that has written more waits before its next
-//! call, and no other endpoint does; no line is left out. Each caller of an endpoint has a small part of the budget to
-//! itself, so that one who uses up the rest holds up neither other callers nor the app's own calls.
+//! Per-endpoint byte budgets for the audit log.
+//!
+//! An endpoint over budget is throttled before its next call. Other endpoints are unaffected, and
+//! no record is dropped. Each caller also has a small reserved share, so that a caller that
+//! exhausts the budget delays neither other callers nor the app's own egress.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -14,20 +16,22 @@ use nova_proto::ids::PodUid;
 use crate::endpoint::EndpointSpec;
 use crate::limits::Source;
 
-/// By default an endpoint may take a twentieth of the free disk space in an hour: after a night of ten hours, one
-/// endpoint alone has left more than half.
+/// By default, an endpoint may use a twentieth of the free disk space per hour. After a ten-hour
+/// night, a single endpoint then leaves more than half of it.
 const FREE_SPACE_DIVISOR: u64 = 20;
-/// Least default in bytes an hour, however little is free: 60 lines a second.
+/// Lower bound of the default budget, about 60 records per second.
 const MIN_BYTES_PER_HOUR: u64 = 100_000_000;
-/// The budget of an hour can be used at once, so that an endpoint that is busy now and then never waits.
+/// The token bucket window. An hour's budget can be used in one burst, so an occasionally busy
+/// endpoint never waits.
 const HOUR: Duration = Duration::from_secs(3600);
-/// An endpoint that has less than this left is named in a warning.
+/// An endpoint with less than this much budget left is named in a warning.
 const WARNING_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Number of parts for callers, together half a budget. A keyed hash of the address says which part a caller has.
+/// Number of per-caller shares, which add up to half a budget. A keyed hash of the source address
+/// selects the share.
 const CALLER_SHARES: usize = 64;
 
-/// What the endpoints have taken, for all threads.
+/// The budgets of all endpoints, shared by all threads.
 pub(super) struct AuditBudgets {
     hourly: Option<u64>,
     log: Arc<LogHealth>,
@@ -35,7 +39,7 @@ pub(super) struct AuditBudgets {
     hasher: RandomState,
 }
 
-/// What one endpoint has taken.
+/// The token buckets of one endpoint.
 pub(super) struct EndpointBudget {
     workload: String,
     bytes: TokenBucket,
@@ -43,18 +47,19 @@ pub(super) struct EndpointBudget {
 }
 
 impl AuditBudgets {
-    /// `hourly` bytes for each endpoint; none: a share of the free space on the disk of `log`.
+    /// Gives each endpoint `hourly` bytes per hour, or by default a share of the free space on the
+    /// log's disk.
     pub(super) fn new(hourly: Option<u64>, log: &Arc<LogHealth>) -> Self {
         Self { hourly, log: Arc::clone(log), by_pod: Mutex::default(), hasher: RandomState::new() }
     }
 
-    /// What this endpoint has taken.
+    /// Returns the budget of `endpoint`, creating it if necessary.
     pub(super) fn for_endpoint(&self, endpoint: &EndpointSpec) -> Arc<EndpointBudget> {
         let mut by_pod = self.by_pod.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(budget) = by_pod.get(&endpoint.pod_uid) {
             return Arc::clone(budget);
         }
-        // Forgets endpoints that no thread holds and whose use of the budget has run off.
+        // Evict endpoints that no thread references and whose bucket has refilled.
         by_pod.retain(|_, budget| Arc::strong_count(budget) > 1 || !budget.bytes.time_to_refill().is_zero());
         let workload = endpoint.workload.id.to_string();
         let shares = std::array::from_fn(|_| TokenBucket::with_window(HOUR));
@@ -63,14 +68,14 @@ impl AuditBudgets {
         budget
     }
 
-    /// Charges a line that was written about a call of `source`.
+    /// Charges a written record to the endpoint and to the share of `source`.
     pub(super) fn charge(&self, budget: &EndpointBudget, source: Source, bytes: usize) {
         let per_second = self.bytes_per_hour() / HOUR.as_secs();
         let _ = budget.bytes.acquire(bytes as u64, per_second);
         let _ = self.share(budget, source).acquire(bytes as u64, per_second / (2 * CALLER_SHARES as u64));
     }
 
-    /// How long the next call of `source` has to wait.
+    /// Returns how long the next call from `source` must wait.
     pub(super) fn delay(&self, budget: &EndpointBudget, source: Source) -> Duration {
         let delay = budget.bytes.time_to_refill().saturating_sub(HOUR);
         if delay.is_zero() || self.share(budget, source).time_to_refill() <= HOUR { Duration::ZERO } else { delay }
@@ -80,7 +85,7 @@ impl AuditBudgets {
         &budget.shares[self.hasher.hash_one(source) as usize % CALLER_SHARES]
     }
 
-    /// Names the endpoints whose calls wait, or soon will.
+    /// Returns a warning that names the endpoints that are throttled or about to be.
     pub(super) fn warning(&self) -> Option<String> {
         let by_pod = self.by_pod.lock().unwrap_or_else(PoisonError::into_inner);
         let throttled = by_pod.values().filter(|budget| budget.bytes.time_to_refill() + WARNING_THRESHOLD > HOUR);
@@ -90,8 +95,8 @@ impl AuditBudgets {
         let megabytes = self.bytes_per_hour() / 1_000_000;
         (!names.is_empty()).then(|| {
             format!(
-                "calls of {} wait, because their audit lines take more than {megabytes} MB an hour; look what they call, \
-                 free space on the log's disk, or set [audit] bytes_per_hour",
+                "calls of {} are throttled because their audit records exceed {megabytes} MB an hour; check \
+                 their traffic, free space on the log's disk, or set [audit] bytes_per_hour",
                 names.join(", ")
             )
         })
@@ -102,7 +107,7 @@ impl AuditBudgets {
     }
 }
 
-/// The default budget in bytes an hour, with `free` bytes free on the disk.
+/// Returns the default budget in bytes per hour, given `free` bytes on the disk.
 fn default_budget(free: u64) -> u64 {
     (free / FREE_SPACE_DIVISOR).max(MIN_BYTES_PER_HOUR)
 }
@@ -131,7 +136,10 @@ mod tests {
         let delay = budgets.delay(&busy, Source::GUEST);
         assert!(delay > Duration::from_secs(60) && delay <= Duration::from_secs(100), "{delay:?}");
         assert_eq!(budgets.delay(&quiet, Source::GUEST), Duration::ZERO);
-        assert!(budgets.delay(&budgets.for_endpoint(&spec("a")), Source::GUEST) > Duration::ZERO, "all threads see the same");
+        assert!(
+            budgets.delay(&budgets.for_endpoint(&spec("a")), Source::GUEST) > Duration::ZERO,
+            "the budget is shared by all threads"
+        );
     }
 
     #[test]
@@ -141,21 +149,30 @@ mod tests {
         let source = |n: u8| Source::from(IpAddr::from([192, 0, 2, n]));
         budgets.charge(&budget, source(1), 1_010_000_000);
         assert!(budgets.delay(&budget, source(1)) > Duration::from_secs(30));
-        // The greedy caller has one of 64 parts; a caller with another part has 7.8 MB of it.
-        let other = (2..=255).map(source).find(|other| budgets.delay(&budget, *other).is_zero()).expect("another part");
+        // The greedy caller uses one of 64 shares. A caller with a different share still has 7.8
+        // MB.
+        let other = (2..=255).map(source).find(|other| budgets.delay(&budget, *other).is_zero()).unwrap();
         for _ in 0..7 {
             assert_eq!(budgets.delay(&budget, other), Duration::ZERO);
             budgets.charge(&budget, other, 1_000_000);
         }
         budgets.charge(&budget, other, 2_000_000);
-        assert!(budgets.delay(&budget, other) > Duration::from_secs(30), "beyond its part it is as others are");
+        assert!(
+            budgets.delay(&budget, other) > Duration::from_secs(30),
+            "a caller that exceeds its share is throttled too"
+        );
     }
 
     #[test]
     fn derives_default_from_free_space() {
-        for (free, hourly) in [(200_000_000_000, 10_000_000_000), (1_000_000_000, MIN_BYTES_PER_HOUR), (0, MIN_BYTES_PER_HOUR)] {
+        for (free, hourly) in
+            [(200_000_000_000, 10_000_000_000), (1_000_000_000, MIN_BYTES_PER_HOUR), (0, MIN_BYTES_PER_HOUR)]
+        {
             assert_eq!(default_budget(free), hourly);
         }
-        assert!(AuditBudgets::new(None, &Arc::default()).bytes_per_hour() > MIN_BYTES_PER_HOUR, "a device takes whatever comes");
+        assert!(
+            AuditBudgets::new(None, &Arc::default()).bytes_per_hour() > MIN_BYTES_PER_HOUR,
+            "a device has unlimited free space"
+        );
     }
 }

@@ -1,16 +1,16 @@
-//! What is counted of each record when it ends, whether or not its line is written.
+//! Traffic metrics, updated when a record completes even if it is not written to the log.
 
 use std::fmt::Display;
 use std::ops::AddAssign;
 
-use nova_daemon::metrics::{WorkloadCounters, MetricsSnapshot};
+use nova_daemon::metrics::{MetricsSnapshot, WorkloadCounters};
 use nova_engine::input::Direction;
 
-use super::line::{RecordKind, AuditEvent, Verdict};
+use super::line::{AuditEvent, RecordKind, Verdict};
 use crate::limits::memory;
 use crate::reason::Reason;
 
-/// Counts of all records that have ended.
+/// Per-workload counters of completed records.
 #[derive(Default)]
 pub(super) struct TrafficCounters(WorkloadCounters<CounterKey, Totals>);
 
@@ -39,13 +39,14 @@ impl AddAssign for Totals {
 
 impl TrafficCounters {
     pub(super) fn count(&self, event: &AuditEvent) {
-        let key = CounterKey { kind: event.kind, direction: event.direction, verdict: event.verdict, reason: event.reason };
+        let key =
+            CounterKey { kind: event.kind, direction: event.direction, verdict: event.verdict, reason: event.reason };
         let totals = Totals { records: 1, bytes_in: event.bytes_in, bytes_out: event.bytes_out };
-        // The memory of the counts belongs to the thread, not to the connection.
+        // The counters' memory belongs to the thread, not to the connection.
         memory::uncharged(|| self.0.add(event.endpoint.workload.id.as_str(), key, totals));
     }
 
-    /// Writes the counts of `known` workloads into `sheet`.
+    /// Adds the counters of the workloads for which `is_known` holds to `snapshot`.
     pub(super) fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
         for (workload, counts) in self.0.sum(is_known) {
             for (key, totals) in &counts {
@@ -59,8 +60,18 @@ impl TrafficCounters {
                 let mut combined = Totals::default();
                 counts.iter().filter(|(key, _)| key.direction == direction).for_each(|(_, totals)| combined += *totals);
                 let labels: [(&str, &dyn Display); 2] = [("workload", &workload), ("direction", &direction.as_str())];
-                snapshot.counter("nova_bytes_from_callers_total", "Payload that callers sent.", &labels, combined.bytes_in);
-                snapshot.counter("nova_bytes_to_callers_total", "Payload that callers got.", &labels, combined.bytes_out);
+                snapshot.counter(
+                    "nova_bytes_from_callers_total",
+                    "Payload bytes received from callers.",
+                    &labels,
+                    combined.bytes_in,
+                );
+                snapshot.counter(
+                    "nova_bytes_to_callers_total",
+                    "Payload bytes sent to callers.",
+                    &labels,
+                    combined.bytes_out,
+                );
             }
         }
     }
@@ -68,10 +79,10 @@ impl TrafficCounters {
 
 fn metric_family(kind: RecordKind) -> Option<(&'static str, &'static str)> {
     match kind {
-        RecordKind::Connection => Some(("nova_connections_total", "Connections that have ended.")),
-        RecordKind::Request => Some(("nova_requests_total", "HTTP requests and pings that have ended.")),
-        RecordKind::Close => Some(("nova_streams_total", "Streams of bytes that were opened and have ended.")),
-        // These lines end nothing that this process has served.
+        RecordKind::Connection => Some(("nova_connections_total", "Completed connections.")),
+        RecordKind::Request => Some(("nova_requests_total", "Completed HTTP requests and pings.")),
+        RecordKind::Close => Some(("nova_streams_total", "Completed byte streams.")),
+        // These records do not complete anything that this process served.
         RecordKind::Open | RecordKind::Lost | RecordKind::Summary => None,
     }
 }

@@ -1,5 +1,8 @@
-//! What one thread writes about each endpoint. Denials, and connections on which nothing was allowed, are counted
-//! beyond a number a second, so that a flood fills no disk. All other lines are charged to the endpoint's budget.
+//! Per-thread flood control for the audit log.
+//!
+//! Beyond a per-second limit, denials and connections on which nothing was allowed are counted
+//! instead of written, so that a flood cannot fill the disk. All other records are charged to the
+//! endpoint's budget.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -10,15 +13,15 @@ use nova_engine::input::Direction;
 use nova_proto::ids::PodUid;
 
 use super::budget::{AuditBudgets, EndpointBudget};
-use super::line::{RecordKind, AuditEvent, Verdict};
+use super::line::{AuditEvent, RecordKind, Verdict};
 use crate::endpoint::EndpointSpec;
 use crate::limits::Source;
 use crate::reason::Reason;
 
-/// A denial whose line is longer than so many bytes counts as several.
+/// A denial counts once for every started multiple of this size.
 const BYTES_PER_DENIAL: usize = 512;
 
-/// Equal lines that were counted instead of written.
+/// A count of equivalent records that were not written.
 pub(super) struct Suppressed {
     pub(super) endpoint: Arc<EndpointSpec>,
     pub(super) direction: Direction,
@@ -28,7 +31,7 @@ pub(super) struct Suppressed {
 }
 
 impl Suppressed {
-    /// Whether both belong to the same sum.
+    /// Returns whether both belong in the same summary record.
     pub(super) fn has_same_key(&self, other: &Self) -> bool {
         let (ours, theirs) = (&self.endpoint, &other.endpoint);
         (self.direction, self.verdict, self.reason) == (other.direction, other.verdict, other.reason)
@@ -37,7 +40,7 @@ impl Suppressed {
     }
 }
 
-/// Adds `more` to a list that has each sum once.
+/// Merges `entry` into the matching element of `summaries`, or appends it.
 pub(super) fn merge(summaries: &mut Vec<Suppressed>, entry: Suppressed) {
     match summaries.iter_mut().find(|summary| summary.has_same_key(&entry)) {
         Some(summary) => summary.count += entry.count,
@@ -45,25 +48,25 @@ pub(super) fn merge(summaries: &mut Vec<Suppressed>, entry: Suppressed) {
     }
 }
 
-/// One thread's denials, by endpoint.
+/// One thread's denial counters, by endpoint.
 #[derive(Default)]
 pub(super) struct FloodControl {
     by_pod: HashMap<PodUid, EndpointWindow>,
     suppressed: Vec<Suppressed>,
 }
 
-/// What this thread has written about one endpoint.
+/// This thread's output for one endpoint in the current second.
 struct EndpointWindow {
-    /// The second of the last line, counted from 1970.
+    /// Unix time of the last record, in seconds.
     second: u64,
-    /// Lines of that second about denials, and about connections on which nothing was allowed.
+    /// Number of suppressible records written in that second.
     denials: u32,
     budget: Arc<EndpointBudget>,
 }
 
 impl FloodControl {
-    /// Whether `line` is a denial, or a connection on which nothing was allowed, beyond the `budget` of this second.
-    /// Then the line is counted here and must not be written.
+    /// Counts `event` and returns true if it is suppressible and this second's `limit` is
+    /// exhausted. The caller must then not write it.
     pub(super) fn try_suppress(&mut self, event: &AuditEvent, limit: u32) -> bool {
         let second = unix_time(event.time).as_secs();
         let is_exhausted = |window: &EndpointWindow| window.second == second && window.denials >= limit;
@@ -76,7 +79,7 @@ impl FloodControl {
         true
     }
 
-    /// Notes that `line` was written, with this many bytes.
+    /// Accounts for a record of `bytes` bytes that was written.
     pub(super) fn record_write(&mut self, event: &AuditEvent, bytes: usize, budgets: &AuditBudgets) {
         let second = unix_time(event.time).as_secs();
         let pod = &event.endpoint.pod_uid;
@@ -96,7 +99,8 @@ impl FloodControl {
         }
     }
 
-    /// How long until denials of this endpoint may be written again; none: they may now.
+    /// Returns the time until this endpoint's denials may be written again, or `None` if they may
+    /// be now.
     pub(super) fn denial_backoff(&self, pod: &PodUid, limit: u32) -> Option<Duration> {
         let window = self.by_pod.get(pod)?;
         let now = unix_time(SystemTime::now());
@@ -104,15 +108,21 @@ impl FloodControl {
         is_exhausted.then(|| Duration::from_secs(1).saturating_sub(Duration::from_nanos(now.subsec_nanos().into())))
     }
 
-    /// How long the next call to or from this endpoint must wait, after what all threads have written about it.
-    pub(super) fn budget_delay(&self, endpoint: &EndpointSpec, client_addr: Option<SocketAddr>, budgets: &AuditBudgets) -> Duration {
+    /// Returns how long the endpoint's next call must wait under its byte budget, which all threads
+    /// share.
+    pub(super) fn budget_delay(
+        &self,
+        endpoint: &EndpointSpec,
+        client_addr: Option<SocketAddr>,
+        budgets: &AuditBudgets,
+    ) -> Duration {
         match self.by_pod.get(&endpoint.pod_uid) {
             Some(window) => budgets.delay(&window.budget, source(client_addr)),
             None => budgets.delay(&budgets.for_endpoint(endpoint), source(client_addr)),
         }
     }
 
-    /// What was counted since the last time. Endpoints that are quiet again are forgotten.
+    /// Takes the counts accumulated since the last call, and evicts idle endpoints.
     pub(super) fn take_suppressed(&mut self) -> Vec<Suppressed> {
         let now = unix_time(SystemTime::now()).as_secs();
         self.by_pod.retain(|_, window| window.second.abs_diff(now) <= 1);
@@ -120,7 +130,7 @@ impl FloodControl {
     }
 }
 
-/// Only callers from outside have an address.
+/// Maps a client address to a budget source. Only inbound calls have an address.
 fn source(address: Option<SocketAddr>) -> Source {
     address.map_or(Source::GUEST, |address| address.ip().into())
 }
@@ -129,7 +139,7 @@ fn is_suppressible(event: &AuditEvent) -> bool {
     match event.kind {
         RecordKind::Connection => event.verdict == Verdict::Deny || (event.verdict != Verdict::Error && !event.served),
         RecordKind::Request => event.verdict == Verdict::Deny,
-        // What has an `open` line must have its `close`.
+        // Never suppressed, since every `open` record needs its `close`.
         RecordKind::Open | RecordKind::Close | RecordKind::Lost | RecordKind::Summary => false,
     }
 }

@@ -1,4 +1,4 @@
-//! The fields of an audit line, in the order in which they are written.
+//! The audit record format.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,46 +6,46 @@ use std::time::SystemTime;
 
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
-use nova_engine::input::{Direction, Input, AuditFields, Phase};
+use nova_engine::input::{AuditFields, Direction, Input, Phase};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
-/// What a line is about.
+/// The subject of an audit record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordKind {
-    /// A whole connection, written at its end.
+    /// A whole connection, written when it closes.
     Connection,
     /// One HTTP request.
     Request,
-    /// An opaque stream was allowed and starts.
+    /// An opaque stream was allowed and has started.
     Open,
-    /// The same stream ended; the id is that of its `open`.
+    /// The stream ended. Has the same ID as its `open` record.
     Close,
-    /// The same stream was open when its process was killed; written by the next one, in place of `close`.
+    /// The stream was still open when its process was killed. The next process writes this in place
+    /// of `close`.
     Lost,
-    /// Denials of an endpoint, and connections that served nothing, that were counted instead of written.
+    /// A count of suppressed records: denials, and connections on which nothing was allowed.
     Summary,
 }
 
-/// How it went.
+/// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Verdict {
-    /// A rule allowed it.
+    /// Allowed by a rule.
     Allow,
-    /// Refused.
     Deny,
-    /// Not allowed, but every candidate rule only audits.
+    /// No rule matched, but the call was let through because every candidate rule is in audit mode.
     WouldDeny,
-    /// Allowed, then the other side failed.
+    /// Allowed, but the call then failed.
     Error,
 }
 
 impl Verdict {
-    /// The label in audit lines and metrics.
+    /// Returns the label used in audit records and metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -57,95 +57,94 @@ impl Verdict {
     }
 }
 
-/// Where a call goes.
+/// The destination of a call.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Dest {
-    /// Name or address literal as decided.
+    /// The host name or address literal that the policy evaluated.
     pub host: String,
-    /// Port as decided.
+    /// The port that the policy evaluated.
     pub port: u16,
-    /// Address that was dialled.
+    /// The address that was connected to.
     pub addr: Option<SocketAddr>,
-    /// The name that aliases of DNS lead to.
+    /// The name at the end of the CNAME chain.
     pub canonical: String,
 }
 
-/// Written in place of a path that could not be parsed. No real path looks like it: paths start with `/` or are `*`.
+/// Logged in place of a path that could not be parsed. Unambiguous, because a real path starts with
+/// `/` or is `*`.
 const UNPARSED: &str = "unparsed";
 
-/// One line. Never a query string, a body, a header value or a secret. What many lines have in common is shared, not copied.
+/// The contents of one audit record. Never includes a query string, body, header value or secret.
 #[derive(Debug, Clone)]
 pub struct AuditEvent {
-    /// When it was written.
+    /// The time at which the record was written.
     pub time: SystemTime,
-    /// What the line is about.
     pub kind: RecordKind,
-    /// Names the decision, also to the caller. A summary has none.
+    /// The ID of the decision, which is also reported to the client. Empty in a summary.
     pub decision_id: String,
-    /// Bundle that decided.
+    /// The policy that made the decision.
     pub policy: Option<Arc<Policy>>,
-    /// Engine that decided.
+    /// Name of the engine that made the decision.
     pub engine: &'static str,
-    /// Seen from the workload.
+    /// Direction relative to the workload.
     pub direction: Direction,
-    /// Phase of the last decision; none when nothing was decided.
+    /// Phase of the last decision, if there was one.
     pub phase: Option<Phase>,
-    /// The endpoint that the line is about.
+    /// The local endpoint.
     pub endpoint: Arc<EndpointSpec>,
-    /// The other side: its SPIFFE ID, a name of its certificate, or the subject of its token.
+    /// The peer's SPIFFE ID, certificate name or token subject.
     pub peer: String,
-    /// External CA, or issuer of the token, that vouches for the peer.
+    /// The external CA or token issuer that authenticated the peer.
     pub peer_ca: String,
-    /// Address the call came from.
+    /// The client's address.
     pub src: Option<SocketAddr>,
-    /// Destination.
     pub dest: Dest,
-    /// HTTP method.
     pub method: String,
-    /// Canonical path, without the query; empty when none could be made.
+    /// Canonical path, without the query. Empty if the path could not be parsed.
     pub path: String,
-    /// Rule that decided.
+    /// ID of the deciding rule.
     pub rule: Arc<str>,
-    /// How it went.
     pub verdict: Verdict,
-    /// Why it went so.
     pub reason: Reason,
-    /// A finer reason from a closed set of its own (the gate's, for example).
+    /// A detail code that refines `reason`, such as one from the request gate.
     pub detail: &'static str,
-    /// What was wrong with the request, as its sender was told.
+    /// The defect in the request, as reported to its sender.
     pub fault: String,
     /// Name of the credential, never its value.
     pub credential: Arc<str>,
-    /// The app named no port, 80 has no rule, 443 has one: the call went to 443 with TLS.
+    /// Whether the call was upgraded to TLS on port 443, because the app named no port and only 443
+    /// has a rule.
     pub upgraded: bool,
-    /// Name in a ClientHello that was refused because of that name.
+    /// The server name of a ClientHello that was rejected because of it.
     pub sni: String,
-    /// The app spoke TLS of its own, and the supervisor answered it.
+    /// Whether the supervisor terminated the app's own TLS.
     pub intercepted: bool,
-    /// HTTP status that the caller got.
+    /// The HTTP status sent to the client.
     pub status: Option<u16>,
-    /// Status code of gRPC that the caller got from us.
+    /// The gRPC status, if the supervisor generated one.
     pub grpc_status: Option<u16>,
-    /// Bytes of payload from the caller.
+    /// Payload bytes received from the caller.
     pub bytes_in: u64,
-    /// Bytes of payload to the caller.
+    /// Payload bytes sent to the caller.
     pub bytes_out: u64,
-    /// From start to end.
     pub duration_us: u64,
-    /// How the stream ended.
+    /// The reason why the stream closed.
     pub close: Option<Reason>,
-    /// How many lines a summary stands for.
+    /// Number of records that a summary replaces.
     pub count: Option<u64>,
-    /// The canonical decision input. Written are its hash and what no other field has of it: enough for a replay.
+    /// The canonical decision input. Only its hash and the parts not found in other fields are
+    /// written, which is enough for a replay.
     pub input: Option<Arc<Input>>,
-    /// Whether something on this connection was allowed. Not written: if nothing was, the line may be counted instead.
+    /// Whether anything on this connection was allowed. Not serialized; if false, the record may be
+    /// suppressed.
     pub served: bool,
-    /// The policy's decision, and its time, before any other check. Written only in the log in OPA's form.
+    /// The time and result of the policy evaluation, before any other check. Written only to the
+    /// OPA decision log.
     pub decision: Option<(SystemTime, Decision)>,
 }
 
 impl AuditEvent {
-    /// A line that says only whom it is about: a denial with [`Reason::Aborted`] until somebody says otherwise.
+    /// Creates a record for `endpoint` that defaults to a denial with [`Reason::Aborted`].
     #[must_use]
     pub fn new(kind: RecordKind, direction: Direction, endpoint: &Arc<EndpointSpec>) -> Self {
         Self {
@@ -186,7 +185,7 @@ impl AuditEvent {
     }
 }
 
-/// The order is part of the format; what is not known is left out.
+/// The field order is part of the format. Unknown values are omitted.
 impl Serialize for AuditEvent {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
@@ -239,7 +238,7 @@ impl Serialize for AuditEvent {
 }
 
 impl AuditEvent {
-    /// The parts of the decision input that other fields of the line hold already.
+    /// Returns the parts of the decision input that other fields already contain.
     fn input_fields(&self) -> AuditFields<'_> {
         AuditFields {
             workload: self.endpoint.workload.id.as_str(),

@@ -1,14 +1,14 @@
-//! What a process left open that was killed: streams with an `open` line and no `close`. The next process with the same log writes a
-//! line `lost` for each, so that every `open` has its end.
+//! Recovers streams that a killed process left open. The next process to use the log writes a
+//! `lost` record for each `open` that has no `close`.
 //!
-//! Looked at is the end of the log, and of the file beside it that it was renamed to last. This runs beside everything else.
+//! Only the tail of the log and of its most recent rotation are scanned, in the background.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::path::Path;
 use std::time::SystemTime;
 
-use nova_daemon::audit::{RecordBuffer, LogTail, latest_rotation};
+use nova_daemon::audit::{LogTail, RecordBuffer, latest_rotation};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
@@ -16,51 +16,54 @@ use serde_json::Value;
 use super::line::RecordKind;
 use super::sink::AuditSink;
 
-/// How much of the end of each file is looked at: half a million lines, read in a second or two.
+/// Bytes scanned at the end of each file: about half a million records, or a second or two of
+/// reading.
 const MAX_SCAN_BYTES: u64 = 256 * 1024 * 1024;
-/// Most bytes of open lines that are held meanwhile: those of 100,000 streams.
+/// Limit on the `open` records held during the scan, enough for 100,000 streams.
 const MAX_HELD_BYTES: usize = 64 * 1024 * 1024;
-/// What an `open` line cannot know of the end, and its place in the log.
+/// Fields of an `open` record that do not carry over: the stream's totals, and the link to the
+/// preceding record.
 const DROPPED_FIELDS: [&str; 4] = ["bytes_in", "bytes_out", "duration_us", "previous"];
 
-/// The ends of the logs as the process before this one left them.
+/// The tails of the audit log files, as the previous process left them.
 pub struct LostStreamScan(Vec<LogTail>);
 
-/// What a line says first of all.
+/// The fields needed to pair `open` and `close` records.
 #[derive(Deserialize)]
 struct RecordHeader<'a> {
     kind: &'a str,
     decision_id: &'a str,
 }
 
-/// Streams that are open at some place of the log, by decision id.
+/// The `open` records that are unmatched at the current scan position, by decision ID.
 #[derive(Default)]
 struct OpenStreams {
     records: HashMap<String, Vec<u8>>,
     bytes: usize,
-    /// Those for which there was no room.
+    /// Number of records dropped because of the memory limit.
     dropped: usize,
 }
 
-/// The fields of a line, in their order.
+/// The fields of a record, in their original order.
 struct OrderedFields(Vec<(String, Value)>);
 
 impl LostStreamScan {
-    /// Of the log at `path`. To be called when the log is ours, and before the first stream can be opened.
+    /// Captures the tails of the log at `path`. Call this after acquiring the log and before
+    /// opening any stream.
     #[must_use]
     pub fn new(path: &Path) -> Self {
-        // A file that is not there, or a device, has nothing to tell.
+        // Skip missing files and devices.
         let rotated = latest_rotation(path);
         let logs = rotated.as_deref().into_iter().chain([path]);
         Self(logs.filter_map(|path| LogTail::open(path, MAX_SCAN_BYTES).ok()).collect())
     }
 
-    /// Writes a line for each stream that was left open. Reads files, so it blocks.
+    /// Writes a `lost` record for each stream that was left open. Blocks on file I/O.
     pub fn write_lost_records(self, sink: &AuditSink) {
         let mut open = OpenStreams::default();
         for tail in self.0 {
             if let Err(error) = tail.for_each_line(|line| open.observe(line)) {
-                tracing::warn!(%error, "the audit log cannot be read: some streams that were left open may have no `lost` line");
+                tracing::warn!(%error, "failed to read the audit log: some streams that were left open may have no `lost` record");
             }
         }
         let (now, mut buffer) = (SystemTime::now(), RecordBuffer::default());
@@ -74,7 +77,7 @@ impl LostStreamScan {
             tracing::warn!(
                 found,
                 dropped,
-                "streams were open when the process before this one was killed: see `lost` in the audit log"
+                "streams were open when the previous process was killed: see the `lost` records in the audit log"
             );
         }
     }
@@ -82,7 +85,7 @@ impl LostStreamScan {
 
 impl OpenStreams {
     fn observe(&mut self, line: &[u8]) {
-        // A summary has no id, and half a line no end.
+        // Skip summaries, which have no ID, and truncated records.
         let Ok(RecordHeader { kind, decision_id }) = serde_json::from_slice(line) else { return };
         match kind {
             "open" if self.bytes + line.len() > MAX_HELD_BYTES => self.dropped += 1,
@@ -99,7 +102,7 @@ impl OpenStreams {
 }
 
 impl OrderedFields {
-    /// The line about the end of a stream of which only the `open` line is known.
+    /// Builds a `lost` record from the stream's `open` record.
     fn lost_from_open(open: &[u8], now: SystemTime) -> Option<Self> {
         let Self(mut fields) = serde_json::from_slice(open).ok()?;
         fields.retain(|(name, _)| !DROPPED_FIELDS.contains(&name.as_str()));
@@ -122,7 +125,7 @@ impl<'de> Deserialize<'de> for OrderedFields {
             type Value = OrderedFields;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an audit line")
+                f.write_str("an audit record")
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedFields, A::Error> {
@@ -178,7 +181,7 @@ mod tests {
     fn lost_record_omits_stream_totals() {
         let open = r#"{"time":"2026-01-01T00:00:00.000000Z","kind":"open","decision_id":"1","verdict":"allow","bytes_in":0,"bytes_out":0,"duration_us":5,"input_hash":"1-a"}"#;
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(60);
-        let lost = serde_json::to_string(&OrderedFields::lost_from_open(open.as_bytes(), now).expect("a line")).expect("JSON");
+        let lost = serde_json::to_string(&OrderedFields::lost_from_open(open.as_bytes(), now).unwrap()).unwrap();
         let expected = r#"{"time":"1970-01-01T00:01:00.000000Z","kind":"lost","decision_id":"1","verdict":"allow","input_hash":"1-a"}"#;
         assert_eq!(lost, expected);
     }

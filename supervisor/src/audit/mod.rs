@@ -1,13 +1,13 @@
-//! The audit log: one JSON line per connection and per decision, each written exactly once.
+//! The audit log: one JSON record per connection and per decision, each written exactly once.
 //!
-//! A [`Record`] is opened when something starts, filled by the stages it passes, and written when it is dropped, also when
-//! its task is cancelled or panics. Lines go through the thread's own buffer to a [`nova_daemon::audit::Log`]; a denial is handed
-//! over at once, the rest every [`FLUSH_EVERY`]. When the log cannot be written, [`AuditSink::is_writable`] turns false and no new
-//! request is allowed.
+//! A [`Record`] is opened when an operation starts, filled in by each stage, and written on drop,
+//! even if its task is cancelled or panics. Records pass through a per-thread buffer to the log
+//! writer. A denial is submitted immediately, and other records every [`FLUSH_INTERVAL`]. If the
+//! log cannot be written, [`AuditSink::is_writable`] returns false and new requests are denied.
 //!
-//! `line` is the format, `record` and `entry` what the stages fill, `sink` a thread's side; `budget` is what an endpoint's lines may
-//! take of the disk, `flood` sums up denials beyond what may be written of them, `counts` counts what ends, `lost` ends what a killed
-//! process left open, `opa` writes the same decisions in the form of OPA's decision log.
+//! Submodules limit each endpoint's share of the disk, summarize floods of denials, count completed
+//! calls, close streams that a killed process left open, and mirror decisions in OPA's decision log
+//! format.
 
 mod budget;
 mod counts;
@@ -20,8 +20,8 @@ mod record;
 mod sink;
 
 pub use entry::Entry;
-pub use line::{Dest, RecordKind, AuditEvent, Verdict};
+pub use line::{AuditEvent, Dest, RecordKind, Verdict};
 pub use lost::LostStreamScan;
 pub use nova_daemon::audit::FLUSH_INTERVAL;
-pub use record::{Record, SentRecord, AttemptRecord};
+pub use record::{AttemptRecord, Record, SentRecord};
 pub use sink::{AuditSink, next_decision_id};

@@ -1,7 +1,7 @@
-//! The same decisions in the form of OPA's decision log, for collectors that know it.
+//! Mirrors decisions in OPA's decision log format, for collectors that consume it.
 //!
-//! An event is written with the line of its decision, so each decision has one. It says what the policy answered; what came
-//! of the call afterwards stands in the audit log only, under the same id.
+//! Each decision produces one event, written along with its audit record. The event holds only the
+//! policy's result. The outcome of the call is in the audit log, under the same ID.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,27 +13,27 @@ use nova_engine::input::Input;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::line::{RecordKind, AuditEvent};
+use super::line::{AuditEvent, RecordKind};
 
-/// The rule that is asked, as OPA writes it.
+/// The queried rule, in OPA's path notation.
 const DECISION_PATH: &str = "nova/authz/decision";
 
-/// What is the same in every event of this process.
+/// The encoder of decision log events for this process.
 pub(super) struct DecisionLogEncoder {
     labels: Labels,
     next_req_id: AtomicU64,
 }
 
-/// Who decided.
+/// Labels that identify the deciding process.
 #[derive(Serialize)]
 struct Labels {
-    /// Id of this process: after a restart it is another one.
+    /// A random ID that changes on every restart.
     id: String,
     node: String,
     version: &'static str,
 }
 
-/// The field names are OPA's.
+/// A decision log event, with OPA's field names.
 #[derive(Serialize)]
 struct Event<'a> {
     labels: &'a Labels,
@@ -50,7 +50,7 @@ struct Event<'a> {
     req_id: u64,
 }
 
-/// An input, without what no rule reads.
+/// A decision input, with token data that no rule reads removed.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum MaskedInput<'a> {
@@ -76,12 +76,13 @@ impl DecisionLogEncoder {
         Ok(Self { labels, next_req_id: AtomicU64::new(1) })
     }
 
-    /// Writes the event of a line in which a policy was asked.
+    /// Appends the event for `record` to `out`, if the policy was evaluated.
     pub(super) fn write(&self, record: &AuditEvent, out: &mut Vec<u8>) -> serde_json::Result<()> {
-        let (Some((time, decision)), Some(policy), Some(input)) = (&record.decision, &record.policy, &record.input) else {
+        let (Some((time, decision)), Some(policy), Some(input)) = (&record.decision, &record.policy, &record.input)
+        else {
             return Ok(());
         };
-        // The event was written with the `open` line.
+        // The event was already written with the `open` record.
         if record.kind == RecordKind::Close {
             return Ok(());
         }
@@ -104,14 +105,17 @@ impl DecisionLogEncoder {
     }
 }
 
-/// Removes from the input's token what no rule of its issuer reads, and gives JSON pointers to what was removed. An
-/// input has no other secret: there is no query, header or body in it.
+/// Removes the token's subject and claims unless a rule for its issuer reads them, and returns JSON
+/// pointers (RFC 6901) to the removed values.
+///
+/// An input holds no other secrets, since it has no query, headers or body.
 fn mask<'a>(policy: &Policy, input: &'a Input) -> serde_json::Result<(MaskedInput<'a>, Vec<String>)> {
     let Some(token) = input.token() else { return Ok((MaskedInput::Whole(input), Vec::new())) };
     let rules = policy.data().ingress.get(input.workload()).and_then(|ports| ports.get(input.port()?));
     let rules = rules.and_then(|port| port.jwt.get(&*token.issuer)).into_iter().flatten();
     let conditions: Vec<_> = rules.filter_map(|rule| rule.jwt.as_ref()).collect();
-    let used_claims: BTreeSet<&str> = conditions.iter().flat_map(|condition| condition.claims.keys()).map(String::as_str).collect();
+    let used_claims: BTreeSet<&str> =
+        conditions.iter().flat_map(|condition| condition.claims.keys()).map(String::as_str).collect();
     let mut value = serde_json::to_value(input)?;
     let mut erased = Vec::new();
     if conditions.iter().all(|condition| condition.subject.is_empty()) {
@@ -144,12 +148,12 @@ mod tests {
 
     const ISSUER: &str = "https://issuer.example";
 
-    /// An input with a token of this issuer.
+    /// Returns an input with a token from `issuer`.
     fn input_with_token(issuer: &str) -> Input {
         let claim = |name: &str| (Arc::from(name), vec![Arc::from(format!("secret of {name}"))]);
         let claims = BTreeMap::from(["group", "email", "a/b~c"].map(claim));
         let token = Token { issuer: issuer.into(), subject: Some("secret of sub".into()), claims };
-        let path = CanonicalPath::parse(b"/v1").expect("a path");
+        let path = CanonicalPath::parse(b"/v1").unwrap();
         let from = std::net::IpAddr::from([10, 0, 0, 1]);
         Input::ingress_request("a", "web", &Peer::Anonymous, from, "GET", &path).with_token(Arc::new(token))
     }
@@ -165,8 +169,8 @@ mod tests {
 
     fn masked(policy: &Policy, issuer: &str) -> (Value, Vec<String>) {
         let input = input_with_token(issuer);
-        let (masked_input, erased) = mask(policy, &input).expect("JSON");
-        (serde_json::to_value(&masked_input).expect("JSON"), erased)
+        let (masked_input, erased) = mask(policy, &input).unwrap();
+        (serde_json::to_value(&masked_input).unwrap(), erased)
     }
 
     #[test]
@@ -174,9 +178,9 @@ mod tests {
         let (input, erased) = masked(&policy(1, rules("")), ISSUER);
         assert_eq!(input["jwt"], json!({"issuer": ISSUER, "claims": {"group": ["secret of group"]}}));
         assert_eq!(erased, ["/input/jwt/subject", "/input/jwt/claims/a~1b~0c", "/input/jwt/claims/email"]);
-        let (input, erased) = masked(&policy(1, rules("somebody")), ISSUER);
+        let (input, erased) = masked(&policy(1, rules("alice")), ISSUER);
         assert_eq!((&input["jwt"]["subject"], erased.len()), (&json!("secret of sub"), 2));
-        let (input, erased) = masked(&policy(1, rules("somebody")), "https://other.example");
+        let (input, erased) = masked(&policy(1, rules("alice")), "https://other.example");
         assert_eq!(input["jwt"], json!({"issuer": "https://other.example", "claims": {}}));
         assert_eq!(erased.len(), 4, "{erased:?}");
         assert_eq!(input["path"], "/v1");

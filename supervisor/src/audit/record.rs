@@ -1,9 +1,10 @@
-//! The record of a call, as types. A call can be denied only as long as nothing of it has reached the other side.
+//! Typestates of a call's audit record. A call can be denied only until any of it has reached the
+//! upstream.
 //!
 //! ```text
 //! Record --deny--> "deny"
-//!    |  \--granted, then cut or failed before anything was sent--> "error"
-//!    \--sent--> Sent --> "allow", or "error" if something went wrong after that
+//!    |  \--granted, but aborted or failed before sending--> "error"
+//!    \--into_sent--> SentRecord --> "allow", or "error" after a later failure
 //! ```
 
 use std::ops::{Deref, DerefMut};
@@ -20,32 +21,34 @@ use super::sink::AuditSink;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
-/// An open record. Starts as a denial with [`Reason::Aborted`], so that the line of a call that is cut short says so.
+/// An open audit record. It starts as a denial with [`Reason::Aborted`], which is correct for a
+/// call that is cancelled early.
 pub struct Record {
     entry: Entry,
-    /// Verdict and reason of a granted call. They go into the line once something was sent.
+    /// The verdict and reason of a granted call, applied once something has been sent.
     granted: Option<(Verdict, Reason)>,
 }
 
-/// The record of a call that has reached the other side, at least in part: it may fail, but cannot be denied any more.
+/// The record of a call that has at least partly reached the upstream. It can still fail, but can
+/// no longer be denied.
 pub struct SentRecord(Entry);
 
 /// The record of a call after an attempt to send it.
 pub enum AttemptRecord {
-    /// Nothing of the call has reached the other side.
+    /// Nothing has reached the upstream.
     Unsent(Record),
-    /// Something of the call has reached the other side, or may have.
+    /// Part of the call has, or may have, reached the upstream.
     Sent(SentRecord),
 }
 
 impl Record {
-    /// Opens a record about a connection or request of an endpoint.
+    /// Opens a record for one of an endpoint's connections or requests.
     #[must_use]
     pub fn open(sink: &Arc<AuditSink>, kind: RecordKind, direction: Direction, endpoint: &Arc<EndpointSpec>) -> Self {
         Self { entry: Entry::open(sink, kind, direction, endpoint), granted: None }
     }
 
-    /// Notes a decision of the engine, with its input and its bundle.
+    /// Records an engine decision, along with its input and policy.
     pub fn set_decision(&mut self, policy: &Arc<Policy>, input: &Arc<Input>, decision: &Decision) {
         let has_decision_log = self.sink.has_decision_log();
         let event = &mut *self.entry.event;
@@ -58,7 +61,7 @@ impl Record {
         }
     }
 
-    /// Denies the call without a decision, and removes an earlier decision from this record.
+    /// Denies the call without a policy decision, and clears any earlier decision from this record.
     pub fn deny_without_decision(&mut self, reason: Reason) {
         let event = &mut *self.entry.event;
         (event.policy, event.input, event.decision) = (None, None, None);
@@ -67,8 +70,10 @@ impl Record {
         self.deny(reason);
     }
 
-    /// Notes the engine's verdict. A granted call is an error until something of it was sent. Only in the connect
-    /// phase, where nothing is sent, the verdict stands at once.
+    /// Records the engine's verdict.
+    ///
+    /// A granted call counts as an error until something has been sent. In the connect phase, which
+    /// sends nothing, the verdict applies immediately.
     pub fn verdict(&mut self, verdict: Verdict, reason: Reason, rule: &Arc<str>, credential: &Arc<str>) {
         let is_granted = verdict != Verdict::Deny && reason != Reason::Connect;
         self.granted = is_granted.then_some((verdict, reason));
@@ -79,34 +84,36 @@ impl Record {
         event.credential = Arc::clone(credential);
     }
 
-    /// Refused.
+    /// Marks the call as denied.
     pub fn deny(&mut self, reason: Reason) {
         self.granted = None;
         self.entry.event.verdict = Verdict::Deny;
         self.entry.event.reason = reason;
     }
 
-    /// Writes an `open` line now: there is a connection to the other side, but nothing was sent yet. The record goes on
-    /// as the `close` line.
+    /// Writes an `open` record once the upstream is connected, before anything is sent. This record
+    /// then becomes the `close` record.
     pub fn write_open(&mut self) {
         self.allow();
         self.entry.write_open();
     }
 
-    /// Something of the call reaches the other side.
+    /// Marks the call as having reached the upstream.
     #[must_use]
     pub fn into_sent(mut self) -> SentRecord {
         self.allow();
         SentRecord(self.entry)
     }
 
-    /// The record after an attempt to send: `has_left` says whether something may have reached the other side.
+    /// Advances the record after a send attempt. `maybe_sent` is whether anything may have reached
+    /// the upstream.
     #[must_use]
     pub fn after_attempt(self, maybe_sent: bool) -> AttemptRecord {
         if maybe_sent { AttemptRecord::Sent(self.into_sent()) } else { AttemptRecord::Unsent(self) }
     }
 
-    /// Notes why a call was cut, before its record is dropped. [`Reason::Malformed`] is a fault of the caller.
+    /// Records why a call was aborted, before its record is dropped. [`Reason::Malformed`] is
+    /// attributed to the client.
     pub fn abort(&mut self, maybe_sent: bool, close: Reason) {
         match (maybe_sent, close) {
             (true, Reason::Malformed) => self.fail(close),
@@ -126,14 +133,15 @@ impl Record {
 }
 
 impl SentRecord {
-    /// Writes an `open` line now; the record goes on as the `close` line.
+    /// Writes an `open` record now. This record then becomes the `close` record.
     pub fn write_open(&mut self) {
         self.0.write_open();
     }
 }
 
 impl AttemptRecord {
-    /// Ends the call for a fault of its caller: a denial if nothing was sent, an error if something was.
+    /// Ends the call because of a client error: as a denial if nothing was sent, and as an error
+    /// otherwise.
     pub fn reject(&mut self, reason: Reason) {
         match self {
             Self::Unsent(record) => record.deny(reason),

@@ -1,4 +1,4 @@
-//! A thread's side of the log: its lines, and its sums of what is too much to be written line by line.
+//! Per-thread buffering of audit records, and periodic summaries of suppressed ones.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Write;
@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use nova_daemon::audit::{RecordBuffer, AuditLog, LogDescription};
+use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::part::Component;
 use nova_proto::ids::PodUid;
@@ -15,37 +15,39 @@ use serde::Serialize;
 
 use super::budget::AuditBudgets;
 use super::counts::TrafficCounters;
-use super::flood::{self, Suppressed, FloodControl};
-use super::line::{RecordKind, AuditEvent};
+use super::flood::{self, FloodControl, Suppressed};
+use super::line::{AuditEvent, RecordKind};
 use super::opa::DecisionLogEncoder;
 use crate::config::{AuditConfig, NodeConfig};
 use crate::endpoint::EndpointSpec;
 
-/// Denials beyond an endpoint's budget are summed up this often.
+/// Interval at which suppressed records are summarized.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 
-const AUDIT_LOG: LogDescription = LogDescription { name: "the audit log", impact: "new requests are refused until it can" };
+const AUDIT_LOG: LogDescription =
+    LogDescription { name: "the audit log", impact: "new requests are denied until it is writable again" };
 const DECISION_LOG: LogDescription =
-    LogDescription { name: "the decision log in OPA's form", impact: "its events are held, then counted" };
+    LogDescription { name: "the OPA decision log", impact: "its events are buffered, then counted as lost" };
 
-/// The way into the log. One per process; clones lead into the same one.
+/// A handle to the process's audit log. Clones write to the same log.
 #[derive(Clone)]
 pub struct AuditSink {
     log: AuditLog,
     required: bool,
-    /// Denials of an endpoint that this thread may write in a second.
+    /// Number of denials per endpoint that each thread may write per second.
     denials_per_second: u32,
     budgets: Arc<AuditBudgets>,
     summaries: Arc<Mutex<Summaries>>,
     counters: Arc<TrafficCounters>,
-    /// The log in OPA's form, if it is wanted. A copy for collectors: lost events cause a warning, but refuse no call.
+    /// The optional OPA decision log. It is only a copy for collectors, so lost events cause a
+    /// warning but deny no call.
     decision_log: Option<(Arc<DecisionLogEncoder>, AuditLog)>,
 }
 
-/// What all threads have counted instead of written.
+/// The suppressed record counts of all threads.
 struct Summaries {
     pending: Vec<Suppressed>,
-    /// When the sums were written last.
+    /// When summaries were last written.
     last_written: Instant,
 }
 
@@ -54,7 +56,7 @@ thread_local! {
     static IDS: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
 }
 
-/// What a thread has yet to hand over.
+/// The records that a thread has not yet submitted to the writer.
 #[derive(Default)]
 struct ThreadBuffer {
     records: RecordBuffer,
@@ -63,28 +65,38 @@ struct ThreadBuffer {
 }
 
 impl AuditSink {
-    /// Opens the log for appending (0600) and starts the writer.
+    /// Opens the log for appending, with mode 0600, and starts the writer thread.
     ///
     /// # Errors
-    /// When a file cannot be opened.
+    /// Fails if the audit log or the OPA decision log cannot be opened.
     pub fn open(config: &AuditConfig, node: &NodeConfig) -> io::Result<Arc<Self>> {
         let log = AuditLog::open_chained(&config.file, AUDIT_LOG)?;
-        let open = |file| io::Result::Ok((Arc::new(DecisionLogEncoder::new(&node.id)?), AuditLog::open(file, DECISION_LOG)?));
+        let open =
+            |file| io::Result::Ok((Arc::new(DecisionLogEncoder::new(&node.id)?), AuditLog::open(file, DECISION_LOG)?));
         let decision_log = config.opa_file.as_deref().map(open).transpose()?;
         let threads = u32::try_from(node.workers).unwrap_or(u32::MAX).max(1);
         let denials_per_second = (config.denials_per_second / threads).max(1);
         let budgets = Arc::new(AuditBudgets::new(config.bytes_per_hour, log.health()));
         let summaries = Arc::new(Mutex::new(Summaries { pending: Vec::new(), last_written: Instant::now() }));
-        Ok(Arc::new(Self { log, required: config.required, denials_per_second, budgets, summaries, counters: Arc::default(), decision_log }))
+        Ok(Arc::new(Self {
+            log,
+            required: config.required,
+            denials_per_second,
+            budgets,
+            summaries,
+            counters: Arc::default(),
+            decision_log,
+        }))
     }
 
-    /// Whether a new request may be allowed: the log can be written, or the operator said that it need not.
+    /// Returns whether new requests may be allowed: either the log is writable, or
+    /// `[audit] required` is off.
     #[must_use]
     pub fn is_writable(&self) -> bool {
         !self.required || self.log.is_writable()
     }
 
-    /// Lines that could not be written since the start.
+    /// Returns the number of records lost since startup.
     #[must_use]
     pub fn lost(&self) -> u64 {
         self.log.lost()
@@ -94,12 +106,14 @@ impl AuditSink {
         let (_, log) = self.decision_log.as_ref()?;
         let (problem, lost) = (log.problem(), log.lost());
         let is_healthy = problem.is_none() && lost == 0;
-        let cause = problem.unwrap_or_else(|| "it can be written again".to_owned());
-        let remedy = "free space on its disk, or move it; the audit log is another file";
-        (!is_healthy).then(|| format!("[audit] opa_file cannot be written ({cause}), {lost} events were lost; {remedy}"))
+        let cause = problem.unwrap_or_else(|| "it has since recovered".to_owned());
+        let remedy = "free space on its disk, or move it; the audit log is a separate file";
+        (!is_healthy)
+            .then(|| format!("[audit] opa_file cannot be written ({cause}), {lost} events were lost; {remedy}"))
     }
 
-    /// Hands over this thread's lines if they are old enough. Each thread that writes calls it every [`super::FLUSH_EVERY`].
+    /// Submits this thread's records if they are due. Every thread that writes records must call
+    /// this every [`super::FLUSH_INTERVAL`].
     pub fn tick(&self) {
         BUFFER.with_borrow_mut(|buffer| {
             self.write_summaries(buffer, false);
@@ -110,8 +124,10 @@ impl AuditSink {
         });
     }
 
-    /// Hands over this thread's lines and waits until everything handed over so far is in the file. Gives the number of lines
-    /// that could not be written and are held; `None`: the writer stands still.
+    /// Submits this thread's records, and waits until everything submitted so far is in the file.
+    ///
+    /// Returns the number of records still buffered after a write failure, or `None` if the writer
+    /// is stuck.
     pub fn flush(&self) -> Option<u64> {
         BUFFER.with_borrow_mut(|buffer| {
             self.write_summaries(buffer, true);
@@ -122,17 +138,21 @@ impl AuditSink {
         })
     }
 
-    /// Must be awaited before a call is decided. Holds up callers and endpoints whose lines take more of the disk than
-    /// they may. `from` is the caller's address; without one, the call comes from the endpoint's app.
+    /// Delays callers and endpoints that have exceeded their audit budget. Must be awaited before a
+    /// call is decided.
+    ///
+    /// `client_addr` is `None` for calls from the endpoint's own app.
     pub async fn throttle(&self, endpoint: &EndpointSpec, client_addr: Option<SocketAddr>) {
-        let delay = BUFFER.with_borrow(|buffer| buffer.flood_control.budget_delay(endpoint, client_addr, &self.budgets));
+        let delay =
+            BUFFER.with_borrow(|buffer| buffer.flood_control.budget_delay(endpoint, client_addr, &self.budgets));
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
     }
 
-    /// Must be awaited before a caller is told of a denial. Lets other tasks run, since a refusal waits for nothing
-    /// else. If the endpoint has used up its denials of this second, it waits for the next one.
+    /// Yields to other tasks, since a denial has no other await point, or sleeps until the next
+    /// second if the endpoint's denial budget is exhausted. Must be awaited before a denial is
+    /// sent.
     pub async fn throttle_denial(&self, pod: &PodUid) {
         match BUFFER.with_borrow(|buffer| buffer.flood_control.denial_backoff(pod, self.denials_per_second)) {
             Some(backoff) => tokio::time::sleep(backoff).await,
@@ -140,15 +160,15 @@ impl AuditSink {
         }
     }
 
-    /// Counts a record that ends.
+    /// Updates the traffic metrics for a completed record.
     pub(super) fn count_completed(&self, event: &AuditEvent) {
         self.counters.count(event);
     }
 
-    /// Writes the metrics of `known` workloads into `sheet`.
+    /// Adds the metrics of the workloads for which `is_known` holds to `snapshot`.
     pub fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
         self.counters.measure(snapshot, is_known);
-        snapshot.counter("nova_audit_lines_lost_total", "Audit lines that could not be written.", &[], self.lost());
+        snapshot.counter("nova_audit_lines_lost_total", "Audit records that could not be written.", &[], self.lost());
     }
 
     pub(super) fn has_decision_log(&self) -> bool {
@@ -168,22 +188,29 @@ impl AuditSink {
         });
     }
 
-    /// Writes a line about a stream that an earlier process left open. It is charged to no endpoint: none may be there any more.
+    /// Writes a `lost` record. It is not charged to a budget, since its endpoint may no longer
+    /// exist.
     pub(super) fn write_lost(&self, records: &mut RecordBuffer, event: &impl Serialize) {
         self.log.append(records, false, |out| write_json_line(event, out));
     }
 
-    /// Waits until the lines about such streams are in the file, or the writer stands still, which `ready` tells.
+    /// Waits until the `lost` records are in the file. A stuck writer is reported by the readiness
+    /// check instead.
     pub(super) fn flush_lost(&self, records: &mut RecordBuffer) {
         let _ = self.log.flush(records);
     }
 
-    /// Adds this thread's counts to those of all threads. When they are due, or `now`, writes one line for each sum.
+    /// Merges this thread's suppressed counts into the shared ones, and writes the summary records
+    /// if they are due or `force` is set.
     fn write_summaries(&self, buffer: &mut ThreadBuffer, force: bool) {
         let due = {
-            // Each change leaves every sum whole, also when it ends by a panic.
+            // Every update leaves the counts consistent, even if it panics.
             let mut summaries = self.summaries.lock().unwrap_or_else(PoisonError::into_inner);
-            buffer.flood_control.take_suppressed().into_iter().for_each(|suppressed| flood::merge(&mut summaries.pending, suppressed));
+            buffer
+                .flood_control
+                .take_suppressed()
+                .into_iter()
+                .for_each(|suppressed| flood::merge(&mut summaries.pending, suppressed));
             if !force && summaries.last_written.elapsed() < SUMMARY_INTERVAL {
                 return;
             }
@@ -213,12 +240,13 @@ impl Component for AuditSink {
     }
 
     fn problem(&self) -> Option<String> {
-        let remedy = "free space on its disk, let the supervisor's user write its folder, or move it with [audit] file; restart if its directory was replaced";
+        let remedy = "free space on its disk, make its directory writable by the supervisor's user, or move it with \
+             [audit] file; restart if its directory was replaced";
         let cause = self.log.problem().filter(|_| !self.is_writable())?;
         Some(format!("the audit log cannot be written ({cause}): {remedy}"))
     }
 
-    /// Warns when the disk of the log is nearly full, and of endpoints that write too much.
+    /// Warns when the log's disk is nearly full, and about endpoints that exceed their budget.
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
         self.log.warning().into_iter().chain(self.budgets.warning()).chain(self.decision_log_warning()).collect()
     }
@@ -230,7 +258,7 @@ fn write_json_line(event: &impl Serialize, out: &mut Vec<u8>) -> serde_json::Res
     Ok(())
 }
 
-/// An id that names a decision to callers and operators: random per thread, counted within it.
+/// Returns a new decision ID, made of a random per-thread prefix and a counter.
 pub fn next_decision_id() -> String {
     IDS.with(|ids| {
         let (mut prefix, count) = ids.get();
@@ -238,9 +266,9 @@ pub fn next_decision_id() -> String {
             prefix = random_prefix();
         }
         ids.set((prefix, count + 1));
-        // Room at once for what most ids take.
+        // Large enough for most IDs.
         let mut id = String::with_capacity(24);
-        // Writing to a text cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(id, "{prefix:012x}-{count:x}");
         id
     })
@@ -248,7 +276,8 @@ pub fn next_decision_id() -> String {
 
 fn random_prefix() -> u64 {
     let mut bytes = [0; 8];
-    // Without entropy the id is still unique in this process: the address of a thread-local differs per thread.
+    // Without entropy, fall back to the address of a thread-local, which is unique within this
+    // process.
     if getrandom::fill(&mut bytes).is_err() {
         return IDS.with(|ids| std::ptr::from_ref(ids) as u64) | 1;
     }

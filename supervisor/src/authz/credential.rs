@@ -1,6 +1,8 @@
-//! Whether a call gets the credential that its rule names. Policy grants it by name; the node checks the rest: the
-//! credential's owner lists the host, the supervisor itself starts the TLS to that host, novalet lists the credential
-//! for the pod, and the node has a value that suits the form.
+//! Decides whether a call receives the credential that its rule names.
+//!
+//! The policy grants a credential by name. The node additionally requires that the credential's
+//! declaration lists the host, the supervisor itself originates TLS to that host, the node agent
+//! lists the credential for the pod, and the node has a value that fits the form.
 
 use std::sync::Arc;
 
@@ -9,29 +11,29 @@ use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::input::{Direction, Input, Phase};
 
-use crate::credentials::{UnavailableReason, Credential, Credentials, InjectionError, Injection};
+use crate::credentials::{Credential, Credentials, Injection, InjectionError, UnavailableReason};
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
-/// Why a granted call does not get its credential, and so is refused.
+/// The reason an allowed call cannot get its credential and is therefore denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CredentialDenialReason {
-    /// The credential's declaration does not list the host of the call.
+    /// The credential's declaration does not list the destination host.
     Host,
-    /// The call is not a request that leaves over TLS.
+    /// The call is not an HTTP request sent over TLS that the supervisor originates.
     Plaintext,
     /// The endpoint does not list the credential.
     Pod,
-    /// The node has no value for it.
+    /// The node has no value for the credential.
     Missing,
-    /// The store of its value has not answered, or not for too long.
+    /// The store has not responded yet, or the cached value has expired.
     Stale,
-    /// The value is not what the form needs.
+    /// The value does not fit the credential's form.
     Form,
 }
 
 impl CredentialDenialReason {
-    /// The reason in the record.
+    /// Returns the `reason` for the audit record.
     #[must_use]
     pub fn reason(self) -> Reason {
         match self {
@@ -40,7 +42,7 @@ impl CredentialDenialReason {
         }
     }
 
-    /// The detail in the record.
+    /// Returns the `detail` code for the audit record.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -63,10 +65,8 @@ impl From<UnavailableReason> for CredentialDenialReason {
     }
 }
 
-/// The credential of a grant to `endpoint`, if its rule names one. What the endpoint does not list it may not use at all.
-///
-/// # Errors
-/// Why the call must not pass.
+/// Returns the credential that an allow decision names, if any. An endpoint may use only the
+/// credentials that it lists.
 pub(super) fn for_decision(
     policy: &Policy,
     input: &Input,
@@ -82,27 +82,33 @@ pub(super) fn for_decision(
     if decision.would_deny || !is_sent_over_tls(policy, input, decision) {
         return Err(CredentialDenialReason::Plaintext);
     }
-    let endpoint = endpoint.filter(|endpoint| endpoint.credentials.contains(name)).ok_or(CredentialDenialReason::Pod)?;
+    let endpoint =
+        endpoint.filter(|endpoint| endpoint.credentials.contains(name)).ok_or(CredentialDenialReason::Pod)?;
     let credential = credentials.get(&endpoint.workload, name)?;
-    if Injection::is_compatible(&credential, &declaration.form) { Ok(Some(credential)) } else { Err(CredentialDenialReason::Form) }
+    if Injection::is_compatible(&credential, &declaration.form) {
+        Ok(Some(credential))
+    } else {
+        Err(CredentialDenialReason::Form)
+    }
 }
 
-/// Whether the policy lets the call's destination see the credential of this decision. The compiler makes sure of it;
-/// the check is for a bundle that somebody else made, which must not be able to send a secret elsewhere.
+/// Returns whether the policy allows the decision's credential to be sent to the destination. The
+/// compiler guarantees this, but a bundle built by another tool must not be able to send a secret
+/// elsewhere.
 pub(super) fn may_send(policy: &Policy, input: &Input, decision: &Decision) -> bool {
     decision.credential.is_empty()
         || (find_declaration(policy, input, decision).is_some() && is_sent_over_tls(policy, input, decision))
 }
 
-/// The credential's declaration, if it lists the host of the call.
+/// Returns the credential's declaration if it lists the destination host.
 fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Option<&'p CredentialEntry> {
     let declaration = policy.data().credentials.get(&*decision.credential)?;
     let host = input.dest_host()?;
     declaration.hosts.iter().any(|listed| listed == host).then_some(declaration)
 }
 
-/// Whether the call is a request, and leaves in TLS that the supervisor starts and verifies by the
-/// call's host name.
+/// Returns whether the call is an egress request sent over TLS that the supervisor originates and
+/// verifies against the destination host name.
 fn is_sent_over_tls(policy: &Policy, input: &Input, decision: &Decision) -> bool {
     let is_request = (input.direction(), input.phase()) == (Direction::Egress, Phase::Request);
     let Some((host, port)) = input.host().zip(input.dest_port()).filter(|_| is_request) else { return false };

@@ -1,5 +1,5 @@
-//! The one decision point. Ingress, proxy requests, tunnels, SOCKS5 and dependencies all come through [`Decider::decide`];
-//! only what comes out of it, a [`Permit`], can make `dial` open a connection.
+//! The single authorization point. Ingress, proxy requests, tunnels, SOCKS5 and dependencies all go
+//! through [`Decider`], and `dial` opens a connection only for the resulting [`Permit`].
 
 mod cache;
 mod credential;
@@ -24,68 +24,71 @@ use crate::net::stream::PlaintextProof;
 use crate::policy::active::PolicyCell;
 use crate::reason::Reason;
 
-/// The app dials an address that no rule with `cidr` covers: most likely it resolved an allowed name by itself.
+/// Audit detail for an IP target that no `cidr` rule covers. Usually the app resolved an allowed
+/// name itself.
 const ADDRESS_WITHOUT_RULE: &str = "ip_target_no_cidr_rule";
 
-/// Permission for exactly the call that `input` describes, granted by the bundle `policy`.
-#[must_use = "a permit that opens nothing was asked for in vain"]
+/// Authorization for exactly the call described by `input`, granted by the bundle `policy`.
+#[must_use = "a permit has no effect unless it is used to dial"]
 #[derive(Clone)]
 pub struct Permit {
     input: Arc<Input>,
     decision: Decision,
     policy: Arc<Policy>,
     credential: Option<Arc<Credential>>,
-    /// The request must leave in HTTP/1.1, because of its target.
+    /// The request's target can be sent only over HTTP/1.1.
     only_http1: bool,
     /// The client asked the proxy for an `https://` URL.
     is_https: bool,
 }
 
 impl Permit {
-    /// The same permit, for a request whose target has characters that only the gate of HTTP/1.1 can write.
+    /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1
+    /// gate can write.
     pub fn require_http1(self) -> Self {
         Self { only_http1: true, ..self }
     }
 
-    /// Whether the request must leave in HTTP/1.1: because it asks for an upgrade, or because of its target.
+    /// Returns whether the request must be sent over HTTP/1.1, because of an upgrade or its target.
     #[must_use]
     pub fn requires_http1(&self) -> bool {
         self.only_http1 || self.input.upgrade().is_some()
     }
 
-    /// What was asked and granted.
+    /// Returns the authorized input.
     #[must_use]
     pub fn input(&self) -> &Input {
         &self.input
     }
 
-    /// The bundle that decided.
+    /// Returns the bundle that made the decision.
     #[must_use]
     pub fn policy(&self) -> &Arc<Policy> {
         &self.policy
     }
 
-    /// The rule that granted it; empty in the connect phase.
+    /// Returns the ID of the granting rule, which is empty in the connect phase.
     #[must_use]
     pub fn rule(&self) -> &str {
         &self.decision.rule_id
     }
 
-    /// The credential that goes with the call, and how it is injected.
+    /// Returns the credential to inject, and its form.
     #[must_use]
     pub fn credential(&self) -> Option<(&Arc<Credential>, &CredentialForm)> {
         let credential = self.credential.as_ref()?;
         Some((credential, &self.policy.data().credentials.get(credential.name())?.form))
     }
 
-    /// Where the granting egress rule leads. None for ingress and in the connect phase, which open nothing outside.
+    /// Returns the target of the granting egress rule, or `None` for ingress and the connect phase.
     #[must_use]
     pub fn target(&self) -> Option<&EgressTarget> {
         let (host, port) = self.input.host().zip(self.input.dest_port())?;
         self.policy.egress_target(self.input.workload(), &self.decision.rule_id, host, port)
     }
 
-    /// Whether `now` leads to the same destination in the same way, and still trusts each CA that `self` trusts for it.
+    /// Returns whether `new` reaches the same destination by the same route and still trusts every
+    /// CA that `self` trusts for it.
     fn is_target_preserved_by(&self, new: &Self) -> bool {
         let (before, after) = match (self.target(), new.target()) {
             (Some(before), Some(after)) => (before, after),
@@ -96,7 +99,7 @@ impl Permit {
         before.is_preserved_by(after) && old_cas.all(|ca| new_cas.is_some_and(|cas| cas.contains(ca)))
     }
 
-    /// The certificates of the CA that the granting rule names for its destination.
+    /// Returns the CA certificates that the granting rule specifies for its destination.
     fn external_ca(&self) -> Option<&Vec<Vec<u8>>> {
         let Some(EgressTarget::External { ca: Some(name), .. }) = self.target() else { return None };
         self.policy.external_cas().get(name)
@@ -114,12 +117,13 @@ impl Permit {
         }
     }
 
-    /// Whether the permit sends a request out without TLS. Not so an opaque stream, which leaves as the app sent it.
+    /// Returns whether an HTTP request would be sent in plaintext. False for opaque streams, which
+    /// are forwarded as the app sent them.
     fn strips_tls(&self) -> bool {
         self.input.phase() == Phase::Request && self.target().is_some() && !self.originates_tls()
     }
 
-    /// What may be pinged. None unless a rule for ICMP granted the permit.
+    /// Returns the ping grant, if an ICMP rule granted this permit.
     #[must_use]
     pub fn ping(&self) -> Option<PingGrant> {
         let kind = self.input.icmp()?;
@@ -128,54 +132,57 @@ impl Permit {
     }
 }
 
-/// What a permit for ICMP allows.
+/// The ICMP echo requests that a permit allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PingGrant {
-    /// The address that may be pinged.
     pub address: Ipv4Addr,
-    /// Pings a second, for the whole workload.
+    /// Maximum pings per second for the whole workload.
     pub rate_per_s: u32,
 }
 
-/// The decision engine of one data-plane thread.
+/// The policy decision point of one data-plane thread.
 pub struct Decider {
     policy: Arc<PolicyCell>,
     audit: Arc<AuditSink>,
     credentials: Arc<Credentials>,
-    /// Features of this supervisor that some egress rules need, such as `via`.
+    /// Features of this supervisor that some egress rules require, such as `via`.
     features: Vec<Arc<str>>,
     engine: RefCell<Evaluator>,
     cache: RefCell<DecisionCache>,
 }
 
 impl Decider {
-    /// A decider for this thread.
     #[must_use]
     pub fn new(policy: Arc<PolicyCell>, audit: Arc<AuditSink>, credentials: Arc<Credentials>) -> Self {
         let (engine, cache) = (RefCell::default(), RefCell::default());
         Self { policy, audit, credentials, features: Vec::new(), engine, cache }
     }
 
-    /// The same decider, for a supervisor with these features, which some egress rules need.
+    /// Sets the supervisor features that egress rules may require.
     #[must_use]
     pub fn with_features(self, features: Vec<Arc<str>>) -> Self {
         Self { features, ..self }
     }
 
-    /// Decides `input`, writes the answer into `record`, and gives a permit or the reason for a denial.
+    /// Evaluates `input` and writes the decision to `record`.
     ///
     /// # Errors
-    /// The reason of the denial, which the record holds already.
+    /// Returns the reason for the denial, which is already in `record`.
     pub fn decide(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
         self.decide_request(input, None, record)
     }
 
-    /// Decides a request. `came` proves that the request reached the supervisor without TLS. Without that proof, no
-    /// rule gives a permit that sends the request out without TLS.
+    /// Decides a request. `plaintext` proves that the request reached the supervisor without TLS.
+    /// Without that proof, no rule can permit sending it on without TLS.
     ///
     /// # Errors
     /// As [`Decider::decide`].
-    pub fn decide_request(&self, input: Input, plaintext: Option<PlaintextProof>, record: &mut Record) -> Result<Permit, Reason> {
+    pub fn decide_request(
+        &self,
+        input: Input,
+        plaintext: Option<PlaintextProof>,
+        record: &mut Record,
+    ) -> Result<Permit, Reason> {
         self.authorize(input, plaintext, false, record)
     }
 
@@ -235,25 +242,28 @@ impl Decider {
         Ok(permit)
     }
 
-    /// Whether the active policy grants `input`. Gives no permit and writes no record.
+    /// Returns whether the active policy allows `input`, without issuing a permit or writing an
+    /// audit record.
     #[must_use]
     pub fn would_allow(&self, endpoint: &str, input: Input) -> bool {
         let input = attach_features(input, &self.features);
         self.current_policy().is_some_and(|policy| self.evaluate_cached(&policy, endpoint, input).1.allow)
     }
 
-    /// Whether the active policy still grants what `permit` allowed. While no policy is active, nothing new is allowed,
-    /// but what is open stays.
+    /// Returns whether the active policy still allows `permit`. Without an active policy, new calls
+    /// are denied but open ones continue.
     #[must_use]
     pub fn still_allows(&self, permit: &Permit) -> bool {
         let Some(policy) = self.current_policy() else { return true };
-        // A decision is a function of bundle and input: on the same bundle it is the same.
+        // A decision depends only on the bundle and the input.
         if Arc::ptr_eq(&policy, &permit.policy) {
             return true;
         }
         let decision = self.reevaluate(&policy, &permit.input);
-        // The request was sent with one credential. Under a rule that names another one, it would be another call.
-        let same_credential = permit.credential.as_ref().is_none_or(|credential| credential.name() == &*decision.credential);
+        // The request was sent with a specific credential. A rule that names a different one
+        // authorizes a different call.
+        let same_credential =
+            permit.credential.as_ref().is_none_or(|credential| credential.name() == &*decision.credential);
         let input = Arc::clone(&permit.input);
         let new_permit = Permit {
             input,
@@ -269,8 +279,8 @@ impl Decider {
             && credential::may_send(&new_permit.policy, &new_permit.input, &new_permit.decision)
     }
 
-    /// Decides `input`, from memory if the engine has decided the same input on this bundle before: asking the engine
-    /// costs more than everything else that happens to a request in this process.
+    /// Evaluates `input` through the decision cache. Evaluation costs more than all other
+    /// processing of a request combined.
     fn evaluate_cached(&self, policy: &Policy, endpoint: &str, input: Input) -> (Arc<Input>, Decision) {
         if let Some(cached) = self.cache.borrow_mut().get(endpoint, &input) {
             return cached;
@@ -281,9 +291,11 @@ impl Decider {
         (input, decision)
     }
 
-    /// Decides the input of an earlier permit again. Most open streams and requests have equal inputs.
+    /// Re-evaluates the input of an existing permit. Most open streams and requests share their
+    /// inputs, so this usually hits the cache.
     fn reevaluate(&self, policy: &Policy, input: &Arc<Input>) -> Decision {
-        // All endpoints of a workload get the same decisions, so the workload can be the key.
+        // All endpoints of a workload get the same decisions, so the workload serves as the cache
+        // key.
         let endpoint = input.workload();
         if let Some((_, cached)) = self.cache.borrow_mut().get(endpoint, input) {
             return cached;
@@ -293,7 +305,7 @@ impl Decider {
         decision
     }
 
-    /// The active bundle, as this thread's own handle.
+    /// Returns this thread's handle to the active bundle.
     fn current_policy(&self) -> Option<Arc<Policy>> {
         self.cache.borrow_mut().sync_policy(self.policy.peek().as_ref())
     }
@@ -303,22 +315,22 @@ impl Decider {
     }
 }
 
-/// A detail that helps the operator to see why; the caller is not told.
+/// Returns a diagnostic detail for the audit record. It is never sent to the client.
 fn denial_hint(input: &Input, reason: Reason) -> &'static str {
     let is_address = || input.dest_host().is_some_and(|host| host.parse::<IpAddr>().is_ok());
-    // A ping always names an address.
+    // Pings always target an address, so the hint does not apply.
     if reason == Reason::NoGrant && input.icmp().is_none() && is_address() { ADDRESS_WITHOUT_RULE } else { "" }
 }
 
-/// What `policy` decides about `input`, for an operator who asks. Gives no permit.
+/// Evaluates `input` for an admin query, without issuing a permit.
 pub fn dry_run(policy: &Policy, input: &Input) -> Decision {
     Evaluator::new().decide(policy, input)
 }
 
-/// Checks the credential of a grant to an endpoint of this node, for an operator who asks.
+/// Checks, for an admin query, that this node could supply the credential of a grant.
 ///
 /// # Errors
-/// Why this node would refuse the call although policy grants it.
+/// Returns the reason this node would deny the call even though the policy allows it.
 pub fn check_credential(
     policy: &Policy,
     input: &Input,
@@ -329,16 +341,18 @@ pub fn check_credential(
     credential::for_decision(policy, input, decision, credentials, endpoint).map(drop)
 }
 
-/// Says in an egress input which features this supervisor has, whoever asked before.
+/// Sets this supervisor's features on an egress input, replacing any that it already has.
 pub fn attach_features(input: Input, features: &[Arc<str>]) -> Input {
     if input.direction() == Direction::Egress { input.with_features(features.iter().cloned()) } else { input }
 }
 
-/// Resolves when the stream or request that `permit` allowed must end. A drain lets it finish.
+/// Resolves when the stream or request authorized by `permit` must be aborted. A drain lets it
+/// finish.
 pub async fn until_revoked(watcher: &mut CloseWatcher, decider: &Decider, permit: &Permit) -> Reason {
     loop {
         match watcher.next().await {
-            // Also the first event of every watch: the policy may have changed while the destination was dialled.
+            // Every watcher starts with this event, since the policy may have changed during the
+            // dial.
             ConnectionEvent::PolicyChanged if decider.still_allows(permit) => {}
             ConnectionEvent::PolicyChanged => return Reason::PolicyRevoked,
             ConnectionEvent::Closed => return Reason::Draining,

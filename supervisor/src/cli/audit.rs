@@ -1,4 +1,4 @@
-//! `audit verify`: whether somebody has changed the audit log. Reads files and asks nobody.
+//! `audit verify`: checks the audit log's hash chain for tampering. Works offline.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,19 +10,27 @@ use nova_daemon::terminal::{self, CliError};
 
 #[derive(Subcommand)]
 pub(crate) enum AuditCommand {
-    /// Check that the hash chain covers every byte of the log; exit code 1 otherwise
+    /// Verify that the hash chain covers every byte of the log
+    ///
+    /// Exits with code 1 otherwise.
     Verify(VerifyArgs),
 }
 
 #[derive(Args)]
 pub(crate) struct VerifyArgs {
-    /// Audit logs, the oldest first, as rotation has left them; those of the syscall supervisor as well
+    /// Audit log files, oldest first
+    ///
+    /// Accepts rotated files, and the logs of the syscall supervisor.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// The last hash of an earlier run, which you kept elsewhere: its line must still be there
+    /// Final hash from an earlier run, which must still be in the log
+    ///
+    /// Keep this hash somewhere other than the node.
     #[arg(long, value_name = "HASH", value_parser = parse_hash)]
     known: Option<String>,
-    /// With --known, accept that the start of the chain is missing, as after old files were deleted
+    /// With --known, allow the start of the chain to be missing
+    ///
+    /// Use this after old log files have been deleted.
     #[arg(long, requires = "known")]
     partial: bool,
     /// Print JSON
@@ -30,17 +38,17 @@ pub(crate) struct VerifyArgs {
     json: bool,
 }
 
-/// One that is mistyped must not look like a log that was written anew.
+/// Validates `--known`, so that a mistyped hash is not reported as a rewritten log.
 fn parse_hash(text: &str) -> Result<String, &'static str> {
     let is_hash = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if is_hash { Ok(text.to_owned()) } else { Err("give the 64 hexadecimal digits that an earlier run has printed") }
+    if is_hash { Ok(text.to_owned()) } else { Err("expected the 64 hexadecimal digits that an earlier run printed") }
 }
 
 impl AuditCommand {
     pub(super) fn execute(self) -> Result<ExitCode, CliError> {
         let Self::Verify(VerifyArgs { files, known, partial, json }) = self;
         let mut report = audit::verify(&files, known.as_deref()).map_err(|(file, error)| {
-            let remedy = files::remedy(&error, "name audit logs that this user may read");
+            let remedy = files::remedy(&error, "specify audit logs that this user can read");
             CliError::BadInput(format!("{}: {error}; {remedy}", file.display()))
         })?;
         if known.is_some() && report.begins_inside && !partial {
@@ -63,14 +71,16 @@ fn render_text(report: &VerifyReport, is_known_missing: bool) -> String {
     let VerifyReport { lines, torn, begins_inside, faults, last, .. } = report;
     let mut text: String = faults.iter().flat_map(|fault| [fault, "\n"]).collect();
     if is_known_missing {
-        text += "no line has the known hash: the log was cut, written anew, or an older file is missing here\n";
+        text += "no record has the known hash: the log was truncated or rewritten, or an older\n  file is missing\n";
     }
     if *begins_inside {
-        text += "the first line follows on one that is in none of these files\n";
+        text += "the first record continues a chain that is not in these files\n";
     }
-    text.extend(torn.iter().map(|location| format!("{location} was torn by a crash or a full disk; the chain covers it\n")));
+    text.extend(
+        torn.iter().map(|location| format!("{location} was torn by a crash or a full disk; the chain covers it\n")),
+    );
     if faults.is_empty() {
-        return text + &format!("{lines} lines follow on each other; the last has the hash\n{last}\n");
+        return text + &format!("{lines} records form an unbroken chain; the last has the hash\n{last}\n");
     }
-    text + "verification failed: compare these places with a copy that was kept elsewhere\n"
+    text + "verification failed: compare these locations with a copy kept elsewhere\n"
 }

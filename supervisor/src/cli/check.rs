@@ -1,4 +1,5 @@
-//! `check`: every mistake of the configuration and of the files it names, and nothing else.
+//! The `check` command: validates the configuration and the files that it references, without side
+//! effects.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,15 +9,15 @@ use nova_daemon::terminal::{self, CliError};
 use nova_supervisor::app::preflight;
 use nova_supervisor::config::{Config, EndpointSource};
 
-/// Most bytes of a placement file; 20,000 endpoints have less.
+/// Maximum size of a placements file, enough for 20,000 endpoints.
 const MAX_PLACEMENTS_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The configuration, or all its mistakes.
+/// Loads the configuration, or returns all of its errors.
 pub(crate) fn load(config: &Path) -> Result<Config, CliError> {
     Config::load(config).map_err(|report| {
         let count = report.problems.len();
         let plural = if count == 1 { "" } else { "s" };
-        CliError::BadInput(format!("{report}\n{count} mistake{plural}; nothing was started or changed"))
+        CliError::BadInput(format!("{report}\n{count} error{plural}; nothing was started or changed"))
     })
 }
 
@@ -31,7 +32,8 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
     let mut placement_table = None;
     for file in endpoints_file.into_iter().chain(placements) {
         match read(file).and_then(|bytes| parse(file, &bytes, domain)) {
-            // A mistake in the configuration's own endpoints file is reported below, in the words of the start.
+            // Errors in the configured endpoints file are reported below, with the same wording as
+            // at startup.
             Err(_) if Some(file) == endpoints_file => {}
             Err(report) => diagnostics.push(report),
             Ok(table) => {
@@ -45,18 +47,19 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
         diagnostics.extend(preflight::check_network_namespace(config));
         diagnostics.extend(preflight_unprivileged(config)?);
         diagnostics.extend(preflight::unserved_endpoints(config));
-        let unserved = placement_table.iter().flat_map(|(file, table)| preflight::unserved_placements(config, file, table));
+        let unserved =
+            placement_table.iter().flat_map(|(file, table)| preflight::unserved_placements(config, file, table));
         diagnostics.extend(unserved);
     }
     if !diagnostics.is_empty() {
         return Err(CliError::BadInput(diagnostics.join("\n")));
     }
-    terminal::print("no mistakes\n")?;
+    terminal::print("configuration is valid\n")?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Mistakes that would keep the supervisor from starting, looked for with the user and the rights that it will have: even as root it may
-/// not write everywhere.
+/// Runs the preflight checks with the user and capabilities that the supervisor will have. Even as
+/// root, it cannot write everywhere.
 fn preflight_unprivileged(config: &Config) -> Result<Vec<String>, CliError> {
     if nix::unistd::geteuid().is_root() {
         privileges::drop(CapabilitySet::NET_BIND_SERVICE, config.node.run_as)
@@ -67,12 +70,13 @@ fn preflight_unprivileged(config: &Config) -> Result<Vec<String>, CliError> {
 
 fn parse(file: &Path, bytes: &[u8], trust_domain: &str) -> Result<nova_model::Table, String> {
     let name = file.display().to_string();
-    let parsed =
-        nova_daemon::report::decode_utf8(&name, bytes).and_then(|text| nova_model::parse_with_trust_domain(&name, text, trust_domain));
+    let parsed = nova_daemon::report::decode_utf8(&name, bytes)
+        .and_then(|text| nova_model::parse_with_trust_domain(&name, text, trust_domain));
     parsed.map_err(|report| report.to_string())
 }
 
-/// Ports that name a certificate which the configuration does not have. Only both files together show this mistake.
+/// Reports ports that name a certificate missing from the configuration. Neither file reveals this
+/// error on its own.
 fn unknown_certificates(file: &Path, table: &nova_model::Table, config: &Config) -> Vec<String> {
     let is_configured = |name: &str| config.certificates.iter().any(|certificate| certificate.name == name);
     let diagnostic = |placement: &nova_model::Placement, port: &nova_model::Port| {
@@ -86,11 +90,15 @@ fn unknown_certificates(file: &Path, table: &nova_model::Table, config: &Config)
             port.name,
         ))
     };
-    let ports = table.endpoints.iter().flat_map(|placement| placement.endpoint.workload.ports.iter().map(move |port| (placement, port)));
+    let ports = table
+        .endpoints
+        .iter()
+        .flat_map(|placement| placement.endpoint.workload.ports.iter().map(move |port| (placement, port)));
     ports.filter_map(|(placement, port)| diagnostic(placement, port)).collect()
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, String> {
-    let to_message = |error| format!("{}: cannot be read: {error} (remedy: check the path and its rights)", file.display());
+    let to_message =
+        |error| format!("{}: cannot be read: {error} (remedy: check the path and its permissions)", file.display());
     nova_daemon::files::read(file, MAX_PLACEMENTS_BYTES).map_err(to_message)
 }

@@ -1,4 +1,4 @@
-//! The call that `explain` asks about: from options, or as JSON.
+//! The arguments of `explain`, which describe a call as a query, as options or as JSON.
 
 use std::io::Read;
 
@@ -6,52 +6,57 @@ use clap::{Args, ValueEnum};
 use nova_daemon::terminal::CliError;
 use serde_json::{Map, Value};
 
-/// More than any input has.
+/// Limit on standard input, larger than any valid decision input.
 const MAX_INPUT_BYTES: u64 = 64 * 1024;
 
 #[derive(Args)]
 pub(crate) struct ExplainArgs {
-    /// A pair instead: "x -> service-a GET /v1/orders", "x -> api.example.com:443"; or uds, and a pod
+    /// Call to explain, or "uds" followed by a pod
+    ///
+    /// For example, "x -> service-a GET /v1/orders" or "x -> api.example.com:443".
     #[arg(value_name = "PAIR", conflicts_with_all = ["input", "direction", "phase", "source", "target", "port", "peer", "peer_ca", "src_ip", "dest_host", "dest_port", "icmp", "method", "path"])]
     pub(super) pair: Option<String>,
-    /// After uds: uid of the pod whose app has a Unix socket on the node
+    /// With "uds": UID of a pod whose app has a Unix socket on the node
     #[arg(value_name = "POD", requires = "pair", conflicts_with = "revision")]
     pod: Option<String>,
-    /// Revision to ask instead of the active one; with a pair only
+    /// Evaluate this revision instead of the active one (requires PAIR)
     #[arg(long, value_name = "REVISION", requires = "pair")]
     pub(super) revision: Option<String>,
-    /// The whole input as JSON, or - to read it from standard input
+    /// Complete input as JSON, or - to read it from standard input
     #[arg(long, value_name = "JSON", conflicts_with_all = ["direction", "phase", "source", "target", "port", "peer", "peer_ca", "src_ip", "dest_host", "dest_port", "icmp", "method", "path"])]
     input: Option<String>,
-    /// Seen from the workload
+    /// Direction of the call, relative to the workload
     #[arg(long, value_enum, required_unless_present_any = ["input", "pair"])]
     direction: Option<Direction>,
-    /// connect: may they talk at all; opaque: uninspected bytes; request: one HTTP request. Default: request with --method,
-    /// opaque with --icmp, else connect
+    /// Decision phase
+    ///
+    /// connect checks whether the peers may connect at all, opaque covers uninspected bytes, and
+    /// request covers one HTTP request. Defaults to request with --method, opaque with --icmp, and
+    /// connect otherwise.
     #[arg(long, value_enum)]
     phase: Option<Phase>,
-    /// Egress: the workload that calls
+    /// Egress: calling workload
     #[arg(long, value_name = "WORKLOAD")]
     source: Option<String>,
-    /// Egress: host that is called
+    /// Egress: destination host
     #[arg(long, value_name = "HOST")]
     dest_host: Option<String>,
-    /// Egress: port that is called
+    /// Egress: destination port
     #[arg(long, value_name = "PORT")]
     dest_port: Option<u16>,
-    /// Egress: type of an ICMP message, instead of a port: echo
+    /// Egress: ICMP message type (echo), instead of a port
     #[arg(long, value_name = "TYPE", conflicts_with = "dest_port")]
     icmp: Option<String>,
-    /// Ingress: the workload that is called
+    /// Ingress: target workload
     #[arg(long, value_name = "WORKLOAD")]
     target: Option<String>,
-    /// Ingress: name of the port that is called
+    /// Ingress: name of the target port
     #[arg(long, value_name = "NAME")]
     port: Option<String>,
     /// Ingress: SPIFFE ID of the caller
     #[arg(long, value_name = "SPIFFE_ID")]
     peer: Option<String>,
-    /// Ingress: external CA that vouches for the caller; default with --peer: spiffe, our own
+    /// Ingress: CA of the caller [default with --peer: spiffe, our own]
     #[arg(long, value_name = "NAME")]
     peer_ca: Option<String>,
     /// Ingress: address of the caller
@@ -78,25 +83,25 @@ enum Phase {
     Request,
 }
 
-/// What stands in place of a pair when a socket is asked about.
+/// The keyword in place of `PAIR` that selects a socket diagnosis.
 const SOCKET_KEYWORD: &str = "uds";
 
 impl ExplainArgs {
-    /// The pod, if it is the socket of an app that is asked about.
+    /// Returns the pod UID if the arguments have the form `uds POD`.
     pub(super) fn socket_pod(&self) -> Result<Option<String>, CliError> {
         let is_socket = self.pair.as_deref() == Some(SOCKET_KEYWORD);
         match &self.pod {
             Some(pod) if is_socket => Ok(Some(pod.clone())),
             None if !is_socket => Ok(None),
-            None => Err(CliError::BadInput("uds stands alone (remedy: write the uid of a pod behind it)".to_owned())),
+            None => Err(CliError::BadInput("uds requires a pod (remedy: add the uid of a pod after it)".to_owned())),
             Some(_) => {
-                let remedy = "write it in quotes, such as \"x -> service-a GET /v1/orders\"";
-                Err(CliError::BadInput(format!("a pair is one word (remedy: {remedy})")))
+                let remedy = "put it in quotes, such as \"x -> service-a GET /v1/orders\"";
+                Err(CliError::BadInput(format!("a pair must be a single argument (remedy: {remedy})")))
             }
         }
     }
 
-    /// The input in its canonical form; whether its fields make sense is for the supervisor to say.
+    /// Returns the decision input as JSON. The supervisor validates its fields.
     pub(super) fn input(&self) -> Result<Value, CliError> {
         match self.input.as_deref() {
             Some("-") => parse(&read_stdin()?),
@@ -142,13 +147,15 @@ fn value_name(value: impl ValueEnum) -> String {
 
 fn parse(text: &str) -> Result<Value, CliError> {
     serde_json::from_str(text).map_err(|error| {
-        CliError::BadInput(format!("--input is not JSON: {error} (remedy: give the \"input\" object of an audit line)"))
+        CliError::BadInput(format!(
+            "--input is not JSON: {error} (remedy: pass the \"input\" object of an audit record)"
+        ))
     })
 }
 
 fn read_stdin() -> Result<String, CliError> {
     let mut text = String::new();
     let result = std::io::stdin().take(MAX_INPUT_BYTES).read_to_string(&mut text);
-    result.map_err(|error| CliError::BadInput(format!("standard input cannot be read: {error}")))?;
+    result.map_err(|error| CliError::BadInput(format!("failed to read standard input: {error}")))?;
     Ok(text)
 }

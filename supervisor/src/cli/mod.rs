@@ -1,4 +1,4 @@
-//! The command line: what an operator can ask, and what comes out.
+//! The command-line interface.
 
 mod audit;
 mod check;
@@ -15,7 +15,7 @@ use nova_supervisor::admin::protocol::Request;
 
 pub(crate) use check::load;
 
-/// The trusted supervisor of a node, and its operator's commands.
+/// The trusted per-node supervisor and its admin commands
 #[derive(Parser)]
 #[command(name = "nova-supervisor", version, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
@@ -28,31 +28,35 @@ pub(crate) enum Command {
     /// Run the supervisor in the foreground
     #[command(after_help = EXIT_CODES)]
     Run {
-        /// supervisor.toml
+        /// Path to supervisor.toml
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Check the configuration and the endpoints file, and print every mistake; changes nothing
+    /// Validate the configuration and the endpoints file
     #[command(after_help = EXIT_CODES)]
     Check {
-        /// supervisor.toml
+        /// Path to supervisor.toml
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// A placement file to check as well; endpoints.file of the configuration is always checked
+        /// Also validate this placements file
+        ///
+        /// The file named by endpoints.file in the configuration is always validated.
         #[arg(long, value_name = "FILE")]
         placements: Option<PathBuf>,
     },
-    /// Show the endpoints and how far each may serve
+    /// Show the endpoints and their state
     Endpoints(AdminClient),
     /// Show the open connections
     Connections(AdminClient),
-    /// Show the active policy and what was wrong with the last bundle
+    /// Show the active policy and the last bundle error
     Policy(AdminClient),
-    /// Say whether the node can serve; exit code 1 when it cannot, or one of its instances cannot
+    /// Check that the node can serve
+    ///
+    /// Exits with code 1 if the node or any of its instances is not ready.
     Ready(AdminClient),
-    /// Print what is counted and measured, in the text format of Prometheus
+    /// Print metrics in the Prometheus text format
     Metrics(AdminClient),
-    /// Decide a call on the active policy and show which test of which rule failed
+    /// Evaluate a call and show which check of which rule failed
     #[command(after_help = EXIT_CODES)]
     Explain {
         #[command(flatten)]
@@ -60,24 +64,24 @@ pub(crate) enum Command {
         #[command(flatten)]
         call: Box<input::ExplainArgs>,
     },
-    /// Decide a recorded call again, on the policy of that moment and on today's
+    /// Re-evaluate a recorded call against its original and current policy
     #[command(after_help = EXIT_CODES)]
     Replay {
         #[command(flatten)]
         client: AdminClient,
-        /// From the header x-nova-decision-id or an audit line
+        /// ID from the x-nova-decision-id header or an audit record
         decision_id: String,
     },
-    /// Look after the audit log
+    /// Inspect the audit log
     #[command(subcommand, after_help = EXIT_CODES)]
     Audit(audit::AuditCommand),
 }
 
 impl Command {
-    /// Carries out everything but `run`.
+    /// Executes any command other than `run`.
     pub(crate) fn execute(self) -> Result<ExitCode, CliError> {
         match self {
-            Self::Run { .. } => Err(CliError::Failure("run is not an operator's command".into())),
+            Self::Run { .. } => Err(CliError::Failure("run is not an admin command".into())),
             Self::Check { config, placements } => check::check(&config, placements.as_deref()),
             Self::Endpoints(client) => client.show(&Request::Endpoints, tables::endpoints),
             Self::Connections(client) => client.show(&Request::Connections, tables::connections),
@@ -95,7 +99,9 @@ impl Command {
                 let input = call.input()?;
                 client.show(&Request::Explain { input }, tables::explanation)
             }
-            Self::Replay { client: client, decision_id } => client.find(&Request::Replay { decision_id }, tables::replay),
+            Self::Replay { client: client, decision_id } => {
+                client.find(&Request::Replay { decision_id }, tables::replay)
+            }
             Self::Audit(command) => command.execute(),
         }
     }

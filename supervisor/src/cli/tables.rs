@@ -1,4 +1,4 @@
-//! Each answer as a person reads it.
+//! Renders admin responses for the terminal.
 
 use std::fmt::Write;
 
@@ -14,7 +14,7 @@ type Rendered = Result<String, Error>;
 pub(super) fn endpoints(response: &Value) -> Rendered {
     let views: Vec<EndpointView> = serde_json::from_value(response.clone())?;
     let row = |view: EndpointView| {
-        // Its ports stay open while it is unhealthy, but it does not serve.
+        // An unhealthy endpoint keeps its ports open, but does not serve.
         let state = if view.phase == "UNHEALTHY" { "unhealthy".to_owned() } else { view.stage };
         let state = match (view.reason.as_str(), view.message.as_str()) {
             ("", _) => state,
@@ -23,13 +23,13 @@ pub(super) fn endpoints(response: &Value) -> Rendered {
         };
         let open = format!("{}/{}", view.connections, view.max_connections);
         let pod = format!("{} #{}", view.pod_uid, view.generation);
-        // An update that was refused has no workload.
+        // A rejected update has no workload.
         let has_workload = !view.workload.is_empty();
         let workload = if has_workload { format!("{}.{}", view.workload, view.tenant) } else { String::new() };
         let svid = view.svid_seconds_left.map(format_duration).unwrap_or_default();
         [workload, pod, view.ip, view.backend, state, view.ports.join(" "), svid, open, format_mebibytes(view.memory)]
     };
-    let header = ["workload", "pod", "ip", "backend", "state", "ports", "svid for", "open", "memory"];
+    let header = ["workload", "pod", "ip", "backend", "state", "ports", "svid ttl", "open", "memory"];
     Ok(table(header, views.into_iter().map(row).collect(), "no endpoints"))
 }
 
@@ -39,7 +39,7 @@ pub(super) fn connections(response: &Value) -> Rendered {
         let age = format!("{}.{:03}s", view.age_ms / 1000, view.age_ms % 1000);
         [view.decision_id, view.direction, view.workload, view.peer, view.what, age]
     };
-    let header = ["id", "direction", "workload", "peer", "what", "open for"];
+    let header = ["id", "direction", "workload", "peer", "target", "age"];
     Ok(table(header, views.into_iter().map(row).collect(), "no open connections"))
 }
 
@@ -61,7 +61,7 @@ pub(super) fn policy(response: &Value) -> Rendered {
         rows.push(["since".to_owned(), text("time")]);
     }
     for (reason, count) in response["failures"].as_object().into_iter().flatten() {
-        rows.push([format!("refused: {reason}"), count.to_string()]);
+        rows.push([format!("rejected: {reason}"), count.to_string()]);
     }
     Ok(table(["policy", ""], rows, ""))
 }
@@ -70,14 +70,14 @@ pub(super) fn ready(response: &Value) -> Rendered {
     let view: ReadyView = serde_json::from_value(response.clone())?;
     let mut text = format!("{}: {}\n", if view.ready { "ready" } else { "not ready" }, cell(&view.node));
     let row = |check: nova_supervisor::admin::protocol::CheckView| [check.name, yes_no(check.ok), check.message];
-    text += &table(["check", "ok", "what to do"], view.checks.into_iter().map(row).collect(), "");
+    text += &table(["check", "ok", "remedy"], view.checks.into_iter().map(row).collect(), "");
     let BudgetView { budget, open, guaranteed, shared, shared_open } = view.connections;
     text += &format!(
-        "connections: {open} of {budget}; each endpoint has {guaranteed} of its own, {shared_open} of {shared} shared \
-         ones are in use\n"
+        "connections: {open} of {budget}; {guaranteed} reserved per endpoint, {shared_open} of {shared} \
+         shared in use\n"
     );
     let MemoryView { budget, held } = view.memory;
-    text += &format!("memory: they hold {} of {}\n", format_mebibytes(held), format_mebibytes(budget));
+    text += &format!("memory: {} of {} in use\n", format_mebibytes(held), format_mebibytes(budget));
     let IdentityView { source, trust_domain, roots_age_seconds } = view.identity;
     text += &format!(
         "identity: {source}, trust domain {}, roots confirmed {roots_age_seconds} s ago\n",
@@ -95,10 +95,10 @@ pub(super) fn socket(response: &Value) -> Rendered {
     let rows = [
         ("pod", pod_uid),
         ("workload", workload),
-        ("asked for", delivery),
+        ("requested", delivery),
         ("socket", path),
         ("file system", mount),
-        ("dialled now", if remedy.is_empty() { dial } else { remedy }),
+        ("connection test", if remedy.is_empty() { dial } else { remedy }),
         ("phase", phase),
         ("reason", reason),
         ("message", message),
@@ -107,7 +107,7 @@ pub(super) fn socket(response: &Value) -> Rendered {
     Ok(table(["uds", ""], rows.collect(), ""))
 }
 
-/// In the largest unit of which there are two or more.
+/// Formats a duration in the largest unit that gives a value of at least two.
 fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -126,27 +126,28 @@ pub(super) fn explanation(response: &Value) -> Rendered {
     Ok(format!("{}\n{}", format_verdict(&view.decision), format_checks(&view)))
 }
 
-/// A pair at each of its ends that the node has.
+/// Renders the explanation for each end of a call that is on this node.
 pub(super) fn call_ends(response: &Value) -> Rendered {
     let views: Vec<EndView> = serde_json::from_value(response.clone())?;
     let render_end = |view: &EndView| {
         let EndView { input, explanation } = view;
         let input_json = cell(input.to_string());
-        format!("{}\nasked: {input_json}\n{}", format_verdict(&explanation.decision), format_checks(explanation))
+        format!("{}\ninput: {input_json}\n{}", format_verdict(&explanation.decision), format_checks(explanation))
     };
     Ok(views.iter().map(render_end).collect::<Vec<_>>().join("\n"))
 }
 
 pub(super) fn replay(response: &Value) -> Rendered {
     let view: ReplayView = serde_json::from_value(response.clone())?;
-    let describe =
-        |view: Option<&ExplanationView>| view.map_or_else(|| "unknown".to_owned(), |view| format_verdict(&view.decision));
+    let describe = |view: Option<&ExplanationView>| {
+        view.map_or_else(|| "unknown".to_owned(), |view| format_verdict(&view.decision))
+    };
     let mut text = match &view.then {
         None => format!("then: {}; now: {}\n", format_verdict(&view.recorded), describe(view.now.as_ref())),
         Some(then) if then.decision.verdict == view.recorded.verdict => {
             format!("then: {}; now: {}\n", format_verdict(&then.decision), describe(view.now.as_ref()))
         }
-        // Something else than the policy refused the call then, and may refuse it again.
+        // A stage other than the policy denied the call, and may do so again.
         Some(then) => {
             let (recorded, then, now) = (&view.recorded, format_verdict(&then.decision), describe(view.now.as_ref()));
             cell(format!("then: {} ({})", recorded.verdict, recorded.reason))
@@ -168,7 +169,11 @@ pub(super) fn replay(response: &Value) -> Rendered {
     for (when, explanation) in [("then", view.then.as_ref()), ("now", view.now.as_ref().filter(|_| !same_revision))] {
         if let Some(explanation) = explanation {
             let when = if same_revision { "then and now" } else { when };
-            push_line(&format!("\n{when}, revision {}:\n{}", cell(&explanation.decision.revision), format_checks(explanation)));
+            push_line(&format!(
+                "\n{when}, revision {}:\n{}",
+                cell(&explanation.decision.revision),
+                format_checks(explanation)
+            ));
         }
     }
     Ok(text)
@@ -193,8 +198,11 @@ fn format_checks(view: &ExplanationView) -> String {
         [name, test.test.clone(), test.wanted.clone(), test.got.clone(), yes_no(test.ok)]
     };
     let rows = view.rules.iter().flat_map(|rule| rule.tests.iter().map(move |test| row(rule, test)));
-    text +=
-        &table(["rule", "test", "wanted", "got", "ok"], rows.collect(), "the workload has no rules for this direction");
+    text += &table(
+        ["rule", "check", "expected", "actual", "ok"],
+        rows.collect(),
+        "the workload has no rules for this direction",
+    );
     if view.omitted > 0 {
         text += &format!("{} more rules are not shown\n", view.omitted);
     }

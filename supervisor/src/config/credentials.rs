@@ -1,4 +1,4 @@
-//! `[credentials]`: where the values of credentials are.
+//! The `[credentials]` section, which selects the source of credential values.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,58 +7,59 @@ use nova_daemon::config::{Document, InvalidValueError, Section};
 use toml::de::DeValue;
 
 use super::value::{self, ParseResult};
-use super::{ServiceUrl, ServiceTransport};
+use super::{ServiceTransport, ServiceUrl};
 
-/// A thousand nodes with ten credentials each ask a store 330 times a second.
+/// At this interval, a thousand nodes with ten credentials each send the store 330 requests per
+/// second.
 const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// Long enough to repair a store, and short beside the life of a secret that somebody has to take back.
+/// Long enough to repair a store, but short compared with the lifetime of a secret that must be
+/// revoked.
 const DEFAULT_MAX_STALE: Duration = Duration::from_hours(1);
-/// Where the value of a credential is, each workload's in a folder of its own.
+/// The default path template, which gives each workload its own directory.
 const DEFAULT_PATH_TEMPLATE: &str = "secret/data/nova/{tenant}/{workload}/{name}";
 
-/// `[credentials]`
+/// The source of credential values.
 #[derive(Debug, Clone)]
 pub enum CredentialConfig {
-    /// Files, the same values for all workloads.
+    /// Files, whose values are shared by all workloads.
     Files {
-        /// A folder with one file per credential.
+        /// A directory with one file per credential.
         dir: PathBuf,
     },
-    /// A store that is asked for each workload's own.
+    /// A remote store, with separate values for each workload.
     Vault(VaultConfig),
 }
 
-/// HashiCorp's Vault, OpenBao, or who answers as they do.
+/// Settings for HashiCorp Vault, OpenBao or a compatible store.
 #[derive(Debug, Clone)]
 pub struct VaultConfig {
-    /// The server; its path is `/`.
+    /// The server's URL, with path `/`.
     pub url: ServiceUrl,
-    /// The user that must serve its Unix socket, unless root does; default: ours.
+    /// The UID that must serve the Unix socket, unless root does. Defaults to our own.
     pub uid: Option<u32>,
-    /// The CA that must vouch for it, PEM; default: the system's.
+    /// PEM file of the CA that issued the server's certificate. Defaults to the system roots.
     pub ca: Option<PathBuf>,
-    /// Path of a value in the API of KV version 2, with `{tenant}`, `{workload}` and `{name}`.
+    /// KV version 2 API path of a value, with `{tenant}`, `{workload}` and `{name}` placeholders.
     pub path: String,
-    /// As whom it is asked.
     pub login: VaultLogin,
-    /// How often it is asked.
+    /// Interval at which values are fetched.
     pub refresh: Duration,
-    /// How long values are used while it does not answer.
+    /// How long cached values are used while the store is unavailable.
     pub max_stale: Duration,
 }
 
-/// As whom a store is asked.
+/// The method of authenticating to the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VaultLogin {
-    /// As whoever may open its Unix socket.
+    /// Implicit: access to the Unix socket authenticates the client.
     Socket,
-    /// With the token in this file.
+    /// A token read from this file.
     Token(PathBuf),
-    /// With a JWT-SVID of the supervisor itself.
+    /// The supervisor's own JWT-SVID.
     Svid {
-        /// Where the method `jwt` is mounted: `jwt`.
+        /// Mount path of the JWT auth method, such as `jwt`.
         mount: String,
-        /// Its role.
+        /// The role to log in as.
         role: String,
     },
 }
@@ -67,14 +68,14 @@ pub(super) fn parse_credentials(document: &Document<'_>, dev: bool) -> Option<Cr
     let mut section = document.optional_section("credentials");
     let config = if section.has("vault") {
         if section.has("dir") {
-            section.reject("dir", "stands beside vault", "keep exactly one of dir and vault");
+            section.reject("dir", "conflicts with vault", "keep exactly one of dir and vault");
         }
         section.ignore(&["dir"]);
         parse_vault(&mut section, dev).map(CredentialConfig::Vault)
     } else {
         section.reject_without(&["vault_uid", "ca", "path", "token_file", "login", "refresh", "max_stale"], "vault");
         section.ignore(&["vault"]);
-        let remedy = "write the path of a folder with one file per credential, each of mode 0400, or add vault";
+        let remedy = "specify a directory with one file per credential, each with mode 0400, or add vault";
         section.file("dir", remedy).map(|dir| CredentialConfig::Files { dir })
     };
     section.finish();
@@ -90,50 +91,52 @@ fn parse_vault(section: &mut Section<'_>, dev: bool) -> Option<VaultConfig> {
     let login = section.optional("login", parse_login).or(token).unwrap_or(VaultLogin::Socket);
     let refresh = section.optional("refresh", value::duration).unwrap_or(DEFAULT_REFRESH_INTERVAL);
     let max_stale = section.optional("max_stale", value::duration).unwrap_or(DEFAULT_MAX_STALE);
-    // The next answer comes a little more than `refresh` after the last one.
+    // Successive responses arrive slightly more than `refresh` apart.
     if max_stale < refresh * 2 {
-        section.reject("max_stale", "is shorter than twice refresh", "write a longer one, such as \"1h\"");
+        section.reject("max_stale", "is shorter than twice refresh", "use a longer duration, such as \"1h\"");
     }
     if section.has("login") && section.has("token_file") {
-        section.reject("login", "stands beside token_file", "keep exactly one of login and token_file");
+        section.reject("login", "conflicts with token_file", "keep exactly one of login and token_file");
     }
     let url = url?;
     let has_login = section.has("login") || section.has("token_file");
     if !has_login && !matches!(url.transport, ServiceTransport::Unix(_)) {
-        let remedy = "add login = \"jwt/<role>\" or token_file; only a Unix socket knows by itself who asks";
-        section.reject("vault", "is asked by nobody in particular", remedy);
+        let remedy = "add login = \"jwt/<role>\" or token_file; only a Unix socket identifies its client implicitly";
+        section.reject("vault", "has no authentication method", remedy);
     }
     if matches!(url.transport, ServiceTransport::Plain { .. }) && !dev {
-        section.reject("vault", "is plaintext", "write https://host:port or unix:///run/x.sock");
+        section.reject("vault", "is plaintext", "use https://host:port or unix:///run/x.sock");
     }
     if ca.is_some() && !matches!(url.transport, ServiceTransport::Tls { .. }) {
-        section.reject("ca", "has no meaning without https://", "remove it, or write an https:// address into vault");
+        section.reject("ca", "has no meaning without https://", "remove it, or set vault to an https:// address");
     }
     if uid.is_some() && !matches!(url.transport, ServiceTransport::Unix(_)) {
         section.reject(
             "vault_uid",
             "has no meaning without unix://",
-            "remove it: the store's certificate says who it is",
+            "remove it: the store is authenticated by its certificate",
         );
     }
     Some(VaultConfig { url, uid, ca, path, login, refresh, max_stale })
 }
 
-/// Each of the three is a whole segment, so no two credentials have one path.
+/// Parses a path template. Each placeholder must be a whole segment, so that no two credentials
+/// share a path.
 fn parse_path_template(value: &DeValue<'_>) -> ParseResult<String> {
     let text = value::text(value)?;
-    let invalid = |message: String| Err(InvalidValueError::new(message, format!("write a path such as {DEFAULT_PATH_TEMPLATE:?}")));
+    let invalid =
+        |message: String| Err(InvalidValueError::new(message, format!("use a path such as {DEFAULT_PATH_TEMPLATE:?}")));
     let segments: Vec<&str> = text.split('/').collect();
     let placeholders = ["{tenant}", "{workload}", "{name}"];
     if let Some(missing) = placeholders.iter().find(|placeholder| !segments.contains(placeholder)) {
-        return invalid(format!("{text:?} has no segment {missing}, so others would get the same value"));
+        return invalid(format!("{text:?} has no segment {missing}, so different credentials would share a value"));
     }
     if !segments.iter().all(|segment| placeholders.contains(segment) || is_segment(segment)) {
         return invalid(format!("{text:?} is not a path without a leading slash"));
     }
-    // `vault kv get` leaves it out, so it is forgotten first.
+    // A common error, because `vault kv get` omits this segment.
     if !segments.iter().skip(1).any(|segment| *segment == "data") {
-        return invalid(format!("{text:?} has no \"data\" behind the mount, as the API of KV version 2 wants it"));
+        return invalid(format!("{text:?} has no \"data\" after the mount, which the KV version 2 API requires"));
     }
     Ok(text.to_owned())
 }
@@ -142,11 +145,11 @@ fn parse_login(value: &DeValue<'_>) -> ParseResult<VaultLogin> {
     let text = value::text(value)?;
     let parts = text.rsplit_once('/').filter(|(mount, role)| mount.split('/').all(is_segment) && is_segment(role));
     let login = parts.map(|(mount, role)| VaultLogin::Svid { mount: mount.to_owned(), role: role.to_owned() });
-    let remedy = "write the mount of the method jwt and the name of the role: \"jwt/nova-supervisor\"";
+    let remedy = "use the mount of the jwt auth method and the role name: \"jwt/nova-supervisor\"";
     login.ok_or_else(|| InvalidValueError::new(format!("{text:?} is not a mount and a role"), remedy))
 }
 
-/// One part of a path that every server reads in the same way.
+/// Returns whether `text` is a path segment that every server interprets the same way.
 fn is_segment(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     !matches!(text, "" | "." | "..") && text.bytes().all(is_allowed)
@@ -158,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// What is read of the section, or what is wrong with it.
+    /// Parses `section` as the body of `[credentials]`.
     fn read(section: &str) -> Result<Option<CredentialConfig>, String> {
         let text = format!("[credentials]\n{section}");
         let document = Document::new(&text, Path::new("supervisor.toml"));
@@ -171,9 +174,12 @@ mod tests {
         let https = "vault = \"https://vault.example:8200\"\n";
         let token = format!("{https}token_file = \"t\"\n");
         for (section, expected) in [
-            (https.to_owned(), "asked by nobody in particular"),
+            (https.to_owned(), "has no authentication method"),
             ("vault = \"http://127.0.0.1:8200\"\ntoken_file = \"t\"".to_owned(), "plaintext"),
-            ("vault = \"https://robot:hunter2@vault.example\"\ntoken_file = \"t\"".to_owned(), "holds a user"),
+            (
+                "vault = \"https://robot:hunter2@vault.example\"\ntoken_file = \"t\"".to_owned(),
+                "contains user information",
+            ),
             ("vault = \"https://vault.example/v1\"\ntoken_file = \"t\"".to_owned(), "has a path"),
             (format!("{token}login = \"jwt/x\""), "keep exactly one of login and token_file"),
             (format!("{token}dir = \"secrets\""), "keep exactly one of dir and vault"),
@@ -195,8 +201,11 @@ mod tests {
             _ => None,
         };
         let config = vault("vault = \"unix:///run/x.sock\"").expect("a Unix socket needs no token");
-        assert_eq!((config.url.path.as_str(), config.path.as_str(), config.login), ("/", DEFAULT_PATH_TEMPLATE, VaultLogin::Socket));
-        let config = vault(&format!("{https}login = \"team/jwt/nova\"")).expect("a mount may have a folder");
+        assert_eq!(
+            (config.url.path.as_str(), config.path.as_str(), config.login),
+            ("/", DEFAULT_PATH_TEMPLATE, VaultLogin::Socket)
+        );
+        let config = vault(&format!("{https}login = \"team/jwt/nova\"")).unwrap();
         assert_eq!(config.login, VaultLogin::Svid { mount: "team/jwt".to_owned(), role: "nova".to_owned() });
     }
 }

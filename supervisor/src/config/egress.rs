@@ -1,4 +1,4 @@
-//! `[egress]` and `[[proxies]]`: how calls leave for hosts outside.
+//! The `[egress]` and `[[proxies]]` sections, which control connections to external hosts.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,32 +10,31 @@ use toml::de::DeValue;
 
 use super::value;
 
-/// `[egress]`, with the proxies that it and rules may name.
+/// The `[egress]` section, with the parent proxies that it and rules can reference.
 #[derive(Debug, Clone)]
 pub struct EgressConfig {
-    /// Whether hosts outside may speak TLS 1.2.
+    /// Whether external hosts may use TLS 1.2.
     pub tls12: bool,
-    /// The proxy of calls to hosts outside whose rule names none.
+    /// The default parent proxy, for external hosts whose rule has no `via`.
     pub proxy: Option<String>,
-    /// What goes past that proxy.
+    /// Destinations that bypass the default proxy.
     pub direct: Vec<ProxyBypass>,
-    /// `[[proxies]]`
     pub proxies: Vec<ProxyConfig>,
 }
 
-/// Destinations that are reached without the node's proxy.
+/// A pattern for destinations that bypass the default proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProxyBypass {
-    /// This host.
+    /// An exact host.
     Host(Host),
-    /// Every name that ends so; it begins with a dot.
+    /// Every name with this suffix, which starts with a dot.
     Suffix(String),
-    /// Addresses that are called as such.
+    /// IP address literals in this range.
     Net(IpNet),
 }
 
 impl ProxyBypass {
-    /// Whether `host` is one of them.
+    /// Returns whether `host` matches the pattern.
     #[must_use]
     pub fn matches(&self, host: &Host) -> bool {
         match self {
@@ -46,27 +45,24 @@ impl ProxyBypass {
     }
 }
 
-/// One of `[[proxies]]`
+/// A `[[proxies]]` entry: a parent proxy.
 #[derive(Debug, Clone)]
 pub struct ProxyConfig {
-    /// What rules call it in `via`.
+    /// The name that rules use in `via`.
     pub name: String,
-    /// Where it is.
     pub url: ProxyUrl,
-    /// The CA that must vouch for it, PEM; default: the system's.
+    /// PEM file of the CA that issued the proxy's certificate. Defaults to the system roots.
     pub ca: Option<PathBuf>,
-    /// A file with `user:password`.
+    /// A file that contains `user:password`.
     pub credential: Option<PathBuf>,
 }
 
-/// Where a proxy is.
+/// The address of a parent proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxyUrl {
-    /// Whether it is spoken to in TLS.
+    /// Whether the connection to the proxy uses TLS.
     pub tls: bool,
-    /// Name or address.
     pub host: Host,
-    /// Port.
     pub port: u16,
 }
 
@@ -76,7 +72,7 @@ pub(super) fn parse_egress(document: &Document<'_>) -> EgressConfig {
     let tls12 = section.optional("tls12", value::flag).unwrap_or(true);
     let proxy = section.optional("proxy", value::dns_name);
     if let Some(name) = proxy.as_ref().filter(|name| proxies.iter().all(|proxy| proxy.name != **name)) {
-        section.reject("proxy", format!("no [[proxies]] has the name {name:?}"), "add it, or correct the name");
+        section.reject("proxy", format!("no [[proxies]] entry is named {name:?}"), "add it, or correct the name");
     }
     let direct = if section.has("proxy") {
         section.list("direct", parse_bypass)
@@ -92,15 +88,15 @@ fn parse_proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
     let mut names = BTreeSet::new();
     let mut proxies = Vec::new();
     for mut section in document.tables("proxies") {
-        let name = section.required("name", value::dns_name, "write the name that rules use in `via`");
-        let url = section.required("url", parse_proxy_url, "write http://host:port or https://host:port");
+        let name = section.required("name", value::dns_name, "set the name that rules use in `via`");
+        let url = section.required("url", parse_proxy_url, "use http://host:port or https://host:port");
         let ca = section.optional_file("ca");
         let credential = section.optional_file("credential");
         if ca.is_some() && url.as_ref().is_some_and(|url| !url.tls) {
-            section.reject("ca", "has no meaning without https://", "remove it, or write an https:// address");
+            section.reject("ca", "has no meaning without https://", "remove it, or use an https:// address");
         }
         if let Some(name) = name.as_ref().filter(|name| !names.insert((*name).clone())) {
-            section.reject("name", format!("{name:?} is there twice"), "rename one");
+            section.reject("name", format!("{name:?} is defined twice"), "rename one");
         }
         section.finish();
         if let (Some(name), Some(url)) = (name, url) {
@@ -111,22 +107,22 @@ fn parse_proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
 }
 
 fn parse_proxy_url(value: &DeValue<'_>) -> Result<ProxyUrl, InvalidValueError> {
-    let remedy = "write http://host:port or https://host:port, and user and password into the file of `credential`";
+    let remedy = "use http://host:port or https://host:port, and put the user and password in the `credential` file";
     let text = value::owned_text(value)?;
     let (tls, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
         (Some(rest), _) => (true, rest),
         (None, Some(rest)) => (false, rest),
-        // The message leaves the text out, since it may hold a password.
+        // Do not echo the text, since it may contain a password.
         (None, None) => return Err(InvalidValueError::new("is neither http:// nor https://", remedy)),
     };
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     if rest.contains('@') {
-        return Err(InvalidValueError::new("holds a user: no password belongs into this file", remedy));
+        return Err(InvalidValueError::new("contains user information: passwords do not belong in this file", remedy));
     }
     let authority = Authority::parse(rest).ok();
     let host_and_port = authority.and_then(|authority| Some((authority.host().clone(), authority.port()?)));
-    let (host, port) =
-        host_and_port.ok_or_else(|| InvalidValueError::new(format!("{text:?} does not name a host and a port"), remedy))?;
+    let (host, port) = host_and_port
+        .ok_or_else(|| InvalidValueError::new(format!("{text:?} does not name a host and a port"), remedy))?;
     Ok(ProxyUrl { tls, host, port })
 }
 
@@ -142,6 +138,6 @@ fn parse_bypass(value: &DeValue<'_>) -> Result<ProxyBypass, InvalidValueError> {
         }
         None => parse(&text).map(ProxyBypass::Host),
     };
-    let remedy = "write \"host.example\", \"*.example\" or \"10.0.0.0/8\"";
-    parsed.ok_or_else(|| InvalidValueError::new(format!("{text:?} is no host and no network"), remedy))
+    let remedy = "use \"host.example\", \"*.example\" or \"10.0.0.0/8\"";
+    parsed.ok_or_else(|| InvalidValueError::new(format!("{text:?} is neither a host nor a network"), remedy))
 }

@@ -1,7 +1,7 @@
-//! The supervisor's configuration, as validated values. Each part of the program gets only its own section.
+//! The supervisor's validated configuration. Each component receives only its own section.
 //!
-//! [`Config::load`] reads `supervisor.toml` and reports every mistake at once. `sections` says what each section may hold, and
-//! `value` which values only the supervisor has; the rest is [`nova_daemon::config`].
+//! [`Config::load`] reads `supervisor.toml` and reports all errors at once. Generic parsing lives
+//! in [`nova_daemon::config`].
 
 mod credentials;
 mod egress;
@@ -24,298 +24,287 @@ use nova_proto::ids::WorkloadId;
 use crate::identity::IdentityConfig;
 
 pub use credentials::{CredentialConfig, VaultConfig, VaultLogin};
-pub use egress::{ProxyBypass, EgressConfig, ProxyConfig, ProxyUrl};
-pub use url::{ServiceUrl, ServiceTransport};
+pub use egress::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
+pub use url::{ServiceTransport, ServiceUrl};
 
-/// Whether the node may use what is only for development.
+/// Whether development-only features are allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Everything that is unsafe outside a lab is refused.
+    /// Rejects every setting that is unsafe outside a lab.
     Production,
-    /// The dev identity source and lab exceptions are allowed, each with a warning.
+    /// Allows the dev identity source and lab exceptions, each with a warning.
     Dev,
 }
 
-/// `supervisor.toml`, validated.
+/// The validated contents of `supervisor.toml`.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Who this node and instance are.
     pub node: NodeConfig,
-    /// Where endpoints come from.
     pub endpoints: EndpointSource,
-    /// Where the policy comes from.
     pub policy: PolicyConfig,
-    /// Where SVIDs come from.
     pub identity: IdentityConfig,
-    /// Other trust domains, revocation lists, and how long peers are trusted.
+    /// Federated trust domains, CRLs and expiry grace periods.
     pub trust: TrustConfig,
-    /// How guests are reached.
     pub guests: GuestConfig,
-    /// Where apps on the node have their sockets; none: none is reached.
+    /// Unix sockets of apps on the node. If `None`, such apps are not served.
     pub sockets: Option<SocketConfig>,
-    /// Who adds the routes of workload addresses.
     pub routes: RouteConfig,
-    /// How names are resolved.
     pub resolver: ResolverConfig,
-    /// Where decisions are recorded.
     pub audit: AuditConfig,
-    /// The operator's socket.
+    /// Path of the admin socket.
     pub admin_socket: PathBuf,
     /// Exceptions to the sandbox.
     pub sandbox: SandboxConfig,
     /// The private directory in which the instances of a node coordinate.
     pub run_dir: PathBuf,
-    /// Address ranges that the guard lets pass in a lab. Empty in production.
+    /// Address ranges exempt from the SSRF guard in a lab. Empty in production.
     pub lab_destinations: Vec<IpNet>,
-    /// Certificates that ports of mode `tls` may name.
+    /// Certificates that ports in `tls` mode can reference.
     pub certificates: Vec<CertificateConfig>,
-    /// Issuers of tokens.
     pub tokens: Vec<TokenConfig>,
-    /// Where the values of credentials are; none: this node injects none.
+    /// The source of credential values. If `None`, this node injects no credentials.
     pub credentials: Option<CredentialConfig>,
-    /// How calls leave for hosts outside.
     pub egress: EgressConfig,
-    /// What signs the CAs of pods whose TLS is intercepted.
+    /// Signing of the per-pod CAs used for TLS interception.
     pub interception: InterceptionConfig,
-    /// Headers that only the supervisor may set, beside those that it knows; a `*` at the end stands for any rest.
+    /// Additional headers that only the supervisor may set. A trailing `*` matches any suffix.
     pub identity_headers: Vec<String>,
 }
 
 impl Config {
-    /// Reads and validates a file.
+    /// Reads and validates a configuration file.
     ///
     /// # Errors
-    /// All mistakes of the file, each with its place and a remedy; or why it cannot be read.
+    /// Returns the read error, or every diagnostic with its position and remedy.
     pub fn load(path: &Path) -> Result<Self, Report> {
         let text = config::read(path)?;
         Self::parse(&text, path)
     }
 
-    /// Validates the text of `file`. The file itself is not touched, but relative paths are relative to its folder.
+    /// Validates `text` as the contents of `file`, which is not read. Relative paths are resolved
+    /// against its directory.
     ///
     /// # Errors
-    /// All mistakes of the text, each with its place and a remedy.
+    /// Returns every diagnostic with its position and remedy.
     pub fn parse(text: &str, file: &Path) -> Result<Self, Report> {
         sections::parse(text, file)
     }
 }
 
-/// `[node]`
+/// The `[node]` section.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// Scope of the bundles this node accepts.
+    /// The node's ID, which is also the scope of the bundles that it accepts.
     pub id: String,
-    /// Dev or production.
     pub mode: Mode,
     /// Name of this instance.
     pub instance: String,
-    /// Slot of this instance: 0 (A) or 1 (B).
+    /// The instance's slot: 0 (A) or 1 (B).
     pub slot: u8,
-    /// The one workload that this instance serves; none: all that share a supervisor.
+    /// The only workload that this instance serves. If `None`, it serves all workloads without a
+    /// dedicated supervisor.
     pub dedicated: Option<WorkloadId>,
-    /// Data-plane threads; default: one per core.
+    /// Number of data-plane threads. Defaults to one per core.
     pub workers: usize,
-    /// User and group to run as after start; needs root at start.
+    /// The UID and GID to switch to. Requires starting as root.
     pub run_as: Option<(u32, u32)>,
 }
 
-/// `[endpoints]`: exactly one of `control` and `file`.
+/// The `[endpoints]` section, which has exactly one of `control` and `file`.
 #[derive(Debug, Clone)]
 pub enum EndpointSource {
-    /// novalet's Unix socket.
+    /// A stream from novalet's Unix socket.
     Control {
-        /// Path of the socket.
         socket: PathBuf,
-        /// uid that novalet must have (SO_PEERCRED).
+        /// The UID that novalet must have, checked with `SO_PEERCRED`.
         novalet_uid: u32,
     },
-    /// A file, watched.
+    /// A watched file.
     File {
         /// Path of `endpoints.yaml`.
         path: PathBuf,
     },
 }
 
-/// `[policy]`
+/// The `[policy]` section.
 #[derive(Debug, Clone)]
 pub struct PolicyConfig {
-    /// Where bundles come from.
     pub source: BundleSource,
-    /// Verifier keys: `{kid: [alg, PEM]}`.
+    /// File of verification keys, in the form `{kid: [alg, PEM]}`.
     pub keys: PathBuf,
-    /// Key that must have signed; default: any of `keys`.
+    /// The key that bundles must be signed with. Defaults to any of `keys`.
     pub key_id: Option<String>,
-    /// Folder for the last good bundles.
+    /// Directory of the last good bundles.
     pub store: PathBuf,
-    /// How long an expired bundle is still served, with an alarm.
+    /// How long an expired bundle stays in effect, with a warning.
     pub stale_grace: Duration,
-    /// Least serial of a bundle, also for a store that has none.
+    /// The lowest acceptable bundle serial. Prevents rollback even if the store is empty.
     pub min_serial: u64,
 }
 
-/// Where bundles come from: exactly one of `bundle` and `url`.
+/// The source of bundles: exactly one of `bundle` and `url`.
 #[derive(Debug, Clone)]
 pub enum BundleSource {
-    /// A file, watched.
+    /// A watched file.
     File(PathBuf),
-    /// A server, asked.
+    /// A polled bundle server.
     Http(HttpSource),
 }
 
-/// A bundle server.
+/// Settings for a bundle server.
 #[derive(Debug, Clone)]
 pub struct HttpSource {
-    /// Where.
     pub url: ServiceUrl,
-    /// The CA that must vouch for it, PEM; default: the system's.
+    /// PEM file of the CA that issued the server's certificate. Defaults to the system roots.
     pub ca: Option<PathBuf>,
-    /// How long the server may hold a question back.
+    /// How long the server may hold a long poll.
     pub poll_wait: Duration,
 }
 
-/// The part of `[identity]` that is the same for each source.
+/// The `[identity]` settings that are common to all sources.
 #[derive(Debug, Clone)]
 pub struct TrustConfig {
-    /// The longest life of an SVID that this site wants; none: any.
+    /// The longest SVID lifetime that causes no warning. `None` means no limit.
     pub max_ttl: Option<Duration>,
-    /// Other trust domains.
     pub federated: Vec<FederatedConfig>,
-    /// Revocation lists: files, or folders of them.
+    /// CRL files, or directories of them.
     pub crls: Vec<PathBuf>,
-    /// How long a list is used past its end.
+    /// How long a CRL remains usable after its `nextUpdate` time.
     pub crl_grace: Duration,
-    /// How long a connection may go on past the end of its peer's certificate.
+    /// How long a connection may stay open after its peer's certificate expires.
     pub peer_grace: Duration,
 }
 
-/// Another trust domain.
+/// A federated trust domain.
 #[derive(Debug, Clone)]
 pub struct FederatedConfig {
-    /// Its name, without `spiffe://`.
+    /// The trust domain name, without `spiffe://`.
     pub trust_domain: String,
-    /// Its CA certificates, PEM; none: the identity source brings them.
+    /// PEM file of its CA certificates. If `None`, the identity source provides them.
     pub bundle: Option<PathBuf>,
-    /// What rules call it in `external_ca`.
+    /// The name that rules use in `external_ca`.
     pub name: String,
 }
 
-/// `[interception]`
+/// The `[interception]` section.
 #[derive(Debug, Clone)]
 pub struct InterceptionConfig {
-    /// Chain and key of the intermediate that signs the CA of each pod; none: each signs itself.
+    /// Chain and key files of the intermediate CA that signs each pod's CA. If `None`, pod CAs are
+    /// self-signed.
     pub intermediate: Option<(PathBuf, PathBuf)>,
-    /// How long the CA of a pod is good for.
+    /// Validity period of a pod's CA.
     pub lifetime: Duration,
 }
 
-/// One of `[[certificates]]`
+/// A `[[certificates]]` entry.
 #[derive(Debug, Clone)]
 pub struct CertificateConfig {
-    /// What ports call it.
+    /// The name that ports reference.
     pub name: String,
-    /// The chain, the server's own certificate first.
+    /// The certificate chain file, leaf first.
     pub chain: PathBuf,
-    /// Its key.
+    /// The private key file.
     pub key: PathBuf,
 }
 
-/// One of `[[tokens]]`
+/// A `[[tokens]]` entry: a trusted JWT issuer.
 #[derive(Debug, Clone)]
 pub struct TokenConfig {
-    /// `iss` of its tokens, and what rules call it.
+    /// The `iss` claim of its tokens, which rules also reference.
     pub issuer: String,
-    /// A token must be for one of them.
+    /// Accepted `aud` values. A token must match at least one.
     pub audiences: Vec<String>,
-    /// Where its keys are.
     pub keys: KeySource,
-    /// What its tokens may be signed with.
+    /// Accepted signature algorithms.
     pub algorithms: Vec<jsonwebtoken::Algorithm>,
-    /// How far clocks may be apart.
+    /// Tolerated clock skew.
     pub leeway: Duration,
-    /// How often a URL is asked for keys.
+    /// Interval at which keys are fetched from a URL.
     pub refresh: Duration,
-    /// How long keys are used while the URL cannot be asked.
+    /// How long cached keys are used while the URL is unreachable.
     pub max_age: Duration,
 }
 
-/// Where keys are.
+/// The source of an issuer's keys.
 #[derive(Debug, Clone)]
 pub enum KeySource {
-    /// A file, watched.
+    /// A watched file.
     File(PathBuf),
-    /// A server, asked.
+    /// A polled URL.
     Url {
-        /// Where.
         url: ServiceUrl,
-        /// The CA that must vouch for it, PEM; default: the system's.
+        /// PEM file of the CA that issued the server's certificate. Defaults to the system roots.
         ca: Option<PathBuf>,
     },
 }
 
-/// `[guests]`
+/// The `[guests]` section.
 #[derive(Debug, Clone)]
 pub struct GuestConfig {
-    /// Folder of the per-pod folders with hybrid sockets.
+    /// Parent of the per-pod directories that hold hybrid vsock sockets.
     pub root: PathBuf,
-    /// Whether to listen on AF_VSOCK.
+    /// Whether to listen on `AF_VSOCK`.
     pub vsock: bool,
-    /// Port that guests dial; default 15001 for slot 0, 15002 for slot 1.
+    /// The vsock port that guests connect to. Defaults to 15001 for slot 0 and 15002 for slot 1.
     pub host_port: u32,
-    /// Port of the relay in the guest.
+    /// The vsock port of the relay in the guest.
     pub guest_port: u32,
 }
 
-/// `[sockets]`
+/// The `[sockets]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SocketConfig {
-    /// Folder of the pods' folders.
+    /// Parent of the per-pod socket directories.
     pub root: PathBuf,
-    /// The broker that opens sockets there; none: the supervisor does it itself.
+    /// Socket of the broker that opens app sockets. If `None`, the supervisor opens them itself.
     pub broker: Option<PathBuf>,
-    /// Whether folders are used that the carrier has not made.
+    /// Whether to accept directories that the CSI driver did not create.
     pub any_file_system: bool,
 }
 
-/// `[routes]`
+/// The `[routes]` section.
 #[derive(Debug, Clone)]
 pub enum RouteConfig {
-    /// novalet adds the routes; the supervisor checks that they are there.
+    /// novalet adds the routes, and the supervisor verifies that they exist.
     External,
-    /// A forked helper adds them, inside `subnets` only.
+    /// A helper process adds the routes, within `subnets` only.
     Managed {
-        /// The node's delegated subnets: one, or one of each family.
+        /// The node's delegated subnets, at most one per IP family.
         subnets: Vec<IpNet>,
     },
-    /// No routes at all: the addresses are local already (loopback).
+    /// No routes are needed, because the addresses are already local (loopback).
     None,
 }
 
-/// `[resolver]`
+/// The `[resolver]` section.
 #[derive(Debug, Clone)]
 pub struct ResolverConfig {
-    /// DNS servers; empty: only `hosts`.
+    /// DNS servers. If empty, only `hosts` is used.
     pub servers: Vec<SocketAddr>,
-    /// Local address that queries leave from.
+    /// Source address for queries.
     pub bind: Option<IpAddr>,
-    /// Fixed names.
+    /// Static host entries.
     pub hosts: Vec<(String, Vec<IpAddr>)>,
-    /// Deadline of one lookup.
+    /// Timeout for one lookup.
     pub timeout: Duration,
-    /// Prefixes of 96 bits behind which the network puts IPv4 addresses, beside the well-known one.
+    /// The network's /96 NAT64 prefixes, in addition to the well-known one (RFC 6052).
     pub nat64: Vec<Ipv6Net>,
 }
 
-/// `[audit]`
+/// The `[audit]` section.
 #[derive(Debug, Clone)]
 pub struct AuditConfig {
-    /// The log, one JSON object a line.
+    /// Path of the log, which has one JSON object per line.
     pub file: PathBuf,
-    /// What happens when it cannot be written: refuse new requests (default) or go on.
+    /// Whether new requests are denied while the log cannot be written. Defaults to true.
     pub required: bool,
-    /// The same decisions in the form of OPA's decision log. Best effort: it never refuses a request.
+    /// Path of a copy of the decisions in OPA's decision log format. Best effort: a write failure
+    /// never denies a request.
     pub opa_file: Option<PathBuf>,
-    /// Denials of one endpoint that are written in a second, in lines of 512 bytes; more are counted.
+    /// Denial records per endpoint and second, in units of 512 bytes. Further denials are only
+    /// counted.
     pub denials_per_second: u32,
-    /// What all other lines of one endpoint may take in an hour before its calls wait; none: a part of what is free.
+    /// Hourly budget for an endpoint's other records, beyond which its calls are throttled.
+    /// Defaults to a share of the free disk space.
     pub bytes_per_hour: Option<u64>,
 }

@@ -1,4 +1,5 @@
-//! What each section may hold. A section's function reads all its keys before it gives up, so that all are reported.
+//! Parsers for the sections of `supervisor.toml`. Each reads all of its keys before failing, so
+//! that every error is reported.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,8 +11,9 @@ use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 
 use super::{
-    AuditConfig, BundleSource, Config, EndpointSource, GuestConfig, HttpSource, Mode, NodeConfig, PolicyConfig, ServiceTransport,
-    ResolverConfig, RouteConfig, TrustConfig, credentials, egress, interception, sockets, tables, value,
+    AuditConfig, BundleSource, Config, EndpointSource, GuestConfig, HttpSource, Mode, NodeConfig, PolicyConfig,
+    ResolverConfig, RouteConfig, ServiceTransport, TrustConfig, credentials, egress, interception, sockets, tables,
+    value,
 };
 use crate::identity::IdentityConfig;
 
@@ -37,20 +39,21 @@ const SECTIONS: [&str; 19] = [
     "headers",
 ];
 
-/// How long a bundle server may hold a question back.
+/// Default time that a bundle server may hold a long poll.
 const DEFAULT_POLL_WAIT: Duration = Duration::from_secs(30);
-/// Longer than most proxies on the way let a connection be silent.
+/// Most intermediate proxies close idle connections sooner than this.
 const MAX_POLL_WAIT: Duration = Duration::from_mins(5);
-/// Denials of one endpoint that are written in a second: with a kilobyte each, a flood fills less than a gigabyte an hour.
+/// Default denial records per endpoint and second. At one kilobyte each, a flood writes less than a
+/// gigabyte per hour.
 const DEFAULT_DENIALS_PER_SECOND: u32 = 200;
-/// More than this is no limit.
+/// A higher value would be no limit in practice.
 const MAX_DENIALS_PER_SECOND: u32 = 1_000_000;
-/// From one line of an endpoint in two seconds to more than any disk takes.
+/// From one record every two seconds up to more than any disk can take.
 const BYTES_PER_HOUR_RANGE: std::ops::RangeInclusive<u64> = 1_000_000..=1_000_000_000_000_000;
-/// More threads than this is a typing error, not a machine.
+/// A higher value is assumed to be a typo.
 const MAX_WORKERS: u64 = 1024;
 
-/// `[node]` as far as other sections depend on it.
+/// The `[node]` settings that other sections depend on.
 #[derive(Clone, Copy)]
 struct NodeContext {
     dev: bool,
@@ -61,7 +64,7 @@ pub(super) fn parse(text: &str, file: &Path) -> Result<Config, Report> {
     let document = Document::new(text, file);
     let config = parse_sections(&document);
     document.finish()?;
-    // Cannot happen: for a value that is missing, `finish` has returned a mistake.
+    // Unreachable: `finish` has already returned an error for any missing value.
     config.ok_or_else(Report::default)
 }
 
@@ -110,7 +113,8 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     })
 }
 
-/// Both instances share `[guests] root`, and no pod uid starts with a dot. A dedicated instance has another user.
+/// Returns a directory under `[guests] root`, which both instances share. The leading dot avoids
+/// collisions with pod UIDs. A dedicated instance runs as a different user and gets its own.
 fn default_run_dir(node: &NodeConfig, guests: &GuestConfig) -> PathBuf {
     let suffix = node.dedicated.as_ref().map(|workload| format!("-{workload}")).unwrap_or_default();
     guests.root.join(format!(".supervisor{suffix}"))
@@ -125,7 +129,7 @@ fn parse_identity_headers(document: &Document<'_>) -> Vec<String> {
 
 fn parse_node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, NodeContext) {
     let mut section = document.section("node");
-    let id = section.required("id", value::dns_name, "write the name that this node's bundles are signed for");
+    let id = section.required("id", value::dns_name, "set the name that this node's bundles are signed for");
     let mode = section.optional("mode", value::mode);
     let slot = section.optional("slot", value::number(0..=1)).map_or(0, |slot| u8::from(slot == 1));
     let instance = section.optional("instance", value::dns_name);
@@ -134,7 +138,7 @@ fn parse_node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, 
     let run_as = run_as(&mut section);
     let run_dir = section.optional_file("run_dir");
     section.finish();
-    // An unreadable mode is one mistake. It counts as dev, so that what dev allows is not reported on top.
+    // Treat an invalid mode as dev, so that dev-only settings do not cause follow-up errors.
     let is_mode_invalid = mode.is_none() && document.section_has("node", "mode");
     let context = NodeContext { dev: is_mode_invalid || mode == Some(Mode::Dev), slot };
     let config = id.map(|id| NodeConfig {
@@ -154,10 +158,10 @@ fn parse_endpoints(document: &Document<'_>) -> Option<EndpointSource> {
     let control = section.optional_file("control").and_then(|path| section.check_socket_path("control", path));
     let file = section.optional_file("file");
     match (section.has("control"), section.has("file")) {
-        (true, true) => section.reject("file", "stands beside control", "keep exactly one of control and file"),
+        (true, true) => section.reject("file", "conflicts with control", "keep exactly one of control and file"),
         (false, false) if section.is_present() => section.reject(
             "",
-            "says nowhere where endpoints come from",
+            "has no source of endpoints",
             "add control = \"<novalet's socket>\" or file = \"endpoints.yaml\"",
         ),
         _ => {}
@@ -176,9 +180,9 @@ fn parse_endpoints(document: &Document<'_>) -> Option<EndpointSource> {
 fn parse_policy(document: &Document<'_>) -> Option<PolicyConfig> {
     let mut section = document.section("policy");
     let source = parse_bundle_source(&mut section);
-    let keys = section.file("keys", "write the path of the verifier keys, a JSON object {kid: [alg, PEM]}");
+    let keys = section.file("keys", "set the path of the verifier keys, a JSON object {kid: [alg, PEM]}");
     let key_id = section.optional("key_id", value::owned_text);
-    let store = section.file("store", "write the path of a folder for the last good bundles");
+    let store = section.file("store", "set the path of a directory for the last good bundles");
     let stale_grace = section.optional("stale_grace", value::duration).unwrap_or(Duration::from_hours(24));
     let min_serial = section.optional("min_serial", value::number(0..=u64::MAX)).unwrap_or(0);
     section.finish();
@@ -189,22 +193,22 @@ fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
     if !section.has("url") {
         section.reject_without(&["ca", "poll_wait"], "url");
         section.ignore(&["url"]);
-        let remedy = "write the path of the signed bundle, such as \"bundle.tar.gz\", or add url";
+        let remedy = "set the path of the signed bundle, such as \"bundle.tar.gz\", or add url";
         return section.file("bundle", remedy).map(BundleSource::File);
     }
     if section.has("bundle") {
-        section.reject("bundle", "stands beside url", "keep exactly one of bundle and url");
+        section.reject("bundle", "conflicts with url", "keep exactly one of bundle and url");
         section.ignore(&["bundle"]);
     }
     let url = section.optional("url", value::resource_url);
     let ca = section.optional_file("ca");
     let poll_wait = section.optional("poll_wait", value::duration).unwrap_or(DEFAULT_POLL_WAIT);
     if poll_wait > MAX_POLL_WAIT {
-        section.reject("poll_wait", "is longer than 5 minutes", "write \"30s\", or at most \"5m\"");
+        section.reject("poll_wait", "is longer than 5 minutes", "use \"30s\", or at most \"5m\"");
     }
     let tls = url.as_ref().is_none_or(|url| matches!(url.transport, ServiceTransport::Tls { .. }));
     if section.has("ca") && !tls {
-        section.reject("ca", "has no meaning without https://", "remove it, or write an https:// address into url");
+        section.reject("ca", "has no meaning without https://", "remove it, or set url to an https:// address");
     }
     url.map(|url| BundleSource::Http(HttpSource { url, ca, poll_wait }))
 }
@@ -221,7 +225,7 @@ fn parse_identity(document: &Document<'_>, context: NodeContext) -> (Option<Iden
 
 fn parse_guests(document: &Document<'_>, context: NodeContext) -> Option<GuestConfig> {
     let mut section = document.section("guests");
-    let root = section.file("root", "write the folder that holds one folder of sockets per pod");
+    let root = section.file("root", "set the directory that holds one socket directory per pod");
     let vsock = section.optional("vsock", value::flag).unwrap_or(false);
     let ports = || value::id(MIN_GUEST_PORT..=u32::MAX - 1);
     let host_port = section.optional("host_port", ports()).unwrap_or(HOST_PORT + u32::from(context.slot));
@@ -235,9 +239,9 @@ fn parse_routes(document: &Document<'_>) -> Option<RouteConfig> {
     let modes = value::one_of(&["external", "managed", "none"]);
     let mode = section.optional("mode", modes);
     let routes = if mode == Some("managed") {
-        let subnets = section.required("subnet", value::subnets, "write the node's delegated subnet");
+        let subnets = section.required("subnet", value::subnets, "set the node's delegated subnet");
         if subnets.as_ref().is_some_and(|subnets| subnets.iter().any(|subnet| subnet.network().is_loopback())) {
-            let remedy = "write the node's delegated subnet, or mode = \"none\" for addresses that are local already";
+            let remedy = "set the node's delegated subnet, or mode = \"none\" for addresses that are already local";
             section.reject("subnet", "is the machine's own loopback network", remedy);
         }
         subnets.map(|subnets| RouteConfig::Managed { subnets })
@@ -262,7 +266,7 @@ fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
             && name.len() <= 253
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
         if !name_is_host {
-            section.reject("hosts", format!("{name:?} is not a host name"), "write names such as \"api.example.com\"");
+            section.reject("hosts", format!("{name:?} is not a host name"), "use names such as \"api.example.com\"");
         } else if addresses.is_empty() {
             section.reject("hosts", format!("{name} has no address"), "give it an IP address or a list of them");
         }
@@ -280,9 +284,11 @@ fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {
     let required = section.optional("required", value::flag).unwrap_or(true);
     let opa_file = section.optional_file("opa_file");
     if opa_file.is_some() && opa_file == file {
-        section.reject("opa_file", "is the audit log itself", "give it a file of its own, such as \"opa.jsonl\"");
+        section.reject("opa_file", "is the audit log itself", "use a separate file, such as \"opa.jsonl\"");
     }
-    let denials_per_second = section.optional("denials_per_second", value::id(1..=MAX_DENIALS_PER_SECOND)).unwrap_or(DEFAULT_DENIALS_PER_SECOND);
+    let denials_per_second = section
+        .optional("denials_per_second", value::id(1..=MAX_DENIALS_PER_SECOND))
+        .unwrap_or(DEFAULT_DENIALS_PER_SECOND);
     let bytes_per_hour = section.optional("bytes_per_hour", value::number(BYTES_PER_HOUR_RANGE));
     section.finish();
     Some(AuditConfig { file: file?, required, opa_file, denials_per_second: denials_per_second, bytes_per_hour })
@@ -293,7 +299,7 @@ fn parse_lab(document: &Document<'_>, context: NodeContext) -> Vec<IpNet> {
     if section.is_present() && !context.dev {
         section.reject(
             "",
-            "lab exceptions open guarded addresses and are refused in production",
+            "lab exceptions bypass the address guard and are not allowed in production",
             "remove the section, or set mode = \"dev\" in [node]",
         );
     }

@@ -1,4 +1,4 @@
-//! What `[sockets]` may hold.
+//! The `[sockets]` section.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ pub(super) fn parse_sockets(document: &Document<'_>) -> Option<SocketConfig> {
     let broker = section.optional_file("broker").and_then(|path| section.check_socket_path("broker", path));
     let any_file_system = section.optional("any_file_system", value::flag).unwrap_or(false);
     if any_file_system && section.has("broker") {
-        section.reject("any_file_system", "counts for nothing beside broker, which looks itself", "remove it");
+        section.reject("any_file_system", "has no effect with broker, which does its own check", "remove it");
     }
     let is_present = section.is_present();
     section.finish();
@@ -37,10 +37,9 @@ mod tests {
         assert_eq!(read(""), Ok(None));
         let default = SocketConfig { root: ROOT.into(), broker: None, any_file_system: false };
         assert_eq!(read("[sockets]\n"), Ok(Some(default)));
-        let broker = read("[sockets]\nbroker = \"/run/nova/broker.sock\"\n").expect("good").expect("there");
+        let broker = read("[sockets]\nbroker = \"/run/nova/broker.sock\"\n").unwrap().unwrap();
         assert_eq!(broker.broker.as_deref(), Some(Path::new("/run/nova/broker.sock")));
-        let both =
-            read("[sockets]\nbroker = \"/run/b.sock\"\nany_file_system = true\n").expect_err("contradicts itself");
+        let both = read("[sockets]\nbroker = \"/run/b.sock\"\nany_file_system = true\n").unwrap_err();
         assert!(both.contains("sockets.any_file_system"), "{both}");
     }
 }

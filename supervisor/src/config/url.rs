@@ -1,45 +1,39 @@
-//! Where bundles and other things are fetched from: `https://`, `http://` on loopback, or `unix://`.
+//! URLs of the services that the supervisor fetches from: `https://`, `http://` on loopback, or
+//! `unix://`.
 
 use std::path::PathBuf;
 
-/// Longest URL; servers stop at about the same.
+/// Maximum URL length, close to the limit of common servers.
 const MAX_URL_LEN: usize = 2048;
-/// Longest path that fits `sun_path` with its final zero.
+/// The longest path that fits in `sun_path` with its terminating NUL.
 const MAX_SOCKET_PATH_LEN: usize = 107;
 
-/// A bundle server, and what is asked of it.
+/// The URL of a bundle server, JWKS endpoint or credential store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceUrl {
-    /// How it is reached.
     pub transport: ServiceTransport,
-    /// Value of the Host field.
+    /// Value of the `Host` header.
     pub authority: String,
     /// Path and query.
     pub path: String,
 }
 
-/// How a bundle server is reached.
+/// The transport to a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceTransport {
-    /// A Unix socket, plaintext.
+    /// Plaintext over a Unix socket.
     Unix(PathBuf),
-    /// Plaintext, on loopback only.
-    Plain {
-        /// Host.
-        host: String,
-        /// Port.
-        port: u16,
-    },
-    /// TLS.
+    /// Plaintext over TCP, on loopback only.
+    Plain { host: String, port: u16 },
+    /// TLS over TCP.
     Tls {
-        /// Host; its certificate must be for this name.
+        /// The name that the server's certificate must match.
         host: String,
-        /// Port.
         port: u16,
     },
 }
 
-/// Reads a URL, or says what is wrong with it.
+/// Parses a URL. The error is a predicate that completes a sentence about the URL.
 pub(super) fn parse(text: &str) -> Result<ServiceUrl, &'static str> {
     let visible = |byte: u8| (0x21..0x7f).contains(&byte);
     if text.len() > MAX_URL_LEN || !text.bytes().all(visible) || text.contains('#') {
@@ -58,19 +52,19 @@ pub(super) fn parse(text: &str) -> Result<ServiceUrl, &'static str> {
         None => return Err("has no path"),
     };
     if authority.contains('@') {
-        return Err("holds a user: no password belongs into this file");
+        return Err("contains user information: passwords do not belong in this file");
     }
     let parsed = nova_model::host::Authority::parse(authority).map_err(|_| "has no host")?;
     let host = parsed.host().as_str().to_owned();
     let port = parsed.port_or(if tls { 443 } else { 80 });
     let transport = if tls { ServiceTransport::Tls { host, port } } else { ServiceTransport::Plain { host, port } };
     match &transport {
-        ServiceTransport::Plain { host, .. } if !is_loopback(host) => Err("is plaintext to another machine"),
+        ServiceTransport::Plain { host, .. } if !is_loopback(host) => Err("uses plaintext to a remote host"),
         _ => Ok(ServiceUrl { transport, authority: authority.to_owned(), path: path.to_owned() }),
     }
 }
 
-/// Reads the address of a server alone: what it is asked for is added later.
+/// Parses a base URL without a path. The request path is appended later.
 pub(super) fn parse_server(text: &str) -> Result<ServiceUrl, &'static str> {
     let root_path = if text.starts_with("unix://") { ":/" } else { "/" };
     let url = parse(&format!("{}{root_path}", text.trim_end_matches('/')))?;
@@ -79,7 +73,7 @@ pub(super) fn parse_server(text: &str) -> Result<ServiceUrl, &'static str> {
 
 fn parse_unix(rest: &str) -> Result<ServiceUrl, &'static str> {
     let (socket, path) =
-        rest.split_once(":/").ok_or("does not say what to ask for: unix:///run/x.sock:/bundles/node-1")?;
+        rest.split_once(":/").ok_or("has no request path, as in unix:///run/x.sock:/bundles/node-1")?;
     if !socket.starts_with('/') || socket.len() > MAX_SOCKET_PATH_LEN {
         return Err("has no absolute socket path of at most 107 bytes");
     }
@@ -122,7 +116,7 @@ mod tests {
             ("https://vault.example/", "vault.example"),
             ("unix:///run/vault/agent.sock", "localhost"),
         ] {
-            let url = parse_server(text).expect("a server");
+            let url = parse_server(text).unwrap();
             assert_eq!((url.authority.as_str(), url.path.as_str()), (authority, "/"), "{text}");
         }
         for bad in ["https://h/v1", "https://h?a=b", "unix:///run/x.sock:/v1", "unix://x.sock", "vault.example:8200"] {
@@ -132,12 +126,12 @@ mod tests {
 
     #[test]
     fn parses_each_scheme() {
-        let https = parse("https://bundles.example:8443/v1/node-1?a=b").expect("a URL");
+        let https = parse("https://bundles.example:8443/v1/node-1?a=b").unwrap();
         assert_eq!(https.transport, ServiceTransport::Tls { host: "bundles.example".to_owned(), port: 8443 });
         assert_eq!((https.authority.as_str(), https.path.as_str()), ("bundles.example:8443", "/v1/node-1?a=b"));
-        let http = parse("http://127.0.0.1:8181/b").expect("a URL");
+        let http = parse("http://127.0.0.1:8181/b").unwrap();
         assert_eq!(http.transport, ServiceTransport::Plain { host: "127.0.0.1".to_owned(), port: 8181 });
-        let unix = parse("unix:///run/nova/bundles.sock:/v1/node-1").expect("a URL");
+        let unix = parse("unix:///run/nova/bundles.sock:/v1/node-1").unwrap();
         assert_eq!(unix.transport, ServiceTransport::Unix("/run/nova/bundles.sock".into()));
         assert_eq!(unix.path, "/v1/node-1");
     }

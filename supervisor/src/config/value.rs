@@ -1,4 +1,4 @@
-//! Values that only the supervisor's configuration has, beside those of every daemon.
+//! Value parsers specific to the supervisor. The common ones are re-exported from `nova_daemon`.
 
 use ipnet::{IpNet, Ipv6Net};
 pub(super) use nova_daemon::config::value::*;
@@ -9,7 +9,7 @@ use toml::de::DeValue;
 use super::Mode;
 use crate::identity;
 
-/// The name of a header, or its begin and a `*`.
+/// Parses a header name, or a prefix followed by `*`.
 pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
     let text = text(value)?;
     let name = text.strip_suffix('*').unwrap_or(text);
@@ -18,38 +18,38 @@ pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
         return Ok(text.to_ascii_lowercase());
     }
     Err(InvalidValueError::new(
-        format!("{text:?} is not the name of a header"),
-        "write \"x-corp-user\", or \"x-corp-*\" for all that begin so: 3 to 64 of letters, digits and '-'",
+        format!("{text:?} is not a valid header name"),
+        "use \"x-corp-user\", or \"x-corp-*\" to match a prefix: 3 to 64 of letters, digits and '-'",
     ))
 }
 
-/// The id of a workload.
 pub(super) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadId> {
-    let remedy = "write the workload_id of the endpoints that this instance is for";
+    let remedy = "use the workload_id of the endpoints that this instance serves";
     nova_model::parse_workload_id(text(value)?).map_err(|message| InvalidValueError::new(message, remedy))
 }
 
-/// An algorithm with a public key. With a shared key, whoever can check tokens can make them.
+/// Parses an asymmetric JWT algorithm. HMAC is rejected because any verifier of such tokens could
+/// also forge them.
 pub(super) fn algorithm(value: &DeValue<'_>) -> ParseResult<jsonwebtoken::Algorithm> {
     use jsonwebtoken::{Algorithm, AlgorithmFamily};
-    let remedy = "write some of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";
+    let remedy = "use one or more of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";
     let text = text(value)?;
     let parsed: Option<Algorithm> = text.parse().ok();
     let asymmetric = parsed.filter(|algorithm| algorithm.family() != AlgorithmFamily::Hmac);
-    asymmetric.ok_or_else(|| InvalidValueError::new(format!("{text:?} is no algorithm with a public key"), remedy))
+    asymmetric.ok_or_else(|| InvalidValueError::new(format!("{text:?} is not a public-key algorithm"), remedy))
 }
 
-/// Another trust domain: an inline table.
+/// Parses the inline table of a federated trust domain.
 pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConfig> {
     let remedy = "write {trust_domain = \"partner.example\", bundle = \"partner.pem\", name = \"partner\"}";
     let table = value.as_table().ok_or_else(|| InvalidValueError::new("is not a table", remedy))?;
     let known_keys = ["trust_domain", "bundle", "name"];
     if let Some((key, _)) = table.iter().find(|(key, _)| !known_keys.contains(&key.get_ref().as_ref())) {
-        return Err(InvalidValueError::new(format!("has no key {:?}", key.get_ref()), remedy));
+        return Err(InvalidValueError::new(format!("has unknown key {:?}", key.get_ref()), remedy));
     }
     let require = |key: &str| {
         let found = table.get(key).map(toml::Spanned::get_ref);
-        found.ok_or_else(|| InvalidValueError::new(format!("says no {key}"), remedy))
+        found.ok_or_else(|| InvalidValueError::new(format!("is missing {key}"), remedy))
     };
     let trust_domain = identity::parse_trust_domain(require("trust_domain")?)?;
     let bundle = table.get("bundle").map(|value| path(value.get_ref())).transpose()?;
@@ -60,28 +60,28 @@ pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConf
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if !(1..=63).contains(&name.len()) || !name.bytes().all(is_allowed) || ["spiffe", "nova"].contains(&name.as_str()) {
         return Err(InvalidValueError::new(
-            format!("{name:?} is not the name of an external CA"),
+            format!("{name:?} is not a valid external CA name"),
             "use 1 to 63 of a-z, 0-9 and '-'",
         ));
     }
     Ok(super::FederatedConfig { trust_domain, bundle, name })
 }
 
-/// The address of a bundle server.
+/// Parses the full URL of a bundle or JWKS.
 pub(super) fn resource_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
-    let remedy = "write https://host/path, http://127.0.0.1:port/path or unix:///run/x.sock:/path";
+    let remedy = "use https://host/path, http://127.0.0.1:port/path or unix:///run/x.sock:/path";
     let text = text(value)?;
     super::url::parse(text).map_err(|message| InvalidValueError::new(format_url_error(text, message), remedy))
 }
 
-/// The address of a server, without what is asked of it.
+/// Parses a base URL without a path.
 pub(super) fn server_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
-    let remedy = "write https://host:port or unix:///run/x.sock, without a path behind it";
+    let remedy = "use https://host:port or unix:///run/x.sock, without a path";
     let text = text(value)?;
     super::url::parse_server(text).map_err(|message| InvalidValueError::new(format_url_error(text, message), remedy))
 }
 
-/// What is wrong with a URL. One with a user may hold a password, which no message repeats.
+/// Formats a URL error. Omits a URL with user information, which may include a password.
 fn format_url_error(url: &str, message: &str) -> String {
     if url.contains('@') { format!("the URL {message}") } else { format!("{url:?} {message}") }
 }
@@ -94,7 +94,7 @@ pub(super) fn mode(value: &DeValue<'_>) -> ParseResult<Mode> {
     }
 }
 
-/// One network, or one of each family.
+/// Parses one network, or one per IP family.
 pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
     let nets = match value.as_array() {
         Some(items) => items.iter().map(|item| subnet(item.get_ref())).collect::<ParseResult<Vec<_>>>()?,
@@ -109,13 +109,14 @@ pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
     }
 }
 
-/// A NAT64 prefix whose last 32 bits are the IPv4 address.
+/// Parses a /96 NAT64 prefix (RFC 6052).
 pub(super) fn nat64(value: &DeValue<'_>) -> ParseResult<Ipv6Net> {
     match subnet(value)? {
         IpNet::V6(prefix) if prefix.prefix_len() == 96 => Ok(prefix),
-        other => {
-            Err(InvalidValueError::new(format!("{other} is no IPv6 prefix of 96 bits"), "write one such as \"64:ff9b:1:2::/96\""))
-        }
+        other => Err(InvalidValueError::new(
+            format!("{other} is not an IPv6 prefix of 96 bits"),
+            "use a prefix such as \"64:ff9b:1:2::/96\"",
+        )),
     }
 }
 
@@ -125,7 +126,7 @@ mod tests {
 
     #[test]
     fn accepts_one_subnet_per_family() {
-        let toml_value = |text: &'static str| DeValue::parse(text).expect("a TOML value").into_inner();
+        let toml_value = |text: &'static str| DeValue::parse(text).unwrap().into_inner();
         for bad in ["[]", "[\"10.0.0.0/8\", \"10.1.0.0/16\"]", "[\"10.0.0.0/8\", \"fd00::/8\", \"fe00::/8\"]", "7"] {
             assert!(subnets(&toml_value(bad)).is_err(), "{bad}");
         }

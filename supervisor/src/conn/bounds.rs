@@ -1,4 +1,4 @@
-//! What an endpoint's limits mean for one HTTP connection.
+//! Per-connection HTTP limits, derived from the endpoint's limits.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,25 +12,24 @@ use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
 use crate::protocol::framing;
 
-/// The bounds of one connection on which requests come.
+/// Limits for one HTTP server connection.
 pub struct HttpLimits {
-    /// Size and time of a request's head.
+    /// Size limit and timeout for request heads.
     pub request_head: framing::MessageLimits,
-    /// Size of an answer's head.
+    /// Size limit for response heads.
     pub response_head: framing::MessageLimits,
-    /// How long the connection may be without a request.
+    /// How long the connection may stay open without a request.
     pub idle_timeout: Duration,
-    /// Rules for the bodies of requests.
     pub request_body: BodyRules,
-    /// Rules for the bodies of answers.
     pub response_body: BodyRules,
 }
 
 impl HttpLimits {
-    /// For a connection whose requests go in the direction `flow`.
+    /// Creates the limits for a connection whose requests travel in the direction `flow`.
     #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>, limits: &Limits, flow: Flow) -> Self {
-        // One `Rc` per connection: requests must not touch a reference count that threads share.
+        // Use per-connection `Rc`s so that requests never touch a reference count shared between
+        // threads.
         let limiter = |flow| Rc::new(BandwidthLimiter::new(endpoint, flow));
         Self {
             request_head: framing::MessageLimits {
@@ -39,7 +38,10 @@ impl HttpLimits {
                 ws_targets: flow == Flow::FromGuest,
                 ..framing::MessageLimits::default()
             },
-            response_head: framing::MessageLimits { head_bytes: limits.max_header_bytes, ..framing::MessageLimits::default() },
+            response_head: framing::MessageLimits {
+                head_bytes: limits.max_header_bytes,
+                ..framing::MessageLimits::default()
+            },
             idle_timeout: limits.idle_timeout,
             request_body: BodyRules::for_request(limiter(flow), limits.body_timeout),
             response_body: BodyRules::for_response(limiter(flow.reverse()), limits.response_timeout),

@@ -1,4 +1,5 @@
-//! When a connection must end before its peers say so: its endpoint closes, or the policy changed.
+//! Watches for events that close a connection early: drain, certificate expiry, eviction and policy
+//! changes.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,10 +16,11 @@ use crate::limits::memory;
 use crate::policy::active::PolicyCell;
 use crate::reason::Reason;
 
-/// How long a connection may take to end by itself once its endpoint is closed or suspended.
+/// Time allowed for a connection to finish after its endpoint is closed or suspended.
 const CLOSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Resolves when a connection of the endpoint should have ended by itself and must be dropped.
+/// Resolves when the endpoint has closed and the grace period has elapsed. The connection must then
+/// be dropped.
 pub async fn until_close_deadline(endpoint: &Endpoint) {
     until_closed(endpoint).await;
     tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
@@ -27,34 +29,37 @@ pub async fn until_close_deadline(endpoint: &Endpoint) {
 /// Resolves when the endpoint is closed or suspended.
 pub async fn until_closed(endpoint: &Endpoint) {
     let mut stage = endpoint.watch_stage();
-    // A connection that comes before the endpoint serves anything is refused elsewhere, by a look at the stage.
+    // Skip the initial `Waiting` stage. Connections that arrive during it are rejected by a
+    // separate stage check.
     let _ = stage.wait_for(|stage| *stage > EndpointStage::Waiting).await;
     let _ = stage.wait_for(|stage| matches!(stage, EndpointStage::Closed | EndpointStage::Waiting)).await;
 }
 
-/// Resolves when a connection to the port should have ended by itself and must be dropped.
+/// Resolves when the port has closed and the grace period has elapsed. The connection must then be
+/// dropped.
 pub async fn until_port_close_deadline(port: &OpenPort) {
     port.wait_for(PortStage::Closed).await;
     tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
 }
 
 thread_local! {
-    /// Lets the connections of this thread be decided again one at a time.
+    /// Serializes re-authorization of this thread's connections.
     static REAUTHORIZE_SEMAPHORE: Rc<Semaphore> = Rc::new(Semaphore::new(1));
 }
 
-/// Resolves when this connection may be decided again. A new policy wakes all connections, and a thread that decided on
-/// one after the other would have no time for anybody else meanwhile.
+/// Resolves when this connection may be re-authorized. A policy change wakes every connection, and
+/// evaluating them back to back would starve the thread's other tasks.
 async fn throttle_reauthorization() {
     let semaphore = REAUTHORIZE_SEMAPHORE.with(Rc::clone);
     let permit = semaphore.acquire().await;
-    // Other tasks that wait for the thread run first. This connection is then decided before the next one has its turn.
+    // Let other ready tasks run first. This connection is then evaluated before the next waiter is
+    // polled.
     tokio::task::yield_now().await;
     drop(permit);
 }
 
 async fn port_changed(port: &mut Option<watch::Receiver<PortStage>>) {
-    // A port that nobody can end any more ends with its endpoint.
+    // If the sender is gone, the port closes only together with its endpoint.
     let sender_gone = match port {
         Some(port) => port.changed().await.is_err(),
         None => true,
@@ -78,14 +83,15 @@ async fn eviction_requested(eviction: &mut Option<EvictionHandle>) {
     }
 }
 
-/// Watches the stages of an endpoint and its port, the policy and the caller's certificate for one connection.
+/// Watches the endpoint and port stages, the policy and the peer certificate on behalf of one
+/// connection.
 pub struct CloseWatcher {
     stage: watch::Receiver<EndpointStage>,
     port: Option<watch::Receiver<PortStage>>,
     policy: watch::Receiver<u64>,
-    /// No policy event was returned yet: the first one waits for no turn.
+    /// True until the first policy event, which is not throttled.
     is_first_policy_event: bool,
-    /// There is another policy, and the connection waits for its turn to be decided again.
+    /// The policy has changed and the connection is queued for re-authorization.
     reauthorization_pending: bool,
     last_stage_event: Option<ConnectionEvent>,
     peer: Option<PeerWatcher>,
@@ -93,10 +99,10 @@ pub struct CloseWatcher {
     lifetime: LifetimeTimer,
 }
 
-/// When a connection has to be looked at for its age alone.
+/// Timer that fires each time a connection reaches its maximum lifetime.
 struct LifetimeTimer {
     lifetime: Option<Duration>,
-    /// Whether the connection ends at `next`, instead of being decided again.
+    /// Whether the connection closes at `deadline` instead of being re-authorized.
     close_on_expiry: bool,
     deadline: Instant,
 }
@@ -105,7 +111,11 @@ impl LifetimeTimer {
     fn for_endpoint(endpoint: &Endpoint) -> Self {
         let limits = endpoint.spec().limits;
         let lifetime = limits.max_lifetime;
-        Self { lifetime, close_on_expiry: limits.close_at_max_lifetime, deadline: Instant::now() + lifetime.unwrap_or_default() }
+        Self {
+            lifetime,
+            close_on_expiry: limits.close_at_max_lifetime,
+            deadline: Instant::now() + lifetime.unwrap_or_default(),
+        }
     }
 
     async fn expired(&self) {
@@ -117,13 +127,17 @@ impl LifetimeTimer {
 
     fn on_expiry(&mut self) -> ConnectionEvent {
         self.deadline = Instant::now() + self.lifetime.unwrap_or_default();
-        if std::mem::take(&mut self.close_on_expiry) { ConnectionEvent::LifetimeExpired } else { ConnectionEvent::PolicyChanged }
+        if std::mem::take(&mut self.close_on_expiry) {
+            ConnectionEvent::LifetimeExpired
+        } else {
+            ConnectionEvent::PolicyChanged
+        }
     }
 }
 
 impl CloseWatcher {
-    /// Watches a connection. The policy may have changed since the decision, with a dial or a handshake in between: so
-    /// the first policy event comes at once, and the caller compares.
+    /// Creates a watcher. The policy may have changed during the dial or handshake that followed
+    /// the decision, so the first policy event fires immediately and the caller compares revisions.
     #[must_use]
     pub fn new(endpoint: &Endpoint, policy: &PolicyCell) -> Self {
         let mut policy = policy.watch();
@@ -141,19 +155,19 @@ impl CloseWatcher {
         }
     }
 
-    /// The same for a connection whose caller is known by a certificate.
+    /// Also watches the peer's certificate, if it presented one.
     #[must_use]
     pub fn with_peer(self, peer: Option<PeerWatcher>) -> Self {
         Self { peer, ..self }
     }
 
-    /// The same for a connection whose place may be needed for somebody else when nothing goes on over it.
+    /// Allows the connection to be evicted while idle to make room for another.
     #[must_use]
     pub fn with_eviction(self, eviction: EvictionHandle) -> Self {
         Self { eviction: Some(eviction), ..self }
     }
 
-    /// Where to say whether something goes on over the connection: meanwhile nobody else gets its place.
+    /// Returns a callback that marks the connection busy or idle. A busy connection is not evicted.
     pub fn activity(&self) -> impl Fn(bool) + use<> {
         let activity = self.eviction.as_ref().map(EvictionHandle::activity);
         move |is_busy| {
@@ -163,35 +177,39 @@ impl CloseWatcher {
         }
     }
 
-    /// Nobody else gets the connection's place from here on.
     pub fn disable_eviction(&mut self) {
         self.eviction = None;
     }
 
-    /// The same for a connection that came to a port.
+    /// Also watches the port that accepted the connection.
     #[must_use]
     pub fn with_port(self, port: &OpenPort) -> Self {
         Self { port: Some(port.watch()), ..self }
     }
 
-    /// Makes [`Cut::next`] say the stage once more, for other code that goes on with the connection.
+    /// Makes `next` report the current stage again, for use when the connection is handed to
+    /// another handler.
     pub fn replay_stage(&mut self) {
         self.last_stage_event = None;
     }
 
-    /// What the stages of endpoint and port say.
+    /// Maps the current endpoint and port stages to an event.
     fn stage_event(&mut self) -> Option<ConnectionEvent> {
         let stage = *self.stage.borrow_and_update();
         let port = self.port.as_mut().map_or(PortStage::Open, |port| *port.borrow_and_update());
         match (stage, port) {
-            // A suspended endpoint's guest is gone: nothing that is open leads anywhere.
-            (EndpointStage::Closed | EndpointStage::Waiting, _) | (_, PortStage::Closed) => Some(ConnectionEvent::Closed),
-            (EndpointStage::Draining, _) | (_, PortStage::HandedOver | PortStage::Draining) => Some(ConnectionEvent::Draining),
+            // A suspended endpoint has no guest, so its open connections are dead.
+            (EndpointStage::Closed | EndpointStage::Waiting, _) | (_, PortStage::Closed) => {
+                Some(ConnectionEvent::Closed)
+            }
+            (EndpointStage::Draining, _) | (_, PortStage::HandedOver | PortStage::Draining) => {
+                Some(ConnectionEvent::Draining)
+            }
             (EndpointStage::EgressOnly | EndpointStage::Serving, PortStage::Open) => None,
         }
     }
 
-    /// The next event. Cancel-safe.
+    /// Waits for the next event. Cancel-safe.
     pub async fn next(&mut self) -> ConnectionEvent {
         loop {
             let current = self.stage_event();
@@ -260,8 +278,8 @@ mod tests {
             }
             max_batch
         });
-        let max_batch = local.run_until(observer).await.expect("no panic");
-        assert!(max_batch <= 100, "{max_batch} were decided while somebody else waited");
-        assert_eq!(evaluated.get(), 2 * CONNECTIONS, "each once");
+        let max_batch = local.run_until(observer).await.unwrap();
+        assert!(max_batch <= 100, "{max_batch} connections were evaluated without yielding");
+        assert_eq!(evaluated.get(), 2 * CONNECTIONS, "expected one evaluation per connection and policy");
     }
 }

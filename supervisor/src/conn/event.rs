@@ -1,20 +1,21 @@
-//! What ends a connection before its peers do.
+//! Events that close a connection early or trigger its re-authorization.
 
 use crate::reason::Reason;
 
-/// What happened to a connection from outside.
+/// An external event that affects an open connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionEvent {
-    /// Another policy is active, or the connection has reached its lifetime: decide again.
+    /// The policy has changed or the connection has reached its lifetime. Re-authorize it.
     PolicyChanged,
-    /// Finish what is open, take nothing new.
+    /// The endpoint or port is draining. Finish in-flight requests and accept no new ones.
     Draining,
-    /// The caller's certificate has ended, or somebody else needs its place: finish what is open, take nothing new.
+    /// The peer's certificate has expired or the connection is being evicted. Shut down gracefully.
     Shutdown(Reason),
-    /// The caller's identity counts no more, or its connection has held too much memory for too long: end now.
+    /// The peer's identity is no longer valid, or the connection has held too much memory for too
+    /// long. Abort immediately.
     Abort(Reason),
-    /// The connection has reached its greatest age: finish what is open, take nothing new.
+    /// The connection has reached its maximum lifetime. Shut down gracefully.
     LifetimeExpired,
-    /// End now.
+    /// The endpoint or port has closed. Abort immediately.
     Closed,
 }

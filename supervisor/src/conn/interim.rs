@@ -1,4 +1,4 @@
-//! Interim answers (1xx) on their way to a caller, which gets them while the final one is still to come.
+//! Queue of interim (1xx) responses to relay to the client ahead of the final response.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,13 +7,15 @@ use std::task::Context;
 use futures_util::task::AtomicWaker;
 use http::Response;
 
-/// Most bytes of header fields in the interim answers of one exchange. Further answers are left out: nothing depends on
-/// them, and they would wait in memory for a caller that reads nothing.
+/// Maximum total header size of the interim responses in one exchange. Responses beyond it are
+/// dropped: they are advisory, and would accumulate in memory if the client is not reading.
 const MAX_HEADER_BYTES: usize = 16 * 1024;
-/// Most interim answers of one exchange. Callers may give up on more: the gates do as well.
+/// Maximum number of interim responses in one exchange. Clients may fail on more, as our own gates
+/// do.
 const MAX_RESPONSES: usize = 16;
 
-/// The interim answers of the current exchange. hyper requires that they can be reached from another thread.
+/// The interim responses of the current exchange. Thread-safe because hyper requires its callback
+/// to be `Send + Sync`.
 #[derive(Clone, Default)]
 pub struct InterimResponses(Arc<Shared>);
 
@@ -26,18 +28,18 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     responses: VecDeque<Response<()>>,
-    /// Bytes of all answers since the exchange began.
+    /// Total header bytes queued since the exchange began.
     bytes: usize,
     count: usize,
 }
 
 impl InterimResponses {
-    /// Forgets the interim answers of the exchange before.
+    /// Resets the queue and its limits for a new exchange.
     pub fn reset(&self) {
         *self.lock() = Queue::default();
     }
 
-    /// Adds an answer that has come from the other side.
+    /// Queues a response received from the upstream.
     pub fn push(&self, response: Response<()>) {
         let bytes: usize = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         {
@@ -52,11 +54,12 @@ impl InterimResponses {
         self.0.waker.wake();
     }
 
-    /// Gives the answers that are there to `tell`, and wakes the task of `cx` when another one comes.
+    /// Passes each queued response to `send`, and registers the task to be woken when another
+    /// arrives.
     pub fn send(&self, cx: &Context<'_>, mut send: impl FnMut(Response<()>)) {
         self.0.waker.register(cx.waker());
         loop {
-            // The lock is not held while `tell` runs.
+            // The lock is released before `send` runs.
             let Some(response) = self.lock().responses.pop_front() else { return };
             send(response);
         }

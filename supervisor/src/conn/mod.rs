@@ -1,11 +1,11 @@
-//! A connection of an endpoint, from accept to close.
+//! The lifecycle of an endpoint's connection, from accept to close.
 //!
 //! ```text
 //! Accepted ----identify----> Identified ----decide----> Permit ----dial----> Stream
 //! ```
 //!
-//! Each stage is a type, made only by the step before it. The audit record travels with the connection; dropping a stage
-//! anywhere ends the connection and writes its record.
+//! Each stage is a type that only the preceding step can construct. The audit record travels with
+//! the connection, so dropping any stage closes the connection and writes its record.
 
 pub mod body;
 mod bounds;
@@ -25,32 +25,30 @@ use std::time::Instant;
 
 use nova_engine::input::Direction;
 
-use crate::audit::{AuditSink, RecordKind, Record};
+use crate::audit::{AuditSink, Record, RecordKind};
 use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::identity::PeerIdentity;
 
 pub use bounds::HttpLimits;
-pub use cut::{CloseWatcher, until_closed, until_close_deadline, until_port_close_deadline};
+pub use cut::{CloseWatcher, until_close_deadline, until_closed, until_port_close_deadline};
 pub use event::ConnectionEvent;
 pub use interim::InterimResponses;
 pub use peer::PeerWatcher;
-pub use registry::{RegistrationGuard, ConnectionInfo, ConnectionRegistry};
+pub use registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};
 pub use taken_back::into_raw_stream;
 pub use target::{canonical_path, literal_path};
 
-/// A connection that belongs to an endpoint, counted against its cap, with an open record.
+/// A connection that was admitted under its endpoint's limit, with an open audit record.
 pub struct Accepted {
-    /// The endpoint it belongs to.
     pub endpoint: Arc<Endpoint>,
-    /// Its spec at accept: what the whole connection is judged by.
+    /// The endpoint's spec at accept time, which applies for the whole connection.
     pub spec: Arc<EndpointSpec>,
-    /// The connection's record.
     pub record: Record,
     admission: Admission,
 }
 
 impl Accepted {
-    /// Waits for a place, or refuses the connection when none comes free in time (and records that).
+    /// Waits for admission. If that times out, writes a denial record and returns `None`.
     pub async fn new(
         endpoint: &Arc<Endpoint>,
         sink: &Arc<AuditSink>,
@@ -75,17 +73,18 @@ impl Accepted {
         }
     }
 
-    /// A connection that has its place already.
+    /// Wraps a connection that has already been admitted.
     #[must_use]
     pub fn from_admission(admission: Admission, sink: &Arc<AuditSink>, direction: Direction) -> Self {
         let endpoint = Arc::clone(admission.endpoint());
-        // A copy: every request of the connection clones this `Arc`, and must not touch a count that threads share.
+        // Copy the spec: every request clones this `Arc`, and must not contend on a reference count
+        // shared with other threads.
         let spec = Arc::new(EndpointSpec::clone(&endpoint.spec()));
         let record = Record::open(sink, RecordKind::Connection, direction, &spec);
         Self { endpoint, spec, record, admission }
     }
 
-    /// The next stage: now it is known who calls.
+    /// Advances to the next stage once the caller is known.
     #[must_use]
     pub fn identify(mut self, caller: Caller) -> Identified {
         if let Some(peer) = &caller.identity {
@@ -98,25 +97,22 @@ impl Accepted {
     }
 }
 
-/// Who calls, as proven by a certificate or given by the host.
+/// The caller of a connection, as proven by a certificate or reported by the kernel.
 #[derive(Debug, Clone)]
 pub struct Caller {
-    /// From the verified client certificate; none on `tcp` ports and for guests.
+    /// The identity in the verified client certificate. `None` on `tcp` ports and for guests.
     pub identity: Option<PeerIdentity>,
-    /// Address the connection came from; none for guests.
+    /// The source address. `None` for guests.
     pub addr: Option<SocketAddr>,
 }
 
 /// A connection whose caller is known.
 pub struct Identified {
-    /// The endpoint it belongs to.
     pub endpoint: Arc<Endpoint>,
-    /// Its spec at accept.
+    /// The endpoint's spec at accept time.
     pub spec: Arc<EndpointSpec>,
-    /// The connection's record.
     pub record: Record,
-    /// Who calls.
     pub caller: Caller,
-    #[allow(dead_code, reason = "held for its Drop: the connection's place under the cap")]
+    #[allow(dead_code, reason = "held for its Drop, which releases the connection's reservation")]
     admission: Admission,
 }

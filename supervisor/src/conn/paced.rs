@@ -1,4 +1,4 @@
-//! How a body passes: in pieces at the endpoint's rate, and never standing still for longer than it may.
+//! Bandwidth limiting and progress timeouts for HTTP bodies.
 
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -11,22 +11,24 @@ use tokio::time::Instant;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::protocol::framing::deadline::LazyTimer;
 
-/// Rules for the bodies of one direction of a connection.
+/// Bandwidth limit and progress requirement for the bodies in one direction of a connection.
 #[derive(Clone)]
 pub struct BodyRules {
     limiter: Rc<BandwidthLimiter>,
-    /// Time spent waiting for the sender, and how many bytes must come at least within each such time.
+    /// The sender must deliver this many bytes within each such period spent waiting for it.
     progress: Option<(Duration, u64)>,
 }
 
 impl BodyRules {
-    /// For the body of a request: at least a byte a second, so that nobody holds a place with single bytes.
+    /// Creates rules for request bodies. At least one byte per second is required, so that a client
+    /// cannot hold a connection by trickling data.
     #[must_use]
     pub fn for_request(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, timeout.as_secs().max(1))) }
     }
 
-    /// For the body of an answer, which may be a stream of rare events: any byte counts as progress.
+    /// Creates rules for response bodies. These may be sparse event streams, so any byte counts as
+    /// progress.
     #[must_use]
     pub fn for_response(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, 1)) }
@@ -38,22 +40,23 @@ impl BodyRules {
         self.progress.map(|(timeout, _)| timeout)
     }
 
-    /// For a stream whose sender may be silent for as long as it likes, as a gRPC client is.
+    /// Disables the progress timeout, for streams such as gRPC whose sender may stay idle
+    /// indefinitely.
     #[must_use]
     pub fn without_timeout(self) -> Self {
         Self { progress: None, ..self }
     }
 }
 
-/// A body on its way, under its rules or without any.
+/// Enforces optional [`BodyRules`] on one body.
 #[derive(Default)]
 pub(super) struct PacedBody {
     rules: Option<BodyRules>,
     progress: Progress,
-    /// The piece that was charged; it is sent on when the pause is over.
+    /// The chunk already charged to the limiter, to be emitted after `delay`.
     charged: Option<Bytes>,
     delay: LazyTimer,
-    /// The rest of the same frame, not charged yet.
+    /// The remainder of the same frame.
     uncharged: Bytes,
 }
 
@@ -62,12 +65,13 @@ impl PacedBody {
         Self { rules, ..Self::default() }
     }
 
-    /// Whether nothing that came is still held back.
+    /// Returns whether no data is buffered.
     pub(super) fn is_empty(&self) -> bool {
         self.charged.is_none() && self.uncharged.is_empty()
     }
 
-    /// The next frame of `source`, or of what is held back of the last one. `late` is the error for a sender that stands still.
+    /// Polls for the next frame, emitting buffered data before reading from `source`. Fails with
+    /// `timeout_error` if the sender stalls.
     pub(super) fn poll<E>(
         &mut self,
         cx: &mut Context<'_>,
@@ -119,7 +123,8 @@ impl PacedBody {
     }
 }
 
-/// Time that was spent waiting for the sender. What the receiver, or the rate, holds up does not count.
+/// Tracks time spent waiting for the sender. Delays caused by the receiver or the bandwidth limit
+/// do not count.
 #[derive(Default)]
 struct Progress {
     received: u64,

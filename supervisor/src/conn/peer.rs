@@ -1,4 +1,4 @@
-//! How long a caller stays who it was: until its certificate ends, is revoked, or nobody vouches for it any more.
+//! Watches a peer's certificate for expiry, revocation and removal of its trust anchor.
 
 use std::sync::Arc;
 
@@ -10,28 +10,30 @@ use crate::identity::PeerIdentity;
 use crate::reason::Reason;
 use crate::tls::{HandshakeError, PeerVerifier};
 
-/// One caller, while its connection is open.
+/// Tracks the validity of one peer's identity for the lifetime of its connection.
 pub struct PeerWatcher {
     identity: PeerIdentity,
     verifier: Arc<PeerVerifier>,
     trust: watch::Receiver<u64>,
-    /// The end of its certificate, and when the connection must be over.
+    /// Certificate expiry, followed by the end of the grace period.
     expiry: Deadline,
     grace_end: Deadline,
     expiry_reported: bool,
 }
 
 impl PeerWatcher {
-    /// Trust may have changed since the handshake, so the first look is at once.
+    /// Creates a watcher. The trust bundle may have changed since the handshake, so the first check
+    /// runs immediately.
     #[must_use]
     pub fn new(identity: PeerIdentity, verifier: Arc<PeerVerifier>) -> Self {
         let mut trust = verifier.trust().watch();
         trust.mark_changed();
-        let (expiry, grace_end) = (Deadline::at(identity.not_after), Deadline::at(identity.not_after + verifier.grace()));
+        let (expiry, grace_end) =
+            (Deadline::at(identity.not_after), Deadline::at(identity.not_after + verifier.grace()));
         Self { identity, verifier, trust, expiry, grace_end, expiry_reported: false }
     }
 
-    /// When something changes about the peer. Cancel-safe.
+    /// Waits for the peer's identity to expire or become untrusted. Cancel-safe.
     pub(super) async fn next(&mut self) -> ConnectionEvent {
         loop {
             if self.grace_end.is_expired() {
@@ -45,7 +47,7 @@ impl PeerWatcher {
             tokio::select! {
                 biased;
                 changed = self.trust.changed() => {
-                    // The sender ends with the process only.
+                    // The sender is dropped only at process exit.
                     if changed.is_err() {
                         return ConnectionEvent::Closed;
                     }
@@ -58,7 +60,8 @@ impl PeerWatcher {
         }
     }
 
-    /// Why the caller would not be accepted now. Ends of certificates do not count here: they have a grace.
+    /// Returns the reason the peer would be rejected now, if any. Ignores expiry, which has its own
+    /// grace period.
     fn reverify(&self) -> Option<Reason> {
         self.verifier.reverify(&self.identity).err().map(HandshakeError::reason)
     }

@@ -1,4 +1,4 @@
-//! Which connections are open, for the operator. Touched when a connection starts and ends, never per request.
+//! Registry of open connections for the admin socket. Updated on open and close, never per request.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,24 +6,21 @@ use std::time::Instant;
 
 use nova_engine::input::Direction;
 
-/// What the operator sees of an open connection.
+/// Summary of an open connection.
 #[derive(Debug, Clone)]
 pub struct ConnectionInfo {
-    /// Id of the connection's audit record.
+    /// ID of the connection's audit record.
     pub decision_id: String,
-    /// Seen from the workload.
+    /// Direction relative to the workload.
     pub direction: Direction,
-    /// The endpoint's workload.
     pub workload: String,
-    /// The other side: SPIFFE ID, address, or what the guest asked for.
+    /// The peer's SPIFFE ID or address, or the destination requested by the guest.
     pub peer: String,
     /// Port name or destination.
     pub target: String,
-    /// When it started.
     pub opened_at: Instant,
 }
 
-/// All open connections.
 #[derive(Default)]
 pub struct ConnectionRegistry {
     connections: Mutex<HashMap<u64, ConnectionInfo>>,
@@ -31,7 +28,7 @@ pub struct ConnectionRegistry {
 }
 
 impl ConnectionRegistry {
-    /// Adds a connection; it is removed when the guard is dropped.
+    /// Registers a connection until the returned guard is dropped.
     #[must_use]
     pub fn register(self: &Arc<Self>, info: ConnectionInfo) -> RegistrationGuard {
         let id = self.next_id.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -48,12 +45,12 @@ impl ConnectionRegistry {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, ConnectionInfo>> {
-        // A panic while holding the lock leaves the map whole: insert and remove are single calls.
+        // Poisoning is harmless: every update is a single insert or remove.
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Keeps a connection listed.
+/// Unregisters a connection on drop.
 pub struct RegistrationGuard {
     registry: Arc<ConnectionRegistry>,
     id: u64,

@@ -1,4 +1,5 @@
-//! What a caller is told when a call does not pass: RFC 9457 problem details, and nothing that an outsider could learn from.
+//! Error responses for denied or failed requests, as RFC 9457 problem details or a gRPC status.
+//! They reveal nothing about the node to external clients.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -10,7 +11,7 @@ use crate::audit::{Entry, next_decision_id};
 use crate::protocol::framing::RejectionDiagnostic;
 use crate::reason::{PublicReason, Reason};
 
-/// Carries the decision id to the caller.
+/// Response header that carries the decision ID.
 pub const DECISION_ID: &str = "x-nova-decision-id";
 
 #[derive(Serialize)]
@@ -29,19 +30,20 @@ struct ProblemDetails<'a> {
     explain: Option<String>,
 }
 
-/// How a caller reads a refusal.
+/// The format of an error response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorFormat {
-    /// A status code with problem details.
+    /// An HTTP error status with RFC 9457 problem details.
     Problem,
-    /// 200 with a gRPC status and no message: clients of gRPC take any other status for a broken server.
+    /// HTTP 200 with a gRPC status and no body. gRPC clients treat any other HTTP status as a
+    /// broken server.
     Grpc,
-    /// The same, for the clients in browsers.
+    /// Like `Grpc`, with the gRPC-Web content type.
     GrpcWeb,
 }
 
 impl ErrorFormat {
-    /// What the content type of the request asks for.
+    /// Selects the format from the request's `Content-Type`.
     #[must_use]
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let value = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
@@ -53,9 +55,16 @@ impl ErrorFormat {
     }
 }
 
-/// The answer for `reason` in the form that the caller reads. `call` is what the caller itself asked for and is told only to
-/// guests of this node, together with the command that explains the denial; outsiders get the id alone.
-pub fn error_response(record: &mut Entry, reason: Reason, call: Option<&str>, format: ErrorFormat) -> Response<ResponseBody> {
+/// Builds the error response for `reason`.
+///
+/// `call` describes the request and is passed only for guests on this node, which also receive the
+/// command that explains the denial. External clients receive only the decision ID.
+pub fn error_response(
+    record: &mut Entry,
+    reason: Reason,
+    call: Option<&str>,
+    format: ErrorFormat,
+) -> Response<ResponseBody> {
     let mut response = match format {
         ErrorFormat::Problem => problem_response(record, reason.public(), call),
         ErrorFormat::Grpc => trailers_only(record, reason.public(), call, "application/grpc"),
@@ -67,15 +76,16 @@ pub fn error_response(record: &mut Entry, reason: Reason, call: Option<&str>, fo
     response
 }
 
-/// The same as the bytes of a whole answer that ends its connection: for a caller that spoke anything but HTTP, and
-/// whose log may show the answer.
+/// Serializes a complete HTTP/1.1 error response with `Connection: close`. Used for clients that
+/// did not speak HTTP but may log the bytes they receive.
 pub fn raw_error_response(record: &mut Entry, reason: Reason, call: &str) -> Vec<u8> {
     let public = reason.public();
     let body = problem_body(record, public, Some(call));
     serialize_response(StatusCode::from_u16(public.status()).unwrap_or_default(), record.decision_id(), &body)
 }
 
-/// The same for a request that its gate refused: there is no record of it yet, so the decision id comes with it.
+/// Serializes the response for a request that the gate rejected. No audit record exists yet, so a
+/// new decision ID is returned with it.
 #[must_use]
 pub fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
     let (id, status) = (next_decision_id(), error.reason.status());
@@ -105,12 +115,14 @@ fn serialize_response(status: StatusCode, id: &str, body: &[u8]) -> Vec<u8> {
 
 impl ProblemDetails<'_> {
     fn to_json(&self) -> Vec<u8> {
-        // Serialising strings and numbers cannot fail; an empty body would still carry the id in its header.
+        // Serializing strings and numbers cannot fail. Even with an empty body, the header would
+        // carry the ID.
         serde_json::to_vec(self).unwrap_or_default()
     }
 }
 
-/// The text for the caller: what was wrong with its request, or else what the reason means.
+/// Returns the specific validation error, if there is one, or else the generic description of the
+/// reason.
 fn detail<'a>(record: &'a Entry, public: PublicReason, call: Option<&str>) -> &'a str {
     match record.fault_text() {
         "" if call.is_some() => public.guest_message(),
@@ -146,8 +158,8 @@ fn problem_response(record: &mut Entry, public: PublicReason, call: Option<&str>
     response
 }
 
-/// A gRPC answer of headers alone, which stand for the trailers: status and message. A guest reads which call it was: gRPC
-/// libraries choose the authority by themselves, and show nothing of it.
+/// Builds a gRPC Trailers-Only response. For guests the message includes the call, because gRPC
+/// libraries choose the authority themselves and do not display it.
 fn trailers_only(
     record: &mut Entry,
     public: PublicReason,
@@ -155,7 +167,7 @@ fn trailers_only(
     content_type: &'static str,
 ) -> Response<ResponseBody> {
     record.set_status(200);
-    // Libraries show the message, and few the header that has the id as well.
+    // Repeat the ID in the message, since few gRPC libraries display response headers.
     let id = record.decision_id();
     let text = match call {
         Some(call) => format!("{} (call: {call}; decision id: {id})", detail(record, public, Some(call))),
@@ -171,7 +183,7 @@ fn trailers_only(
     response
 }
 
-/// As gRPC writes messages: printable ASCII but `%` stands for itself.
+/// Percent-encodes a `grpc-message` value: every byte except printable ASCII other than `%`.
 fn percent_encode(text: &str) -> String {
     use std::fmt::Write as _;
     text.bytes().fold(String::with_capacity(text.len()), |mut encoded, byte| {
@@ -189,20 +201,20 @@ fn title(public: PublicReason) -> &'static str {
         PublicReason::Ok => "",
         PublicReason::Denied => "denied by policy",
         PublicReason::MissingToken => "token required",
-        PublicReason::InvalidToken => "token not valid",
+        PublicReason::InvalidToken => "invalid token",
         PublicReason::UseHttp => "use http:// for workloads",
         PublicReason::Malformed => "malformed request",
         PublicReason::EscapedSlash => "escaped slash",
         PublicReason::EscapedPercent => "escaped percent sign",
         PublicReason::EmptySegment => "empty segment",
         PublicReason::NoDestination => "no destination",
-        PublicReason::Unsupported => "not carried",
-        PublicReason::RequestTimeout => "too slow",
+        PublicReason::Unsupported => "unsupported request",
+        PublicReason::RequestTimeout => "request timed out",
         PublicReason::TooLarge => "request body too large",
         PublicReason::Unavailable => "unavailable",
         PublicReason::UpstreamFailed => "destination failed",
-        PublicReason::BadResponse => "malformed answer",
-        PublicReason::Withheld => "answer withheld",
+        PublicReason::BadResponse => "malformed response",
+        PublicReason::Withheld => "response blocked",
         PublicReason::UpstreamTimeout => "destination timed out",
     }
 }

@@ -1,4 +1,4 @@
-//! Takes a connection back from hyper: what follows a CONNECT or a 101 is no HTTP.
+//! Recovers the raw stream from hyper after a CONNECT or a 101 response.
 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -6,11 +6,13 @@ use hyper_util::rt::TokioIo;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::io::GatedIo;
 
-/// The connection behind the last message that hyper has read, with what has come already; `None` if it broke off.
+/// Returns the upgraded stream, prefixed with any bytes already read from it, or `None` if the
+/// upgrade failed.
 pub async fn into_raw_stream(upgrade: OnUpgrade) -> Option<PrefixedStream> {
     let parts = upgrade.await.ok()?.downcast::<TokioIo<GatedIo<PrefixedStream>>>().ok()?;
     let (stream, buffered) = parts.io.into_inner().into_parts();
     let (unread, stream) = stream.into_parts();
-    // In the order in which the bytes came: read by hyper, held by the gate, left of the prefix.
+    // Concatenate in wire order: hyper's read buffer, the gate's buffer, then the unread part of
+    // the old prefix.
     Some(PrefixedStream::new([parts.read_buf, buffered, unread].concat().into(), stream))
 }

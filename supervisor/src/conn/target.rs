@@ -1,4 +1,5 @@
-//! The canonical path of a request: the only form that is decided and forwarded, together with the method as it stands.
+//! Request path canonicalization. Only the canonical path and the unmodified method are authorized
+//! and forwarded.
 
 use std::borrow::Cow;
 
@@ -11,10 +12,12 @@ use crate::audit::Record;
 use crate::protocol::framing::unescape_target;
 use crate::reason::Reason;
 
-/// The canonical path of a target; `*` is for OPTIONS alone. The record gets what is wrong with it.
+/// Returns the canonical path of `uri`, noting any parse error in `record`. `*` is valid only for
+/// OPTIONS.
 ///
 /// # Errors
-/// [`Reason::BadPath`]; [`Reason::Unsupported`] for methods that are never carried.
+/// [`Reason::BadPath`] if the path is invalid, or [`Reason::Unsupported`] if the method is never
+/// forwarded.
 pub fn canonical_path(method: &Method, uri: &Uri, record: &mut Record) -> Result<CanonicalPath, Reason> {
     never::check(method.as_str(), None).map_err(|_| Reason::Unsupported)?;
     let target = origin_form(uri);
@@ -36,6 +39,6 @@ pub fn literal_path(method: &Method, uri: &Uri) -> Option<CanonicalPath> {
 
 fn origin_form(uri: &Uri) -> Cow<'_, str> {
     let target = unescape_target(uri.path_and_query().map_or("/", PathAndQuery::as_str));
-    // `http://host?query` leaves the path out.
+    // `http://host?query` has an empty path.
     if target.starts_with('?') { Cow::Owned(format!("/{target}")) } else { target }
 }

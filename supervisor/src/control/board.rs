@@ -1,4 +1,5 @@
-//! Statuses that novalet has yet to be told. Bounded, however long novalet is away and however often phases change.
+//! Queue of statuses to report to the node agent. It stays bounded during agent outages and phase
+//! flapping.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,73 +10,70 @@ use tokio::time::Instant;
 
 use super::why::{Phase, PhaseReason};
 
-/// Statuses that may wait for one endpoint; the oldest goes first.
+/// Maximum number of queued statuses per endpoint. The oldest is dropped first.
 const MAX_PER_KEY: usize = 16;
-/// Statuses that may wait in all: reached only by a source that invents pods.
+/// Maximum number of queued statuses in total. Only a source that fabricates pods can reach it.
 const MAX_TOTAL: usize = 65_536;
 
-/// One acknowledgement.
+/// A status report for one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Pod uid as the source sent it.
+    /// Pod UID as sent by the source, unvalidated.
     pub pod: String,
-    /// Its generation.
     pub generation: u64,
-    /// How far the endpoint is.
     pub phase: Phase,
-    /// Why it is in this phase.
     pub reason: PhaseReason,
-    /// The reason in words.
+    /// Human-readable description of `reason`.
     pub message: String,
-    /// Connections open now, or cut at the end of a drain.
+    /// Connections currently open, or aborted at the end of a drain.
     pub open_connections: u32,
 }
 
-/// The statuses that wait. Statuses of one endpoint keep their order; a second status of the same phase replaces the one
-/// that waits, and is held back for a moment after the one before.
+/// Pending statuses, kept in order per endpoint. Consecutive statuses with the same phase are
+/// coalesced and rate-limited.
 pub struct StatusQueue {
     min_interval: Duration,
     inner: Mutex<Inner>,
     notify: Notify,
 }
 
-/// Pod and generation.
+/// Pod UID and generation.
 type QueueKey = (String, u64);
-/// When something is due; the number keeps what is due at one moment apart.
+/// Due time, with a sequence number to break ties.
 type DueKey = (Instant, u64);
 
 #[derive(Default)]
 struct Inner {
     queues: HashMap<QueueKey, Queue>,
-    /// Whose first status is due when.
+    /// Endpoints ordered by the due time of their first status.
     due: BTreeMap<DueKey, QueueKey>,
     sequence: u64,
-    /// Statuses in all queues.
+    /// Total number of statuses across all queues.
     len: usize,
-    /// What was last taken per pod, for the gap between statuses of one phase.
+    /// Generation, phase and time of the last status sent for each pod, used to rate-limit repeats.
     last_sent: HashMap<String, (u64, Phase, Instant)>,
 }
 
-/// The statuses of one endpoint, each with the time when it came.
+/// The statuses of one endpoint, each with its enqueue time.
 struct Queue {
     due: DueKey,
     statuses: VecDeque<(Instant, Status)>,
 }
 
 impl StatusQueue {
-    /// A board that lets `gap` pass between two statuses of one phase.
+    /// Creates a queue that emits statuses with the same phase at most once per `min_interval`.
     #[must_use]
     pub fn new(min_interval: Duration) -> Self {
         Self { min_interval, inner: Mutex::default(), notify: Notify::new() }
     }
 
-    /// Adds a status.
     pub fn push(&self, status: Status) {
         self.lock().push(status, self.min_interval);
         self.notify.notify_one();
     }
 
-    /// Forgets the statuses that wait, since live endpoints tell theirs again. `Drained` is kept: nobody repeats that.
+    /// Discards pending statuses, because live endpoints report theirs again. `Drained` statuses
+    /// are kept, as they are never repeated.
     pub fn reset(&self) {
         let mut inner = self.lock();
         let old = std::mem::take(&mut *inner);
@@ -85,7 +83,7 @@ impl StatusQueue {
         }
     }
 
-    /// The next status that is due.
+    /// Waits for the next due status.
     pub async fn next(&self) -> Status {
         loop {
             let wait = match self.try_pop() {
@@ -100,7 +98,7 @@ impl StatusQueue {
         }
     }
 
-    /// A status that is due, or when the first one will be.
+    /// Pops a due status, or returns the time at which the first one becomes due.
     fn try_pop(&self) -> Result<Status, Option<Instant>> {
         let mut inner = self.lock();
         let earliest = inner.due.first_key_value().map(|((due, _), _)| *due);
@@ -119,8 +117,10 @@ impl Inner {
     fn push(&mut self, status: Status, min_interval: Duration) {
         let (now, key) = (Instant::now(), (status.pod.clone(), status.generation));
         let mut statuses = self.remove_queue(&key);
-        // novalet knows the phase of a held status already, so the new one must not wait for it.
-        let is_delayed = statuses.back().is_some_and(|(queued_at, last)| self.due_time(*queued_at, last, min_interval) > now);
+        // The node agent already knows the phase of a delayed status, so replace it instead of
+        // queueing behind it.
+        let is_delayed =
+            statuses.back().is_some_and(|(queued_at, last)| self.due_time(*queued_at, last, min_interval) > now);
         match statuses.back_mut() {
             Some((_, last)) if is_delayed || last.phase == status.phase => *last = status,
             _ => {
@@ -136,7 +136,7 @@ impl Inner {
         }
     }
 
-    /// Takes the status that is due first, also if that is not yet.
+    /// Pops the earliest status, even if it is not yet due.
     fn pop_first(&mut self, min_interval: Duration) -> Option<Status> {
         let key = self.due.first_key_value()?.1.clone();
         let mut statuses = self.remove_queue(&key);
@@ -166,10 +166,12 @@ impl Inner {
         self.queues.insert(key, Queue { due, statuses });
     }
 
-    /// When a status may be told: at once, unless one of its phase was told a moment ago.
+    /// Returns when `status` may be sent: immediately, unless it repeats the last reported phase.
     fn due_time(&self, queued_at: Instant, status: &Status, min_interval: Duration) -> Instant {
         match self.last_sent.get(&status.pod) {
-            Some((generation, phase, sent_at)) if *generation == status.generation && *phase == status.phase => *sent_at + min_interval,
+            Some((generation, phase, sent_at)) if *generation == status.generation && *phase == status.phase => {
+                *sent_at + min_interval
+            }
             _ => queued_at,
         }
     }
@@ -180,7 +182,14 @@ mod tests {
     use super::*;
 
     fn status(pod: &str, phase: Phase, message: &str) -> Status {
-        Status { pod: pod.into(), generation: 1, phase, reason: PhaseReason::Normal, message: message.into(), open_connections: 0 }
+        Status {
+            pod: pod.into(),
+            generation: 1,
+            phase,
+            reason: PhaseReason::Normal,
+            message: message.into(),
+            open_connections: 0,
+        }
     }
 
     fn drain(queue: &StatusQueue) -> Vec<(String, Phase, String)> {
@@ -195,9 +204,9 @@ mod tests {
         }
         assert_eq!(drain(&queue), [("a".into(), Phase::Waiting, "3".into())]);
         queue.push(status("a", Phase::Waiting, "4"));
-        assert!(drain(&queue).is_empty(), "held back for the gap");
+        assert!(drain(&queue).is_empty(), "repeated phase should be rate-limited");
         queue.push(status("b", Phase::Waiting, "1"));
-        assert_eq!(drain(&queue), [("b".into(), Phase::Waiting, "1".into())], "another endpoint is not held");
+        assert_eq!(drain(&queue), [("b".into(), Phase::Waiting, "1".into())], "other endpoints should not be delayed");
     }
 
     #[test]

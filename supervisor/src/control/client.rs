@@ -1,5 +1,6 @@
-//! The stream with novalet: calls it, applies what it sends, tells it how far each endpoint is, and calls again for ever.
-//! While novalet is away the endpoints serve on as they are.
+//! gRPC client for the node agent's `SyncEndpoints` stream. Applies updates, reports endpoint
+//! statuses and reconnects indefinitely. Endpoints keep serving unchanged while the agent is
+//! unreachable.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -25,78 +26,71 @@ use super::plane::{PolicyView, Timing};
 use super::service::ControlHandle;
 use super::stream::{StreamError, StreamValidator};
 
-/// Longest time to connect, and to wait for the answer to the call.
+/// Timeout for connecting and, separately, for the response headers of the RPC.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Acknowledgements under way; beyond it they wait on the board.
+/// Capacity of the outgoing channel. Further statuses wait in the status queue.
 const ACK_CHANNEL_CAPACITY: usize = 64;
-/// Largest message in bytes. A snapshot of a full node is far below it.
+/// Maximum message size in bytes, far above the snapshot of a full node.
 const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
-/// A novalet that hangs is noticed after this time.
+/// HTTP/2 keepalive interval and timeout, which detect a hung node agent.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// What this instance says of itself.
+/// How this instance identifies itself in the `Hello` message.
 #[derive(Debug, Clone)]
 pub struct InstanceInfo {
-    /// Name of this instance.
     pub instance: String,
-    /// Slot of this instance.
     pub slot: u8,
-    /// The one workload that it serves; none: all that share a supervisor.
+    /// The workload of a dedicated supervisor, or `None` for a shared one.
     pub dedicated: Option<WorkloadId>,
 }
 
-/// The client of one novalet.
+/// A client of the node agent's control socket.
 pub struct AgentClient {
-    /// novalet's Unix socket.
+    /// Path of the node agent's Unix socket.
     pub socket: PathBuf,
-    /// The user that must serve the socket, unless it is root.
+    /// Expected UID of the socket's server. Root is also accepted.
     pub agent_uid: u32,
-    /// What this instance says of itself.
     pub instance_info: InstanceInfo,
-    /// Where updates go.
     pub control: ControlHandle,
-    /// For the bundle revision in the hello.
+    /// Provides the bundle revision for the `Hello` message.
     pub policy: Arc<dyn PolicyView>,
-    /// Delays between calls.
+    /// Reconnect backoff settings.
     pub timing: Timing,
 }
 
-/// Why a stream ended.
+/// The error that ended a control stream.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentClientError {
-    /// Nothing answers at the socket, or another user than novalet's does.
-    #[error("novalet cannot be reached")]
+    /// The connection failed, or the server runs as an unexpected user.
+    #[error("failed to connect to the node agent")]
     Connect(#[source] tonic::transport::Error),
-    /// novalet did not answer the call in time.
-    #[error("novalet does not answer the call")]
+    #[error("timed out waiting for the node agent to respond")]
     Timeout,
-    /// The call or the stream failed.
-    #[error("the stream failed: {}: {}", .0.code(), .0.message())]
+    #[error("control stream failed: {}: {}", .0.code(), .0.message())]
     Stream(Box<tonic::Status>),
-    /// novalet ended the stream.
-    #[error("novalet ended the stream")]
+    #[error("node agent closed the stream")]
     Closed,
-    /// novalet broke the rules of the stream.
-    #[error("novalet broke the rules of the stream")]
+    #[error("node agent violated the control protocol")]
     Protocol(#[from] StreamError),
 }
 
 impl AgentClient {
-    /// Keeps a stream with novalet, for ever.
+    /// Maintains the control stream, reconnecting with backoff.
     pub async fn run(self) -> Infallible {
         let mut backoff = Backoff::new(self.timing.min_reconnect_delay, self.timing.max_reconnect_delay);
         loop {
             let Err(error) = self.run_stream().await;
             let (socket, error) = (self.socket.display(), causes::format_error_chain(&error));
-            tracing::warn!(%socket, error, "no stream with novalet; endpoints are served as they are, calling again");
+            tracing::warn!(%socket, error, "control stream is down; keeping current endpoints and reconnecting");
             self.control.set_source_error(Some(format!(
-                "no stream with the node agent on {socket}, so nothing changes of what is served: {error}; see that the agent runs"
+                "not connected to the node agent at {socket}, so endpoints are not being updated: {error}; \
+                 check that the agent is running"
             )));
             backoff.wait().await;
         }
     }
 
-    /// One stream, until it fails.
+    /// Runs one stream until it fails.
     async fn run_stream(&self) -> Result<Infallible, AgentClientError> {
         let channel = self.connect().await?;
         let (acks, outgoing) = mpsc::channel(ACK_CHANNEL_CAPACITY);
@@ -113,7 +107,7 @@ impl AgentClient {
         let call = client.sync_endpoints(ReceiverStream::new(outgoing));
         let updates = timeout(CONNECT_TIMEOUT, call).await.map_err(|_| AgentClientError::Timeout)?;
         let updates = updates.map_err(|status| AgentClientError::Stream(Box::new(status)))?.into_inner();
-        tracing::info!(socket = %self.socket.display(), "stream with novalet");
+        tracing::info!(socket = %self.socket.display(), "connected to the node agent");
         self.control.set_source_error(None);
         tokio::select! {
             result = self.receive_updates(updates, &acks) => result,
@@ -122,7 +116,7 @@ impl AgentClient {
     }
 
     async fn connect(&self) -> Result<Channel, AgentClientError> {
-        let remedy = "set [endpoints] novalet_uid to the user that novalet runs as";
+        let remedy = "set [endpoints] novalet_uid to the node agent's UID";
         let connector = UnixConnector::new(self.socket.clone(), self.agent_uid, remedy);
         Endpoint::from_static("http://novalet.invalid")
             .connect_timeout(CONNECT_TIMEOUT)
@@ -156,7 +150,7 @@ impl AgentClient {
 
     async fn send_statuses(&self, acks: &mpsc::Sender<proto::SupervisorAck>) -> Result<Infallible, AgentClientError> {
         loop {
-            // Room first: a status that was taken from the board and not sent would be lost.
+            // Reserve capacity first, so that cancellation cannot lose a dequeued status.
             let permit = acks.reserve().await.map_err(|_| AgentClientError::Closed)?;
             let status = self.control.statuses().next().await;
             permit.send(proto::SupervisorAck { kind: Some(Kind::Status(to_proto(status))) });

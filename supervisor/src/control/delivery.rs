@@ -1,17 +1,18 @@
-//! Whether this node reaches the socket of an app at all. If not, the endpoint is refused alone, and its source hears what to do.
+//! Rejects individual endpoints whose app socket this node cannot reach, with a remedy for the
+//! source.
 
 use nova_model::{Backend, PortTarget};
 use nova_proto::uds::UdsRejectReason;
 
-use super::order::{Rejection, EndpointResult, Update};
+use super::order::{EndpointResult, Rejection, Update};
 use super::why::PhaseReason;
 use crate::endpoint::EndpointSpec;
 use crate::net::apps::AppSockets;
 
-/// What to do where an app is called on its socket, and the node reaches none.
-pub const SOCKETS_DISABLED: &str = "this node reaches no sockets of apps: add a section [sockets] to supervisor.toml";
+/// Error message for a `Uds` endpoint on a node without app socket support.
+pub const SOCKETS_DISABLED: &str = "app sockets are disabled on this node: add a [sockets] section to supervisor.toml";
 
-/// The update, with endpoints whose sockets cannot be reached refused.
+/// Applies [`check`] to every endpoint in `update`.
 pub(super) fn check_update(update: Update, sockets: &AppSockets) -> Update {
     match update {
         Update::Snapshot { epoch, rows } => {
@@ -22,27 +23,35 @@ pub(super) fn check_update(update: Update, sockets: &AppSockets) -> Update {
     }
 }
 
-/// The row, if there is no socket or its path is one that can be had.
+/// Passes `row` through unless it names an app socket that has no valid path on this node.
 ///
 /// # Errors
-/// Why this node cannot reach the app, and what to do.
+/// Returns a [`Rejection`] if app sockets are disabled or the path is unusable.
 pub fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
     let spec = row?;
     let Backend::Uds { file } = &spec.guest.backend else { return Ok(spec) };
     let Err(reason) = sockets.path(&spec.pod_uid, file) else { return Ok(spec) };
     let message = match reason {
         UdsRejectReason::Disabled => SOCKETS_DISABLED.to_owned(),
-        UdsRejectReason::PathTooLong => format!("the path of socket {:?} is too long: give it a shorter name", file.as_str()),
+        UdsRejectReason::PathTooLong => {
+            format!("the path of socket {:?} is too long: use a shorter name", file.as_str())
+        }
         other => other.to_string(),
     };
-    Err(Rejection { pod: spec.pod_uid.to_string(), generation: spec.generation, reason: PhaseReason::Socket(reason), message })
+    Err(Rejection {
+        pod: spec.pod_uid.to_string(),
+        generation: spec.generation,
+        reason: PhaseReason::Socket(reason),
+        message,
+    })
 }
 
-/// Whether the pod asked for a socket although it has a guest, and its ports lead elsewhere in there. It is served all the same: a socket is
-/// only another way to the app.
+/// Returns whether the pod requested socket delivery but has a guest with a port that targets
+/// something else. Such a pod is still served, since the socket is only an alternative transport.
 #[must_use]
 pub fn is_mismatched(spec: &EndpointSpec) -> bool {
     let Some(requested) = &spec.delivery else { return false };
-    let is_requested_socket = |target: &PortTarget| matches!(target, PortTarget::Socket(file) if file == requested.file.as_str());
+    let is_requested_socket =
+        |target: &PortTarget| matches!(target, PortTarget::Socket(file) if file == requested.file.as_str());
     spec.guest.backend.has_guest() && spec.workload.ports.iter().any(|port| !is_requested_socket(&port.target))
 }

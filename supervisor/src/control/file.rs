@@ -1,5 +1,5 @@
-//! Endpoints from a file: the source when there is no novalet. The file is looked at again and again; a broken one changes
-//! nothing.
+//! Endpoint source for nodes without a node agent. Watches a file, and keeps the current endpoints
+//! if it is invalid.
 
 use std::path::PathBuf;
 
@@ -15,18 +15,18 @@ use super::service::ControlHandle;
 use super::why::PhaseReason;
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
-/// Why the file cannot be used.
+/// An error from loading the endpoints file.
 #[derive(Debug, thiserror::Error)]
 pub enum EndpointsFileError {
-    /// It cannot be read, or is being written.
-    #[error("{0} ([endpoints] file names it)")]
+    /// The file is unreadable or is still being written.
+    #[error("{0} (configured in [endpoints] file)")]
     Read(#[from] ReadError),
-    /// Every mistake in it, with line, column and remedy.
+    /// The file is invalid. The report lists every error with its line, column and remedy.
     #[error("{0}")]
     Invalid(Report),
 }
 
-/// `endpoints.yaml`, watched.
+/// Loads and watches `endpoints.yaml`.
 pub struct FileSource {
     path: PathBuf,
     node: String,
@@ -35,28 +35,29 @@ pub struct FileSource {
 }
 
 impl FileSource {
-    /// For the file at `path`; rows of other nodes than `node` are skipped.
+    /// Creates a source that ignores entries assigned to a node other than `node`.
     #[must_use]
     pub fn new(path: PathBuf, node: String) -> Self {
         Self { path, node, trust_domain: DEV_TRUST_DOMAIN.to_owned(), dedicated: None }
     }
 
-    /// The same for a node of this trust domain, which counts where the file names none.
+    /// Sets the trust domain to use if the file does not specify one.
     #[must_use]
     pub fn with_trust_domain(self, trust_domain: &str) -> Self {
         Self { trust_domain: trust_domain.to_owned(), ..self }
     }
 
-    /// The same for an instance that serves one workload alone, if any.
+    /// Restricts the source to the workload of a dedicated supervisor.
     #[must_use]
     pub fn dedicated_to(self, dedicated: Option<WorkloadId>) -> Self {
         Self { dedicated, ..self }
     }
 
-    /// Reads the file once, as a snapshot. Rows that this version cannot serve are in it as refusals.
+    /// Reads the file once, as a snapshot. Entries that this instance cannot serve appear as
+    /// rejections.
     ///
     /// # Errors
-    /// When the file cannot be read, or every mistake in it.
+    /// Fails if the file cannot be read or is invalid.
     pub fn load(&self) -> Result<Update, EndpointsFileError> {
         let bytes = file_watch::read(&self.path, MAX_BUNDLE_BYTES)?;
         self.parse(&bytes)
@@ -65,13 +66,15 @@ impl FileSource {
     fn parse(&self, bytes: &[u8]) -> Result<Update, EndpointsFileError> {
         let path = self.path.display().to_string();
         let text = report::decode_utf8(&path, bytes).map_err(EndpointsFileError::Invalid)?;
-        let table = nova_model::parse_with_trust_domain(&path, text, &self.trust_domain).map_err(EndpointsFileError::Invalid)?;
+        let table = nova_model::parse_with_trust_domain(&path, text, &self.trust_domain)
+            .map_err(EndpointsFileError::Invalid)?;
         let is_local = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == self.node);
-        let rows = table.endpoints.into_iter().filter(is_local).map(|placement| to_row(placement, self.dedicated.as_ref()));
+        let rows =
+            table.endpoints.into_iter().filter(is_local).map(|placement| to_row(placement, self.dedicated.as_ref()));
         Ok(Update::Snapshot { epoch: 0, rows: rows.collect() })
     }
 
-    /// Applies the file now and whenever it has changed, for ever.
+    /// Applies the file now and after every change.
     pub async fn run(self, control: ControlHandle) -> std::convert::Infallible {
         let (mut changes, mut last_error) = (FileWatcher::default(), None);
         loop {
@@ -83,7 +86,7 @@ impl FileSource {
                 }
                 Err(error) => {
                     let error = error.to_string();
-                    // The file is tried again and again, but the same error is told once.
+                    // Reads are retried, but a repeated error is reported only once.
                     if last_error.as_ref() != Some(&error) {
                         self.report_error(&control, &error);
                     }
@@ -94,7 +97,6 @@ impl FileSource {
         }
     }
 
-    /// Applies the file as it is.
     async fn apply(&self, control: &ControlHandle, bytes: &[u8]) {
         match self.parse(bytes) {
             Ok(update) => {
@@ -106,27 +108,31 @@ impl FileSource {
     }
 
     fn report_error(&self, control: &ControlHandle, error: &str) {
-        control.set_source_error(Some(format!("the endpoints file is refused, what was served before stays: {error}")));
+        control.set_source_error(Some(format!("endpoints file rejected, keeping the previous endpoints: {error}")));
         tracing::error!(
-            file = %self.path.display(), "endpoints file refused, what was served before stays:\n{error}"
+            file = %self.path.display(), "endpoints file rejected, keeping the previous endpoints:\n{error}"
         );
     }
 }
 
-/// The row as this supervisor can serve it; `only` is the one workload that it is for, if any.
+/// Converts a file entry. `own_workload` is set on a dedicated supervisor.
 fn to_row(placement: Placement, own_workload: Option<&WorkloadId>) -> EndpointResult {
     let Placement { mut endpoint, backend, boot_token, dedicated, socket, .. } = placement;
-    // Who is called through a relay, and not on a socket, is told nothing of one.
+    // The requested socket is irrelevant to apps that are reached through the relay.
     if matches!(backend, Some(Backend::Uds { .. })) {
         endpoint.delivery = socket.requested.and_then(|requested| requested.parse().ok());
     }
     let mut diagnostics = Diagnostics::default();
     diagnostics.check_instance(own_workload, endpoint.workload.id.as_str(), dedicated);
-    let backend = diagnostics.check(PhaseReason::WaitingForBackend, backend.ok_or("backend is missing: write where the guest is"));
+    let backend = diagnostics
+        .check(PhaseReason::WaitingForBackend, backend.ok_or("backend is missing: specify the guest's CID or socket"));
     let boot_token = match backend {
-        // There is no guest that could show one.
+        // There is no guest to present a boot token.
         Some(Backend::Uds { .. }) => Some(BootToken::NONE),
-        _ => diagnostics.check(PhaseReason::BadToken, boot_token.ok_or("boot_token is missing: write what the guest has")),
+        _ => diagnostics.check(
+            PhaseReason::BadToken,
+            boot_token.ok_or("boot_token is missing: specify the token given to the guest"),
+        ),
     };
     let (pod, generation) = (endpoint.pod_uid.to_string(), endpoint.generation);
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
@@ -135,7 +141,7 @@ fn to_row(placement: Placement, own_workload: Option<&WorkloadId>) -> EndpointRe
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::panic, reason = "a test that finds another value fails")]
+    #![allow(clippy::panic, reason = "tests panic on unexpected values")]
 
     use std::time::Duration;
 
@@ -168,14 +174,14 @@ endpoints:
     fn rows_from(source: &FileSource, text: &str) -> Vec<EndpointResult> {
         match source.parse(text.as_bytes()) {
             Ok(Update::Snapshot { rows, .. }) => rows,
-            other => panic!("a snapshot, not {other:?}"),
+            other => panic!("expected a snapshot, got {other:?}"),
         }
     }
 
     #[test]
     fn reports_all_errors_with_locations() {
         let broken = GOOD.replace("127.0.0.21", "nowhere").replace("8443", "0").replace("state: ready", "state: on");
-        let error = source().parse(broken.as_bytes()).expect_err("refused").to_string();
+        let error = source().parse(broken.as_bytes()).expect_err("should be rejected").to_string();
         assert!(error.matches("endpoints.yaml:").count() >= 3, "{error}");
     }
 
@@ -184,7 +190,7 @@ endpoints:
         let two = format!("{GOOD}{}", GOOD.replace("endpoints:", "").replace("-a\n", "-b\n").replace(".21", ".22"));
         let two = two.replacen("    state: ready", "    isolation: dedicated\n    state: ready", 1);
         let rows = rows(&two);
-        assert_eq!(rows[0].as_ref().expect_err("no dedicated instance").reason, PhaseReason::DedicatedNotHere);
+        assert_eq!(rows[0].as_ref().unwrap_err().reason, PhaseReason::DedicatedNotHere);
         assert!(rows[1].is_ok());
     }
 
@@ -194,7 +200,10 @@ endpoints:
         let dedicated = GOOD.replace("    state: ready", "    isolation: dedicated\n    state: ready");
         assert!(rows_from(&own, &dedicated)[0].is_ok());
         for foreign in [GOOD.to_owned(), dedicated.replace("workload_id: service-a", "workload_id: service-b")] {
-            assert_eq!(rows_from(&own, &foreign)[0].as_ref().expect_err("another's").reason, PhaseReason::OnlyOneWorkload);
+            assert_eq!(
+                rows_from(&own, &foreign)[0].as_ref().expect_err("belongs to another instance").reason,
+                PhaseReason::OnlyOneWorkload
+            );
         }
     }
 
@@ -208,11 +217,11 @@ endpoints:
     fn parses_health_check() {
         let check =
             "protocol: http, health: {http_path: /live, interval_ms: 300, timeout_ms: 200, unhealthy_after: 2}}";
-        let spec = rows(&GOOD.replace("protocol: http}", check)).remove(0).expect("valid");
+        let spec = rows(&GOOD.replace("protocol: http}", check)).remove(0).unwrap();
         assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/live".to_owned()));
         let (interval, timeout) = (Duration::from_millis(300), Duration::from_millis(200));
         assert_eq!(spec.health, HealthPlan { interval, timeout, unhealthy_after: 2 });
-        let spec = rows(GOOD).remove(0).expect("valid");
+        let spec = rows(GOOD).remove(0).unwrap();
         assert_eq!((&spec.workload.ports[0].health, spec.health), (&HealthCheck::Connect, HealthPlan::default()));
     }
 
@@ -224,21 +233,21 @@ endpoints:
             .replace("{hybrid: {file: v.sock, half_close: false}}", "{uds: {file: app.sock}}")
             .replace("    boot_token: 000102030405060708090a0b0c0d0e0f\n", "")
             .replace("[{name: https, port: 8443, target_port: 8080, mode: mtls, protocol: http}]", ports);
-        let spec = rows(&text).remove(0).expect("valid");
+        let spec = rows(&text).remove(0).unwrap();
         let socket = PortTarget::Socket("app.sock".to_owned());
         assert!(spec.workload.ports.len() == 2 && spec.workload.ports.iter().all(|port| port.target == socket));
-        assert!(!spec.guest.boot_token.matches(&[0; 16]), "nobody can show a token that was never given");
+        assert!(!spec.guest.boot_token.matches(&[0; 16]), "an unset boot token must not match");
         let other = text.replace("target_port: 6", "target_unix: other.sock");
-        let error = source().parse(other.as_bytes()).expect_err("two sockets").to_string();
+        let error = source().parse(other.as_bytes()).unwrap_err().to_string();
         assert!(error.contains("the app has one socket for all ports"), "{error}");
         let requested = format!("{text}    uds_socket: uds/app.sock\n    guest: {{runtime_class: container}}\n");
-        let spec = rows(&requested).remove(0).expect("valid");
+        let spec = rows(&requested).remove(0).unwrap();
         assert_eq!(spec.delivery.map(|delivery| delivery.to_string()).as_deref(), Some("uds/app.sock"));
     }
 
     #[test]
     fn converts_entry_to_spec() {
-        let spec = rows(GOOD).remove(0).expect("valid");
+        let spec = rows(GOOD).remove(0).unwrap();
         assert_eq!(spec.state, State::Ready);
         assert_eq!(spec.workload.spiffe_id.as_str(), "spiffe://dev.invalid/t/t/w/service-a");
         assert_eq!((spec.generation, spec.workload.ports[0].port), (3, 8443));

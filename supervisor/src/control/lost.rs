@@ -1,5 +1,5 @@
-//! Notes which guests are gone or back, until the control service takes the notes. There is at most one note per
-//! endpoint, and whoever writes one never waits.
+//! Delivers guest presence changes to the control service. Only the latest change per endpoint is
+//! kept, so senders never wait.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -8,27 +8,27 @@ use tokio::sync::Notify;
 
 use super::order::EndpointKey;
 
-/// The notes that the service has not taken yet.
+/// Presence changes that the service has not processed yet.
 #[derive(Default)]
 pub(super) struct PresenceChanges {
-    /// Whether the guest is there, as it was last told.
+    /// Whether each guest was last reported present.
     pending: Mutex<HashMap<EndpointKey, bool>>,
     notify: Notify,
 }
 
 impl PresenceChanges {
-    /// Notes that a guest is gone or back. Any thread may call it; it never waits.
+    /// Records that a guest was lost or has returned. Callable from any thread without waiting.
     pub(super) fn record(&self, key: EndpointKey, is_present: bool) {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(key, is_present);
         self.notify.notify_one();
     }
 
-    /// Resolves when there is something to take. Cancel-safe.
+    /// Resolves when a change is pending. Cancel-safe.
     pub(super) async fn changed(&self) {
         self.notify.notified().await;
     }
 
-    /// All notes since the last time.
+    /// Takes all pending changes.
     pub(super) fn take(&self) -> HashMap<EndpointKey, bool> {
         std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -1,13 +1,13 @@
-//! What is wrong with one endpoint of a source.
+//! Collects the validation errors of one endpoint.
 
 use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::WorkloadId;
 
-use super::order::{Rejection, EndpointResult};
+use super::order::{EndpointResult, Rejection};
 use super::why::PhaseReason;
 use crate::endpoint::EndpointSpec;
 
-/// The mistakes of one endpoint, each with its reason.
+/// Validation errors, each with its reason code.
 #[derive(Default)]
 pub(super) struct Diagnostics(Vec<(PhaseReason, String)>);
 
@@ -20,32 +20,38 @@ impl Diagnostics {
         result.map_err(|error| self.add(reason, error.to_string())).ok()
     }
 
-    /// Notes a mistake in the value of a known key; `place` says where it is.
+    /// Adds a diagnostic about a key's value. `prefix` identifies its location.
     pub(super) fn add_diagnostic(&mut self, reason: PhaseReason, prefix: &str, diagnostic: &InvalidFieldError) {
         self.add(reason, format!("{prefix}{diagnostic}"));
     }
 
-    /// Notes it if another instance is for this endpoint. `only` is the one workload that this instance serves, if it is dedicated
-    /// itself. Nothing is asked of anybody for what is refused here, its SVID least of all.
+    /// Adds an error if the endpoint belongs to another instance. `own_workload` is set on a
+    /// dedicated supervisor. Nothing is ever requested for a rejected endpoint, in particular no
+    /// SVID.
     pub(super) fn check_instance(&mut self, own_workload: Option<&WorkloadId>, workload: &str, is_dedicated: bool) {
         match own_workload {
             None if is_dedicated => {
-                let message = "this is the shared supervisor; a dedicated pod needs an instance of its own";
+                let message = "this is the shared supervisor; a dedicated pod needs its own instance";
                 self.add(PhaseReason::DedicatedNotHere, message);
             }
             Some(own_workload) if !is_dedicated || workload != own_workload.as_str() => {
-                let message = format!("this supervisor serves the dedicated pods of {own_workload} and nothing else");
+                let message = format!("this supervisor serves only the dedicated pods of {own_workload}");
                 self.add(PhaseReason::OnlyOneWorkload, message);
             }
             None | Some(_) => {}
         }
     }
 
-    /// The endpoint, or why it is refused: the first mistake as reason, all of them as message.
+    /// Returns the endpoint, or a rejection with the first error's reason code and all error
+    /// messages.
     pub(super) fn finish(self, endpoint: Option<EndpointSpec>, pod: String, generation: u64) -> EndpointResult {
-        // A missing backend is the weakest mistake: it cures itself, so it must not hide one that does not.
-        let primary =
-            self.0.iter().find(|(reason, _)| *reason != PhaseReason::WaitingForBackend).or(self.0.first()).map(|(reason, _)| *reason);
+        // A missing backend is temporary, so it must not mask a permanent error.
+        let primary = self
+            .0
+            .iter()
+            .find(|(reason, _)| *reason != PhaseReason::WaitingForBackend)
+            .or(self.0.first())
+            .map(|(reason, _)| *reason);
         match (primary, endpoint) {
             (None, Some(endpoint)) => Ok(endpoint),
             (reason, _) => {

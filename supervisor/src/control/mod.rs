@@ -1,19 +1,20 @@
-//! Which endpoints this node serves, and how far each may serve.
+//! Control plane: tracks the endpoints on this node and drives each through its lifecycle.
 //!
 //! ```text
-//!  client (novalet's stream) --\                                   /--> lifecycle task of endpoint a --> data plane
-//!                               >-- Update --> service --(table)--<
-//!  file   (endpoints.yaml)   --/      ^                            \--> lifecycle task of endpoint b --> ...
-//!                                     '---- a task ended ----------/        |
-//!  client <------------------------------------ board <--- phases and refusals
+//!  client (node agent) ---\                                 /--> driver task of endpoint a --> data plane
+//!                          >-- Update --> service (table) -<
+//!  file (endpoints.yaml) -/                 ^               \--> driver task of endpoint b --> ...
+//!                                           '---- task exited ------|
+//!  client <------------- status_queue <---- phases and rejections --'
 //! ```
 //!
-//! * [`table`] holds every rule of the control protocol and does no input or output.
-//! * [`state_machine`] is the life of one endpoint, and does none either.
-//! * [`service`] owns the table and one [`driver`] task per endpoint, which does what its life says.
-//! * [`delivery`] refuses endpoints whose app has a socket that this node cannot reach.
-//! * [`convert`] is the only place that sees generated gRPC types besides [`client`].
-//! * [`plane`] is what the lifecycle needs from the rest of the program, as traits.
+//! * `table` implements the rules of the control protocol, without I/O.
+//! * `state_machine` models the lifecycle of one endpoint, also without I/O.
+//! * `service` owns the table and one `driver` task per endpoint, which executes the state
+//!   machine's actions.
+//! * `delivery` rejects endpoints whose app socket this node cannot reach.
+//! * `convert` and `client` are the only modules that use the generated gRPC types.
+//! * `plane` defines the traits through which the driver uses the rest of the supervisor.
 
 pub mod board;
 pub mod client;
@@ -32,7 +33,7 @@ pub mod table;
 pub mod why;
 
 pub use self::board::StatusQueue;
-pub use self::order::{EndpointKey, Rejection, EndpointResult, Update};
+pub use self::order::{EndpointKey, EndpointResult, Rejection, Update};
 pub use self::plane::{DataPlane, PolicyView, RouteManager, Services, Timing};
 pub use self::service::ControlHandle;
 pub use self::why::{Phase, PhaseReason};

@@ -1,4 +1,4 @@
-//! What a source wants, as validated values.
+//! Validated updates from an endpoint source.
 
 use std::fmt;
 
@@ -7,17 +7,14 @@ use nova_proto::ids::PodUid;
 use super::why::PhaseReason;
 use crate::endpoint::EndpointSpec;
 
-/// One generation of one pod.
+/// Identifies one generation of a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct EndpointKey {
-    /// The pod.
     pub pod: PodUid,
-    /// Its generation.
     pub generation: u64,
 }
 
 impl EndpointKey {
-    /// The key of an endpoint.
     #[must_use]
     pub fn from_spec(endpoint: &EndpointSpec) -> Self {
         Self { pod: endpoint.pod_uid.clone(), generation: endpoint.generation }
@@ -30,35 +27,34 @@ impl fmt::Display for EndpointKey {
     }
 }
 
-/// One endpoint of an update: what it shall be, or why it cannot.
+/// One endpoint of an update: its spec, or the reason it was rejected.
 pub type EndpointResult = Result<EndpointSpec, Rejection>;
 
-/// A change that a source asks for.
+/// A change requested by the endpoint source.
 #[derive(Debug, Clone)]
 pub enum Update {
-    /// All endpoints there are; what is missing goes.
+    /// The complete set of endpoints. Any endpoint not listed is removed.
     Snapshot {
         /// A newer epoch resets generations.
         epoch: u64,
-        /// The endpoints.
         rows: Vec<EndpointResult>,
     },
-    /// One endpoint is new or changed.
+    /// Adds or changes one endpoint.
     Upsert(Box<EndpointResult>),
-    /// One endpoint goes.
+    /// Removes one endpoint.
     Remove(EndpointKey),
 }
 
-/// Why an endpoint of an update is refused. It changes nothing.
+/// A rejected endpoint. It leaves the table unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("endpoint {pod:?} generation {generation}: {}: {message}", reason.as_str())]
 pub struct Rejection {
-    /// The pod uid as sent; it may itself be what is wrong.
+    /// The pod UID as sent, which may itself be invalid.
     pub pod: String,
     /// The generation as sent.
     pub generation: u64,
-    /// The first mistake.
+    /// Reason code of the first error.
     pub reason: PhaseReason,
-    /// All mistakes, for people.
+    /// Human-readable messages of all errors.
     pub message: String,
 }

@@ -1,4 +1,5 @@
-//! What the control service needs from the rest of the program. `app` implements it with the real parts, tests with fakes.
+//! The control service's dependencies on the rest of the supervisor, as traits so that tests can
+//! substitute fakes.
 
 use std::io;
 use std::net::IpAddr;
@@ -20,84 +21,75 @@ use crate::net::pair::InstancePair;
 use crate::net::routes::{RouteError, Routes};
 use crate::policy::active::PolicyCell;
 
-/// Everything an endpoint's life needs.
+/// Shared services used by every endpoint task.
 #[derive(Clone)]
 pub struct Services {
-    /// Sockets and data-plane threads.
     pub plane: Arc<dyn DataPlane>,
-    /// Where SVIDs come from.
     pub identity: Arc<dyn IdentitySource>,
-    /// What is put into the calls of apps.
+    /// Secrets injected into outbound requests.
     pub credentials: Arc<Credentials>,
-    /// Who makes addresses local.
     pub routes: Arc<dyn RouteManager>,
-    /// The active bundle.
     pub policy: Arc<dyn PolicyView>,
-    /// The sockets of apps that run on the node.
+    /// Unix sockets of apps that run directly on the node.
     pub sockets: Arc<AppSockets>,
-    /// What the data plane looks endpoints up in.
+    /// The table in which the data plane looks up endpoints.
     pub table: Arc<EndpointTable>,
-    /// This instance, as the other one of the node sees it.
+    /// Coordination with the node's other supervisor instance.
     pub pair: InstancePair,
-    /// Time spans.
     pub timing: Timing,
 }
 
-/// Sockets and data-plane threads.
+/// Operations on sockets and data-plane threads.
 pub trait DataPlane: Send + Sync + 'static {
-    /// Binds the sockets of a port (one per thread, with `IP_FREEBIND`), without listening.
-    ///
-    /// # Errors
-    /// When the port cannot be bound.
+    /// Binds one socket per thread for `port`, with `IP_FREEBIND`, without listening.
     fn bind(&self, endpoint: &Arc<Endpoint>, port: &Port) -> io::Result<Vec<OwnedFd>>;
 
-    /// Listens on what [`DataPlane::bind`] returned and hands the sockets to the threads, which close them at stage
-    /// `Draining`, or when the port is left or closed.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Listens on the sockets from [`DataPlane::bind`] and hands them to the data-plane threads.
+    /// The threads close them at stage `Draining`, or when the port is handed over or closed.
     fn listen(&self, endpoint: &Arc<Endpoint>, port: &Port, sockets: Vec<OwnedFd>) -> io::Result<()>;
 
-    /// Stops listening on a port until [`DataPlane::listen`] is called again, because the other instance serves its callers. Open
-    /// connections go on, and those that carry one request after the other end in good order.
+    /// Stops listening until the next [`DataPlane::listen`], so that the other instance receives
+    /// new clients. Open connections continue, except that HTTP connections are shut down
+    /// gracefully.
     fn hand_over_port(&self, endpoint: &Arc<Endpoint>, port: &Port);
 
-    /// Stops listening on a port that an update took away. Its open connections drain as those of an endpoint do: what is asked
-    /// for finishes, and after the endpoint's drain timeout they are cut.
+    /// Stops listening on a port that an update removed. Its connections drain like those of an
+    /// endpoint: in-flight requests may finish until the endpoint's drain timeout.
     fn close_port(&self, endpoint: &Arc<Endpoint>, port: &Port);
 
-    /// Cuts the open connections of removed ports whose place `port` takes with another mode or protocol.
+    /// Aborts the connections of any removed port that `port` replaces with a different mode or
+    /// protocol.
     fn supersede(&self, endpoint: &Arc<Endpoint>, port: &Port);
 
-    /// Opens the acceptor of the guest's connections. It lives until the returned value is dropped; then the socket
-    /// path is free. It must accept while the stage is `EgressOnly`, `Serving` or `Draining` (open proxy connections
-    /// may make further requests), and call [`super::Control::presence_lost`] when the presence connection ends. While
-    /// a lost guest is awaited, it accepts presence connections alone, and calls [`super::Control::presence_back`].
-    /// For an app on the node, the other instance may accept in its place.
+    /// Opens the acceptor for the guest's connections. Dropping the returned value closes it and
+    /// frees the socket path.
     ///
-    /// # Errors
-    /// When the socket cannot be opened.
+    /// The acceptor must accept during `EgressOnly`, `Serving` and `Draining`, since open proxy
+    /// connections may make further requests. It must call `presence_lost` when the presence
+    /// connection ends. While a lost guest is awaited, it accepts only presence connections and
+    /// calls `presence_restored`. For an app on the node, the other instance may accept instead.
     fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>>;
 
-    /// One health check of one port through the relay. The caller bounds it in time.
+    /// Runs one health check of `port` through the relay. The caller applies the timeout.
     fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthFailure>>;
 
-    /// Whether the guest's VMM does not run any more. False if that cannot be told. The caller bounds it in time.
+    /// Returns whether the guest's VMM has exited, or `false` if unknown. The caller applies the
+    /// timeout.
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool>;
 }
 
-/// Who makes workload addresses local.
+/// Manages the local routes for workload addresses.
 pub trait RouteManager: Send + Sync + 'static {
-    /// Makes the address local, or checks that it is. May block for a moment.
+    /// Makes `ip` local, or verifies that it is. May block briefly.
     ///
     /// # Errors
-    /// When it is not local afterwards.
+    /// Fails if the address is not local afterwards.
     fn ensure(&self, ip: IpAddr) -> Result<(), RouteError>;
 
-    /// Undoes [`RouteOwner::ensure`]. May block for a moment.
+    /// Undoes `ensure`. May block briefly.
     ///
     /// # Errors
-    /// When the route stays.
+    /// Fails if the route could not be removed.
     fn release(&self, ip: IpAddr) -> Result<(), RouteError>;
 }
 
@@ -111,18 +103,18 @@ impl RouteManager for Routes {
     }
 }
 
-/// What the control service must know of the active bundle.
+/// The control service's view of the active policy bundle.
 pub trait PolicyView: Send + Sync + 'static {
-    /// Whether the active bundle has data for the endpoint's workload. False without a bundle.
+    /// Returns whether there is an active bundle with data for the endpoint's workload.
     fn has_workload(&self, spec: &EndpointSpec) -> bool;
 
-    /// Whether this instance decides calls, and does not refuse every one.
+    /// Returns whether this instance can authorize requests, as opposed to denying all of them.
     fn can_authorize(&self) -> bool;
 
-    /// Revision of the active bundle; empty without one.
+    /// Returns the revision of the active bundle, or an empty string if there is none.
     fn revision(&self) -> String;
 
-    /// Changes whenever a bundle is activated, or this instance decides again or no more.
+    /// Returns a receiver that is notified when a bundle is activated or `can_authorize` changes.
     fn watch(&self) -> watch::Receiver<u64>;
 }
 
@@ -144,22 +136,21 @@ impl PolicyView for PolicyCell {
     }
 }
 
-/// Time spans of the control service; the defaults are what operators get.
+/// Timeouts and intervals of the control service. Production uses the defaults.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// First retry of what failed, and first interval of health checks.
+    /// Initial retry delay, and initial health check interval.
     pub min_retry_delay: Duration,
-    /// Longest retry.
     pub max_retry_delay: Duration,
-    /// Until a missing SVID is reported as `svid_timeout`.
+    /// Time after which a missing SVID is reported as `svid_timeout`.
     pub svid_timeout: Duration,
-    /// Between statuses of one phase for one endpoint.
+    /// Minimum interval between an endpoint's statuses with the same phase.
     pub status_interval: Duration,
-    /// How long connections may take to end after they were cut.
+    /// How long to wait for aborted connections to close.
     pub abort_timeout: Duration,
-    /// First delay before novalet is called again.
+    /// Initial delay before reconnecting to the node agent.
     pub min_reconnect_delay: Duration,
-    /// Longest delay before novalet is called again.
+    /// Maximum delay before reconnecting to the node agent.
     pub max_reconnect_delay: Duration,
 }
 

@@ -1,4 +1,5 @@
-//! The owner of the endpoint table: takes updates and events one by one, and does what the table says.
+//! The control service. Owns the endpoint table, applies updates and events one at a time, and
+//! executes the resulting actions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,25 +8,25 @@ use nova_proto::ids::PodUid;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 
-use super::board::{StatusQueue, Status};
+use super::board::{Status, StatusQueue};
 use super::delivery;
 use super::driver::{EndpointTask, StatusReporter};
 use super::lost::PresenceChanges;
 use super::order::{EndpointKey, Update};
 use super::plane::Services;
-use super::state_machine::{StopMode, DesiredState};
+use super::state_machine::{DesiredState, StopMode};
 use super::table::{Action, AssignmentTable, PodStatus, pod_uid};
 use super::why::{Phase, PhaseReason};
 use crate::endpoint::refusals::EndpointRejection;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 
-/// Actions of an update that are done before other tasks have their turn.
+/// Number of actions to execute before yielding to other tasks.
 const ACTION_BATCH_SIZE: usize = 64;
-/// Commands that may wait; senders wait beyond it.
+/// Capacity of the command channel.
 const COMMAND_CHANNEL_CAPACITY: usize = 64;
 
-/// The control service, as the rest of the program sees it. Cheap to clone.
+/// A handle to the control service. Cheap to clone.
 #[derive(Clone)]
 pub struct ControlHandle {
     commands: mpsc::Sender<Command>,
@@ -40,8 +41,8 @@ enum Command {
 }
 
 impl ControlHandle {
-    /// Makes the service. The second value must be spawned on the control runtime; it runs until every [`Control`] is gone
-    /// or [`Control::shutdown`] has ended.
+    /// Creates the service and returns its handle and its future. The future must be spawned on the
+    /// control runtime, and runs until every handle is dropped or `shutdown` completes.
     pub fn new(services: Services) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (commands, queue) = mpsc::channel(COMMAND_CHANNEL_CAPACITY);
         let statuses = Arc::new(StatusQueue::new(services.timing.status_interval));
@@ -59,17 +60,19 @@ impl ControlHandle {
         (control, service.run(queue))
     }
 
-    /// Sets how many instances serve the endpoints, this one included. Each has its part of their caps and rates.
+    /// Sets the number of instances, including this one, across which endpoint caps and rates are
+    /// divided.
     pub fn set_live_slots(&self, live_slots: u32) {
         self.endpoints.budget().set_live_slots(live_slots);
     }
 
-    /// Tells operators why the source of endpoints cannot be followed; none: it can.
+    /// Sets or clears the endpoint source error shown on the admin socket.
     pub fn set_source_error(&self, error: Option<String>) {
         self.endpoints.rejections().set_source_error(error);
     }
 
-    /// Applies an update; returns when the table holds it, not when the endpoints have followed.
+    /// Applies an update. Returns once the table has it, without waiting for the endpoints to
+    /// converge.
     pub async fn apply(&self, update: Update) {
         let (done, applied) = oneshot::channel();
         if self.commands.send(Command::Apply(update, done)).await.is_ok() {
@@ -77,17 +80,19 @@ impl ControlHandle {
         }
     }
 
-    /// The presence connection of a guest ended. Any thread may call it; it never waits.
+    /// Reports that a guest's presence connection has closed. Callable from any thread without
+    /// waiting.
     pub fn presence_lost(&self, pod: &PodUid, generation: u64) {
         self.presence.record(EndpointKey { pod: pod.clone(), generation }, false);
     }
 
-    /// A guest that was lost has shown that it is the same boot. Any thread may call it; it never waits.
+    /// Reports that a lost guest has reconnected with the same boot token. Callable from any thread
+    /// without waiting.
     pub fn presence_restored(&self, pod: &PodUid, generation: u64) {
         self.presence.record(EndpointKey { pod: pod.clone(), generation }, true);
     }
 
-    /// Drains every endpoint; returns when nothing is held any more.
+    /// Drains every endpoint and waits until all resources are released.
     pub async fn shutdown(&self) {
         let (done, drained) = oneshot::channel();
         if self.commands.send(Command::Shutdown(done)).await.is_ok() {
@@ -95,7 +100,7 @@ impl ControlHandle {
         }
     }
 
-    /// What waits to be told to novalet.
+    /// Returns the queue of statuses for the node agent.
     #[must_use]
     pub fn statuses(&self) -> &Arc<StatusQueue> {
         &self.statuses
@@ -109,11 +114,11 @@ struct ControlService {
     table: AssignmentTable,
     running: HashMap<PodUid, RunningEndpoint>,
     tasks: JoinSet<EndpointKey>,
-    /// The endpoint of each task, to know it when the task panics.
+    /// Maps task IDs to endpoints, to identify a task that panicked.
     keys: HashMap<Id, EndpointKey>,
 }
 
-/// One endpoint, from its start until it is forgotten.
+/// The service's handles to one endpoint task.
 struct RunningEndpoint {
     endpoint: Arc<Endpoint>,
     desired: watch::Sender<DesiredState>,
@@ -147,7 +152,7 @@ impl ControlService {
         let update = delivery::check_update(update, &self.services.sockets);
         let is_snapshot = matches!(update, Update::Snapshot { .. });
         let rejections = self.services.table.rejections();
-        // Refusals of these pods are out of date: what is refused again is noted again.
+        // Clear stale rejections for these pods. Any that still apply are recorded again.
         match &update {
             Update::Snapshot { .. } => rejections.clear(),
             Update::Upsert(row) => rejections.remove(pod_uid(row)),
@@ -155,14 +160,15 @@ impl ControlService {
         }
         let mut actions = self.table.apply(update).into_iter();
         self.execute(actions.by_ref().take(ACTION_BATCH_SIZE).collect());
-        // This thread also serves guests and operators: a snapshot of thousands of endpoints must not block it.
+        // This thread also serves guests and the admin socket, so a large snapshot must not block
+        // it.
         while actions.len() > 0 {
             tokio::task::yield_now().await;
             self.execute(actions.by_ref().take(ACTION_BATCH_SIZE).collect());
         }
         if is_snapshot {
             self.services.table.mark_synced();
-            // The sender of a snapshot may know none of the statuses that were told before.
+            // The sender of a snapshot may have restarted and lost all earlier statuses.
             self.running.values().for_each(|running| running.reporter.resend());
         }
     }
@@ -190,14 +196,14 @@ impl ControlService {
             }
             Err(error) => {
                 let Some(key) = self.keys.remove(&error.id()) else { return };
-                tracing::error!(endpoint = %key, %error, "the life of an endpoint ended by a fault; its connections are cut");
+                tracing::error!(endpoint = %key, %error, "endpoint task failed; aborting its connections");
                 if let Some(running) = self.running.get(&key.pod) {
                     running.endpoint.advance(EndpointStage::Closed);
                     running.endpoint.svid.clear();
                     running.reporter.report(
                         Phase::Drained,
                         PhaseReason::Internal,
-                        "a fault of the supervisor ended this endpoint",
+                        "endpoint terminated by an internal supervisor error",
                     );
                 }
                 key
@@ -221,7 +227,8 @@ impl ControlService {
                 Action::Drain(key, reason) => self.stop(&key, StopMode::Drain(reason)),
                 Action::Close(key, reason) => {
                     self.stop(&key, StopMode::Abort(reason));
-                    // A life that ended a moment ago hears nothing of it, and whoever asked waits for the end.
+                    // A task that has just exited misses the abort, but the source still waits for
+                    // DRAINED.
                     if let Some(running) = self.get_running(&key) {
                         running.reporter.resend_if_drained();
                     }
@@ -281,7 +288,7 @@ impl ControlService {
 
     fn stop(&mut self, key: &EndpointKey, end: StopMode) {
         self.modify(key, |desired| {
-            // A cut is not taken back.
+            // An abort is never downgraded to a drain.
             if !matches!(desired.stop, Some(StopMode::Abort(_))) {
                 desired.stop = Some(end);
             }
@@ -301,9 +308,17 @@ impl ControlService {
     fn report(&self, status: PodStatus) {
         let PodStatus { pod, generation, phase, reason, message } = status;
         if phase != Phase::Drained {
-            tracing::warn!(pod, generation, phase = phase.as_str(), reason = reason.as_str(), message, "endpoint refused");
+            tracing::warn!(
+                pod,
+                generation,
+                phase = phase.as_str(),
+                reason = reason.as_str(),
+                message,
+                "endpoint rejected"
+            );
             let (phase_name, reason) = (phase.as_str(), reason.as_str());
-            let rejection = EndpointRejection { pod: pod.clone(), generation, phase: phase_name, reason, message: message.clone() };
+            let rejection =
+                EndpointRejection { pod: pod.clone(), generation, phase: phase_name, reason, message: message.clone() };
             self.services.table.rejections().insert(rejection);
         }
         self.statuses.push(Status { pod, generation, phase, reason, message, open_connections: 0 });

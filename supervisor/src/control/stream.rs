@@ -1,35 +1,30 @@
-//! The rules of one SyncEndpoints stream: a snapshot comes first, and revisions grow.
+//! Validates the order of a `SyncEndpoints` stream: a snapshot comes first, and revisions strictly
+//! increase.
 
-/// What breaks a stream. The supervisor ends it and calls again, keeping what it has.
+/// A protocol violation. The supervisor closes the stream and reconnects, keeping its current
+/// endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StreamError {
-    /// The first update is not a snapshot.
     #[error("the stream does not start with a snapshot")]
     NoSnapshot,
-    /// The revision does not grow.
-    #[error("revision {got} follows {last}; revisions must grow within a stream")]
-    Revision {
-        /// The revision before.
-        last: u64,
-        /// The revision that came.
-        got: u64,
-    },
-    /// No operation, or one that this build does not know: going on would lose it silently.
-    #[error("revision {0} holds no operation that this version knows; update the supervisor")]
+    #[error("revision {got} follows {last}; revisions must increase within a stream")]
+    Revision { last: u64, got: u64 },
+    /// The operation is missing or unknown to this build. Continuing would silently lose an update.
+    #[error("revision {0} has no operation known to this version; upgrade the supervisor")]
     NoOperation(u64),
 }
 
-/// How far a stream is.
+/// Tracks the last revision of one stream.
 #[derive(Debug, Default)]
 pub struct StreamValidator {
     last: Option<u64>,
 }
 
 impl StreamValidator {
-    /// Checks the next update of the stream.
+    /// Validates the next update.
     ///
     /// # Errors
-    /// When the stream must end.
+    /// Fails if the first update is not a snapshot or the revision does not increase.
     pub fn check(&mut self, revision: u64, is_snapshot: bool) -> Result<(), StreamError> {
         match self.last {
             None if !is_snapshot => return Err(StreamError::NoSnapshot),
@@ -53,10 +48,10 @@ mod tests {
     #[test]
     fn rejects_non_increasing_revision() {
         let mut validator = StreamValidator::default();
-        validator.check(5, true).expect("the snapshot");
-        validator.check(6, false).expect("grows");
+        validator.check(5, true).unwrap();
+        validator.check(6, false).unwrap();
         assert_eq!(validator.check(6, false), Err(StreamError::Revision { last: 6, got: 6 }));
         assert_eq!(validator.check(4, true), Err(StreamError::Revision { last: 6, got: 4 }));
-        validator.check(9, true).expect("a second snapshot is a snapshot");
+        validator.check(9, true).unwrap();
     }
 }

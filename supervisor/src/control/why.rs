@@ -1,29 +1,29 @@
-//! The phases of `control.proto` and the closed set of reasons that go with them.
+//! Endpoint phases from `control.proto`, and the closed set of reason codes that accompany them.
 
 use nova_proto::{control as proto, uds};
 
 use crate::reason::Reason;
 
-/// How far an endpoint is.
+/// An endpoint's lifecycle phase, as reported to the node agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// Something is missing that the supervisor waits for.
+    /// The supervisor is waiting for a prerequisite.
     Waiting,
-    /// The SVID is there: the app may call out, once its addresses are local.
+    /// The SVID is installed. The app can make outbound calls once its addresses are local.
     SvidReady,
     /// All ports accept connections.
     Listening,
-    /// The app answers and the policy knows the workload.
+    /// The app passes its health checks and the policy bundle contains the workload.
     Healthy,
-    /// Calls are served.
+    /// Requests are being served.
     Serving,
-    /// The app does not answer.
+    /// The app is failing its health checks.
     Unhealthy,
-    /// Open connections may finish.
+    /// Open connections are being allowed to finish.
     Draining,
-    /// No connection is left, nothing is held any more.
+    /// All connections are closed and all resources released.
     Drained,
-    /// The update is refused and changed nothing.
+    /// The update was rejected and had no effect.
     Rejected,
 }
 
@@ -34,7 +34,7 @@ impl Phase {
         self.to_proto().as_str_name()
     }
 
-    /// The value on the wire.
+    /// Returns the protobuf enum value.
     #[must_use]
     pub fn to_proto(self) -> proto::Phase {
         match self {
@@ -51,56 +51,53 @@ impl Phase {
     }
 }
 
-/// Why an endpoint is in its phase: the `reason` of an acknowledgement and the metric label.
+/// The reason for an endpoint's phase, used as the `reason` field of a status and as a metric
+/// label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PhaseReason {
-    /// Nothing is wrong.
+    /// No error.
     Normal,
-    /// The pod uid is not valid.
     BadPodUid,
-    /// The workload id is not valid.
     BadWorkload,
-    /// The SPIFFE ID is not valid, or is not this workload's.
+    /// The SPIFFE ID is invalid or belongs to another workload.
     BadSpiffeId,
-    /// The workload IP is not one that a workload can have.
+    /// The IP is malformed or cannot be assigned to a workload.
     BadIp,
     /// The CID is reserved.
     BadCid,
-    /// The socket file is not one path segment.
+    /// The socket file is not a single path segment.
     BadSocket,
-    /// A port number or name is not valid.
+    /// A port's number, name or options are invalid.
     BadPort,
-    /// A port leads nowhere, or to two places.
+    /// A port has no valid target, or has two.
     BadTarget,
     /// Two ports share a number or a name.
     DuplicatePort,
-    /// The boot token is not 16 bytes.
+    /// The boot token is not 16 bytes, or is all zeros.
     BadToken,
-    /// A dependency is not valid.
     BadDependency,
-    /// A name of a credential is not valid.
+    /// A credential name is invalid, or there are too many.
     BadCredential,
-    /// The digest of the image is not valid.
     BadImage,
-    /// The health check is not valid.
     BadHealthCheck,
-    /// The state is not one that this build knows.
+    /// The state is unknown to this build.
     BadState,
-    /// Neither shared nor dedicated.
+    /// The isolation is neither `shared` nor `dedicated`.
     UnknownIsolation,
-    /// A dedicated endpoint belongs to an instance of its own.
+    /// A dedicated endpoint was sent to the shared supervisor.
     DedicatedNotHere,
-    /// This instance is another workload's own.
+    /// This instance is dedicated to one workload, and the endpoint is not one of its dedicated
+    /// pods.
     OnlyOneWorkload,
-    /// A port mode that this build does not serve.
+    /// The port mode is unknown to this build.
     UnsupportedMode,
-    /// A port protocol that this build does not serve.
+    /// The port protocol is unknown to this build.
     UnsupportedProtocol,
-    /// The app cannot be reached on its socket.
+    /// The app's Unix socket cannot be reached.
     Socket(uds::UdsRejectReason),
-    /// A limit that this build does not enforce.
+    /// A limit is out of range or inconsistent.
     BadLimit,
-    /// A feature of an endpoint that this build does not have.
+    /// The endpoint requests an unsupported feature.
     UnsupportedFeature,
     /// A newer generation is known.
     OlderGeneration,
@@ -108,54 +105,51 @@ pub enum PhaseReason {
     IpInUse,
     /// Another endpoint owns the CID.
     CidInUse,
-    /// Another tenant has a workload of this id.
+    /// Another tenant has a workload with this ID.
     WorkloadInUse,
-    /// The update changes what only a new generation may change.
+    /// The update changes a field that requires a new generation.
     ImmutableField,
-    /// The endpoint drains and cannot come back in this generation.
+    /// The endpoint is draining and cannot serve again in this generation.
     DrainingAlready,
-    /// READY cannot become PENDING again.
+    /// READY cannot revert to PENDING.
     InvalidTransition,
-    /// The guest is not there yet.
+    /// The spec has no backend yet.
     WaitingForBackend,
-    /// The ports cannot be bound.
     BindFailed,
-    /// The guest's socket cannot be opened.
     GuestSocketFailed,
-    /// The SVID has not come yet.
     WaitingForSvid,
-    /// The SVID did not come in time.
+    /// No SVID arrived before the timeout.
     SvidTimeout,
-    /// The SVID's time is over and there is no new one.
+    /// The SVID has expired and was not renewed.
     SvidExpired,
-    /// The source's newest SVID cannot be used; the one before serves until its end.
+    /// The latest SVID is unusable. The previous one is used until it expires.
     SvidNotRenewed,
     /// The address is not local to the supervisor.
     RouteMissing,
-    /// No active bundle knows the workload.
+    /// There is no active bundle that contains the workload.
     WaitingForPolicy,
-    /// Nobody can write down what is decided, so every call is refused.
+    /// The audit log cannot be written, so every request is denied.
     AuditUnavailable,
-    /// The app has not answered yet, or does not any more: the reason of the last check.
+    /// The last health check failed for this reason.
     App(Reason),
-    /// novalet has not said READY.
+    /// The node agent has not set READY.
     WaitingForReady,
-    /// The guest's presence connection is lost.
+    /// The guest's presence connection was lost.
     PresenceLost,
-    /// novalet wants it drained.
+    /// The source requested the drain or removal.
     Requested,
-    /// A newer generation took its place.
+    /// A newer generation has replaced the endpoint.
     Superseded,
-    /// The supervisor ends.
+    /// The supervisor is shutting down.
     Shutdown,
-    /// Connections were cut when the drain time was over.
+    /// Connections were aborted at the drain timeout.
     DrainTimeout,
-    /// A fault of this program.
+    /// An internal error in the supervisor.
     Internal,
 }
 
 impl PhaseReason {
-    /// The label.
+    /// Returns the reason code.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -211,20 +205,20 @@ impl PhaseReason {
         }
     }
 
-    /// Whether an operator should look at the endpoint: it does not serve as ordered, and nobody wanted it so.
+    /// Returns whether the endpoint is unexpectedly not serving as specified.
     #[must_use]
     pub fn needs_attention(self) -> bool {
         use PhaseReason::{DrainTimeout, Normal, Requested, Shutdown, Superseded, WaitingForReady};
         !matches!(self, Normal | WaitingForReady | Requested | Superseded | Shutdown | DrainTimeout)
     }
 
-    /// Whether the endpoint is for another instance.
+    /// Returns whether the endpoint belongs to another instance.
     #[must_use]
     pub fn is_for_other_instance(self) -> bool {
         matches!(self, Self::DedicatedNotHere | Self::OnlyOneWorkload)
     }
 
-    /// The phase that a refused update is acknowledged with.
+    /// Returns the phase to report for an update rejected with this reason.
     #[must_use]
     pub fn phase(self) -> Phase {
         if self == Self::WaitingForBackend { Phase::Waiting } else { Phase::Rejected }

@@ -1,24 +1,24 @@
-//! Why a request is refused instead of getting its credential.
+//! Errors that cause a request to be rejected during credential injection.
 
-/// Why a request does not get its credential.
+/// The reason a credential could not be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectionError {
-    /// A placeholder of another credential, or in another place than its credential's.
+    /// A placeholder names another credential, or appears where its credential is not allowed.
     Placeholder,
-    /// The declaration or the value is not what its form needs.
+    /// The declaration or the value does not fit the credential's form.
     Form,
-    /// The body is longer than the buffer limit, or would be with its placeholders replaced.
+    /// The body exceeds the buffer limit, before or after placeholder substitution.
     BodySize,
-    /// The head would be longer than 72 KiB with its credential in it, or its target than 64 KiB.
+    /// Injection would make the head exceed 72 KiB, or the target 64 KiB.
     HeadSize,
-    /// The body is compressed, so nobody can look into it.
+    /// The body is compressed and cannot be inspected.
     BodyEncoding,
     /// The body has chunk signatures that cannot be replaced: an event stream, SigV4a, or invalid framing.
     ChunkSignatures,
 }
 
 impl InjectionError {
-    /// The finer reason in an audit record.
+    /// Returns the `detail` code for the audit record.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

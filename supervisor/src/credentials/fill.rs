@@ -1,4 +1,4 @@
-//! How a value is written in each place.
+//! Encodes credential values for headers, queries and bodies.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use super::fault::InjectionError;
 
-/// The value as it stands in a body of this kind.
+/// Encodes `value` for a body of the given kind.
 pub(super) fn for_body(kind: BodyKind, value: &[u8]) -> Zeroizing<Vec<u8>> {
     match kind {
         BodyKind::Text => Zeroizing::new(value.to_vec()),
@@ -18,7 +18,8 @@ pub(super) fn for_body(kind: BodyKind, value: &[u8]) -> Zeroizing<Vec<u8>> {
     }
 }
 
-/// A header value that is never indexed by HPACK, hidden from `Debug`, and wiped when the last of its copies goes.
+/// Builds a header value that HPACK never indexes, `Debug` hides, and the last clone zeroizes on
+/// drop.
 pub(super) fn secret_header(scheme: &[u8], text: &[u8]) -> Result<HeaderValue, InjectionError> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(scheme.len() + text.len()));
     bytes.extend_from_slice(scheme);
@@ -28,9 +29,9 @@ pub(super) fn secret_header(scheme: &[u8], text: &[u8]) -> Result<HeaderValue, I
     Ok(value)
 }
 
-/// Everything but the unreserved characters of RFC 3986 is escaped.
+/// Percent-encodes every byte except the unreserved characters of RFC 3986.
 pub(super) fn for_query(value: &[u8]) -> Zeroizing<Vec<u8>> {
-    // Every byte may become three, and a buffer that grows would leave copies behind.
+    // Allocate for the worst case, because a reallocation would leave copies of the secret behind.
     let mut text = Zeroizing::new(String::with_capacity(value.len() * 3));
     for &byte in value {
         percent_encode_byte(byte, &mut text);
@@ -46,7 +47,8 @@ pub(super) fn percent_encode_byte(byte: u8, text: &mut String) {
     }
 }
 
-/// The inside of a JSON string. A value has no control characters, so two need an escape.
+/// Escapes `value` for a JSON string. Values contain no control characters, so only `"` and `\`
+/// need escaping.
 fn for_json(value: &[u8]) -> Zeroizing<Vec<u8>> {
     let mut text = Zeroizing::new(Vec::with_capacity(value.len() * 2));
     for &byte in value {
@@ -65,8 +67,8 @@ mod tests {
     #[test]
     fn escapes_delimiters() {
         let value = br#"a"b\c&d=e f%"#;
-        let json = String::from_utf8(for_body(BodyKind::Json, value).to_vec()).expect("text");
-        let parsed: String = serde_json::from_str(&format!("\"{json}\"")).expect("one string");
+        let json = String::from_utf8(for_body(BodyKind::Json, value).to_vec()).unwrap();
+        let parsed: String = serde_json::from_str(&format!("\"{json}\"")).unwrap();
         assert_eq!(parsed.as_bytes(), value);
         assert_eq!(&**for_body(BodyKind::Form, value), b"a%22b%5Cc%26d%3De%20f%25");
         assert_eq!(&**for_body(BodyKind::Text, value), value);

@@ -1,7 +1,8 @@
-//! A folder with one file per credential; the file's name is the credential's. All workloads get the same values.
+//! Credential source backed by a directory with one file per credential, named after it. All
+//! workloads get the same values.
 //!
-//! Links are followed, so a folder that Kubernetes mounts works as it is: its `..data` and whatever else starts with a dot is
-//! not looked at. Each file is opened once and judged by its descriptor.
+//! Symlinks are followed, so a Kubernetes volume mount works as is. `..data` and other names
+//! starting with a dot are ignored. Each file is opened once and validated through its descriptor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,32 +12,27 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use nova_daemon::file_watch::{Fingerprint, FileVersions, fingerprint, versions_in};
+use nova_daemon::file_watch::{FileVersions, Fingerprint, fingerprint, versions_in};
 use nova_daemon::part::Component;
 use nova_model::{Workload, is_plain_name};
 
 use super::value::{CredentialValue, InvalidCredentialError};
-use super::{UnavailableReason, Credential, CredentialSource};
+use super::{Credential, CredentialSource, UnavailableReason};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::{IdentitySource, read_secret};
 
-/// Most credentials of a node.
 const MAX_FILES: usize = 1_000;
 
-/// Why the folder cannot be looked at.
+/// An error from listing the credentials directory.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialDirError {
-    /// It cannot be read.
-    #[error("the folder {} cannot be read; create it, or correct [credentials] dir", path.display())]
+    #[error("failed to read directory {}; create it or correct [credentials] dir", path.display())]
     Read {
-        /// The folder.
         path: PathBuf,
-        /// What the kernel says.
         #[source]
         source: io::Error,
     },
-    /// Too many files.
-    #[error("the folder {} has more than {MAX_FILES} files", .0.display())]
+    #[error("directory {} has more than {MAX_FILES} files", .0.display())]
     TooManyFiles(PathBuf),
 }
 
@@ -53,22 +49,22 @@ struct CachedFile {
 }
 
 impl DirectorySource {
-    /// Reads all files once.
+    /// Opens the directory and reads all credential files.
     pub(super) fn open(dir: PathBuf) -> Result<Self, CredentialDirError> {
         let this = Self { dir, entries: ArcSwap::default() };
         let listed = this.list()?;
-        // Values that cannot be used are reported when the files are followed.
+        // Invalid files are reported later, by the file watcher's reload.
         let _errors = this.reread(&listed);
         Ok(this)
     }
 
-    /// The files in the folder, by name.
+    /// Returns the fingerprint of each credential file, by name.
     fn list(&self) -> Result<BTreeMap<String, Fingerprint>, CredentialDirError> {
         let read_error = |source| CredentialDirError::Read { path: self.dir.clone(), source };
         let mut files = BTreeMap::new();
         for entry in std::fs::read_dir(&self.dir).map_err(read_error)? {
             let name = entry.map_err(read_error)?.file_name();
-            // No rule can write such a name, so the file is no credential.
+            // Rules cannot reference such a name, so the file is not a credential.
             let Some(name) = name.to_str().filter(|name| is_plain_name(name)) else { continue };
             files.extend(fingerprint(&self.dir.join(name)).map(|file_version| (name.to_owned(), file_version)));
             if files.len() > MAX_FILES {
@@ -78,7 +74,8 @@ impl DirectorySource {
         Ok(files)
     }
 
-    /// Reads new and changed files, and returns the problems. If a file cannot be used, its old value stays in force.
+    /// Reads new and changed files and returns any errors. An invalid file keeps its previous
+    /// value.
     fn reread(&self, files: &BTreeMap<String, Fingerprint>) -> Vec<String> {
         let (old, mut next, mut errors) = (self.entries.load_full(), BTreeMap::new(), Vec::new());
         for (name, file_version) in files {
@@ -88,13 +85,17 @@ impl DirectorySource {
                 continue;
             }
             match (self.read(name), cached) {
-                // When the whole folder is swapped, the fingerprint changes even if the value is the same.
+                // Swapping the whole directory changes the fingerprint even if the value is the
+                // same.
                 (Ok(value), cached) => {
                     let credential = Credential::new(name, value, cached.map(|cached| &*cached.credential));
-                    next.insert(name.clone(), CachedFile { file_version: *file_version, credential: Arc::new(credential) });
+                    next.insert(
+                        name.clone(),
+                        CachedFile { file_version: *file_version, credential: Arc::new(credential) },
+                    );
                 }
                 (Err(error), cached) => {
-                    let outcome = if cached.is_some() { "the old value stays in force" } else { "it cannot be used" };
+                    let outcome = if cached.is_some() { "keeping the previous value" } else { "unusable" };
                     errors.push(format!("credential {name}: {outcome}: {error}"));
                     next.extend(cached.map(|cached| (name.clone(), cached.clone())));
                 }
@@ -104,7 +105,7 @@ impl DirectorySource {
         errors
     }
 
-    /// Reads one value. Errors quote nothing of it.
+    /// Reads one value. Errors never include file contents.
     fn read(&self, name: &str) -> Result<CredentialValue, InvalidCredentialError> {
         CredentialValue::parse(&read_secret(&self.dir.join(name))?)
     }
@@ -130,7 +131,7 @@ impl CredentialSource for DirectorySource {
 
 impl Component for DirectorySource {
     fn name(&self) -> String {
-        "files of credentials".to_owned()
+        "credential files".to_owned()
     }
 
     fn watched_files(&self) -> FileVersions {
@@ -138,7 +139,7 @@ impl Component for DirectorySource {
     }
 
     fn reload(&self) -> Result<(), String> {
-        let listed = self.list().map_err(|error| format!("{error}; the credentials of before stay in force"))?;
+        let listed = self.list().map_err(|error| format!("{error}; keeping the previous credentials"))?;
         let errors = self.reread(&listed);
         if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
     }

@@ -1,12 +1,16 @@
-//! Credentials: what the policy calls by name and this node injects into requests of guests, so that no app ever holds one.
+//! Credential injection. The policy refers to credentials by name, and the supervisor inserts their
+//! values into guest requests, so apps never hold them.
 //!
 //! ```text
-//! folder, vault --> value::Value --> Credential, in memory of its own --> forms::Injection --> the head of one request
+//! directory or Vault --> CredentialValue --> Credential --> Injection --> request head
 //! ```
-//! A value is looked at in `forms`, `sigv4` and `echo` alone. It has no `Debug` and no `Display`, and no error of this module quotes any
-//! part of a file or an answer. Which call gets which credential is decided in `decide`; nothing here grants anything.
 //!
-//! Where values come from is a [`Source`]: each is a module, keeps its values fresh, and has its arm in [`Credentials::open`].
+//! Values are kept in dedicated memory and read only by `forms`, `sigv4` and `echo`. They implement
+//! neither `Debug` nor `Display`, and no error in this module quotes a file or a response. This
+//! module grants nothing: the policy decision selects the credential for each request.
+//!
+//! Each [`CredentialSource`] is a submodule that refreshes its own values and is constructed in
+//! [`Credentials::open`].
 
 mod echo;
 mod fault;
@@ -35,20 +39,21 @@ use crate::identity::IdentitySource;
 
 pub use self::echo::{EchoError, EchoScanner, Secret};
 pub use self::fault::InjectionError;
-use self::folder::DirectorySource;
 pub use self::folder::CredentialDirError;
+use self::folder::DirectorySource;
 pub use self::forms::{BodyAction, Injection};
-pub use self::placeholder::{PREFIX, first_name, find_in_head};
+pub use self::placeholder::{PREFIX, find_in_head, first_name};
 pub use self::value::{CredentialValue, InvalidCredentialError};
 use self::vault::VaultSource;
 
-/// A slow store must not keep a workload from all that needs no credential.
+/// Bounds the wait at endpoint start, so that a slow store does not block traffic that needs no
+/// credential.
 const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The version of the next new value.
+/// The version to assign to the next new value.
 static NEXT_VERSION: AtomicU64 = AtomicU64::new(1);
 
-/// A credential of this node.
+/// A named, versioned secret.
 pub struct Credential {
     name: String,
     version: u64,
@@ -56,55 +61,56 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// `value`, which took the place of `before`.
+    /// Creates a credential, reusing the version of `previous` if the value is unchanged.
     fn new(name: &str, value: CredentialValue, previous: Option<&Self>) -> Self {
         let unchanged_version = previous.filter(|previous| previous.value == value).map(Self::version);
         let version = unchanged_version.unwrap_or_else(|| NEXT_VERSION.fetch_add(1, Ordering::Relaxed));
         Self { name: name.to_owned(), version, value }
     }
 
-    /// Its name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// A number that changes with the value, and that no other value in this process has.
+    /// Returns a number that changes with the value and is unique within this process.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// A credential for tests and fuzzing, from what its file would hold.
+    /// Parses a credential from file contents, for tests and fuzzing.
     ///
     /// # Errors
-    /// As for a file.
+    /// Fails if `file` is not a valid credential file.
     pub fn parse(name: &str, file: &[u8]) -> Result<Self, InvalidCredentialError> {
         Ok(Self { name: name.to_owned(), version: 0, value: CredentialValue::parse(file)? })
     }
 }
 
-/// Why there is no value for a credential.
+/// The reason a credential has no value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnavailableReason {
-    /// Its source has none that can be used.
+    /// The source has no usable value.
     Missing,
-    /// Its source has not answered yet, or for so long that the last value does not count any more.
+    /// The source has not responded yet, or has been unreachable for so long that the cached value
+    /// expired.
     Stale,
 }
 
-/// Where values come from.
+/// A provider of credential values.
 trait CredentialSource: Component {
-    /// The credential of this name for `workload`, as it is now.
+    /// Returns the current value of credential `name` for `workload`.
     fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason>;
 
-    /// Waits until it is known of each of these whether there is a value, or until the source is away.
+    /// Waits until each of `names` is known to be present or missing, or the source is unreachable.
     fn wait_for_fetch<'a>(&'a self, workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()>;
 
-    /// All values that are in memory.
+    /// Returns all credentials currently in memory.
     fn cached(&self) -> Vec<Arc<Credential>>;
 
-    /// Keeps the values of what `endpoints` list fresh, for ever. Files are followed as those of a part.
+    /// Keeps the credentials listed by `endpoints` up to date. Files are instead watched through
+    /// the component's reload hook.
     fn run_refresh(
         self: Arc<Self>,
         endpoints: Arc<EndpointTable>,
@@ -112,15 +118,16 @@ trait CredentialSource: Component {
     ) -> BoxFuture<'static, ()>;
 }
 
-/// The credentials of this node.
+/// The node's credential store.
 #[derive(Default)]
 pub struct Credentials(Option<Arc<dyn CredentialSource>>);
 
 impl Credentials {
-    /// Opens the source. Files are read now; a value that cannot be used is a warning, and its credential is missing.
+    /// Opens the configured source, reading any files immediately. An invalid value produces a
+    /// warning and leaves its credential missing.
     ///
     /// # Errors
-    /// When the source cannot be read at all.
+    /// Fails if the source cannot be read at all.
     pub fn open(config: Option<&CredentialConfig>) -> Result<Self, CredentialDirError> {
         let source: Option<Arc<dyn CredentialSource>> = match config {
             None => None,
@@ -130,28 +137,32 @@ impl Credentials {
         Ok(Self(source))
     }
 
-    /// The credential of this name for `workload`, as it is now.
+    /// Returns the current value of credential `name` for `workload`.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Fails if the credential is missing or stale.
     pub fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
         self.0.as_ref().ok_or(UnavailableReason::Missing)?.get(workload, name)
     }
 
-    /// Whether something that `endpoint` lists is [`Absent::Stale`].
+    /// Returns whether any credential listed by `endpoint` is stale.
     #[must_use]
     pub fn any_stale(&self, endpoint: &EndpointSpec) -> bool {
-        endpoint.credentials.iter().any(|name| matches!(self.get(&endpoint.workload, name), Err(UnavailableReason::Stale)))
+        endpoint
+            .credentials
+            .iter()
+            .any(|name| matches!(self.get(&endpoint.workload, name), Err(UnavailableReason::Stale)))
     }
 
-    /// Waits a moment for the first answers about what `endpoint` lists: the first calls of its app would be refused before.
+    /// Briefly waits for the first fetch of the endpoint's credentials, so that the app's first
+    /// requests are not denied.
     pub async fn wait_for_fetch(&self, endpoint: &EndpointSpec) {
         let Some(source) = &self.0 else { return };
         let fetched = source.wait_for_fetch(&endpoint.workload, &endpoint.credentials);
         let _timed_out = tokio::time::timeout(INITIAL_FETCH_TIMEOUT, fetched).await;
     }
 
-    /// Keeps values fresh that are not in files, for ever. `identity` says who asks for them.
+    /// Keeps credentials from a remote store up to date, authenticating with SVIDs from `identity`.
     pub async fn run_refresh(self: Arc<Self>, endpoints: Arc<EndpointTable>, identity: Arc<dyn IdentitySource>) {
         if let Some(source) = &self.0 {
             Arc::clone(source).run_refresh(endpoints, identity).await;

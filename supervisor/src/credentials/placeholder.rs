@@ -1,9 +1,11 @@
-//! What an app writes where a credential belongs: `nova_credential_<name>`, in letters that no encoding of a header, a URL, a
-//! form or JSON changes. The name ends at the first letter that no name has.
+//! Placeholders that an app writes in place of a credential: `nova_credential_<name>`. They use
+//! only characters that header, URL, form and JSON encodings leave unchanged. The name ends at the
+//! first character that is not valid in a name.
 //!
-//! A placeholder is not secret. In a request head it is refused wherever it is not replaced: the call would fail upstream
-//! anyway, and an attempt to use it at another host belongs in the audit log. Bodies may quote placeholders, as LLM
-//! prompts do, and are left alone unless the credential declares their media type.
+//! A placeholder is not secret. In a request head it is rejected wherever it is not replaced: the
+//! call would fail upstream anyway, and an attempt to use it at another host belongs in the audit
+//! log. Bodies may quote placeholders, as LLM prompts do, and are left alone unless the credential
+//! declares their media type.
 
 use std::sync::LazyLock;
 
@@ -14,12 +16,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use memchr::memmem;
 use zeroize::Zeroizing;
 
-/// How every placeholder starts.
+/// The prefix of every placeholder.
 pub const PREFIX: &str = nova_model::PLACEHOLDER;
-/// Made once: every field of every request of a guest is searched.
+/// Precomputed, because every header of every guest request is searched.
 static FINDER: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(PREFIX));
 
-/// The name in the first placeholder of `text`; empty when nothing follows the prefix.
+/// Returns the name in the first placeholder of `text`. It is empty if no name follows the prefix.
 #[must_use]
 pub fn first_name(text: &[u8]) -> Option<&str> {
     let start = FINDER.find(text)? + PREFIX.len();
@@ -63,7 +65,7 @@ pub(super) fn substitute(
     if length > limit {
         return Err(TooLongError);
     }
-    // One allocation: a buffer that grows would leave copies of the value behind.
+    // Allocate once, because a reallocation would leave copies of the value behind.
     let mut output = Zeroizing::new(Vec::with_capacity(length));
     let mut copied = 0;
     for offset in offsets() {
@@ -75,16 +77,18 @@ pub(super) fn substitute(
     Ok(Some(output))
 }
 
-/// The name in the first placeholder of a head: in a field, in Basic credentials, or in the target, escaped or not.
+/// Returns the name in the first placeholder of a head. Searches headers, Basic credentials, and
+/// the target both raw and percent-decoded.
 #[must_use]
 pub fn find_in_head(head: &Parts) -> Option<String> {
     find_in_headers(&head.headers).or_else(|| {
         let target = head.uri.path_and_query().map_or("", |target| target.as_str());
-        find_name(target.as_bytes()).or_else(|| target.contains('%').then(|| find_name(&percent_decode(target.as_bytes())))?)
+        find_name(target.as_bytes())
+            .or_else(|| target.contains('%').then(|| find_name(&percent_decode(target.as_bytes())))?)
     })
 }
 
-/// The name in the first placeholder of header fields.
+/// Returns the name in the first placeholder in `headers`.
 pub(super) fn find_in_headers(headers: &HeaderMap) -> Option<String> {
     headers.iter().find_map(|(name, value)| find_in_header(name, value))
 }
@@ -97,14 +101,14 @@ fn find_name(text: &[u8]) -> Option<String> {
     first_name(text).map(str::to_owned)
 }
 
-/// What stands in `Authorization: Basic`, decoded.
+/// Decodes the credentials of an `Authorization: Basic` header.
 pub(super) fn decode_basic(name: &HeaderName, value: &HeaderValue) -> Option<Vec<u8>> {
     let (scheme, encoded) = value.as_bytes().split_at_checked("Basic ".len())?;
     let is_basic = name == header::AUTHORIZATION && scheme.eq_ignore_ascii_case(b"Basic ");
     is_basic.then(|| STANDARD.decode(encoded.trim_ascii()).ok()).flatten()
 }
 
-/// Escapes decoded once; what is no escape stays.
+/// Percent-decodes `text` once, leaving invalid escapes unchanged.
 pub(super) fn percent_decode(text: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -129,13 +133,19 @@ mod tests {
 
     #[test]
     fn replaces_only_exact_name() {
-        assert_eq!(substitute_key("a nova_credential_key, nova_credential_key"), Ok(Some("a S3CRET, S3CRET".to_owned())));
+        assert_eq!(
+            substitute_key("a nova_credential_key, nova_credential_key"),
+            Ok(Some("a S3CRET, S3CRET".to_owned()))
+        );
         assert_eq!(substitute_key("nova_credential_key/x"), Ok(Some("S3CRET/x".to_owned())));
         assert_eq!(substitute_key("nothing here"), Ok(None));
         let overlapping = substitute(b"nova_credential_nova_credential_nova", "nova", b"", 1024);
         assert_eq!(overlapping, Ok(Some(b"_credential_nova".to_vec().into())));
         for foreign in ["nova_credential_", "nova_credential_keys", "nova_credential_other", "nova_credential_KEY"] {
-            assert_eq!(substitute_key(&format!("nova_credential_key {foreign}")), Ok(Some(format!("S3CRET {foreign}"))));
+            assert_eq!(
+                substitute_key(&format!("nova_credential_key {foreign}")),
+                Ok(Some(format!("S3CRET {foreign}")))
+            );
             assert!(has_foreign(foreign.as_bytes(), "key"), "{foreign}");
         }
     }
@@ -144,11 +154,16 @@ mod tests {
     fn enforces_length_limit() {
         let text = "nova_credential_key x ".repeat(100);
         let expected_len = 100 * (7 + " x ".len());
-        let output_len =
-            |limit| substitute(text.as_bytes(), "key", b"1234567", limit).map(|output| output.map(|output| output.len()));
+        let output_len = |limit| {
+            substitute(text.as_bytes(), "key", b"1234567", limit).map(|output| output.map(|output| output.len()))
+        };
         assert_eq!(output_len(expected_len), Ok(Some(expected_len)));
         assert_eq!(output_len(expected_len - 1), Err(TooLongError));
-        assert_eq!(substitute(b"nothing to fill", "key", b"1234567", 0), Ok(None), "it is as long as it was");
+        assert_eq!(
+            substitute(b"nothing to fill", "key", b"1234567", 0),
+            Ok(None),
+            "unchanged text is not subject to the limit"
+        );
     }
 
     proptest! {

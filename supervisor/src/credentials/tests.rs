@@ -1,4 +1,4 @@
-//! A folder of credentials, as it is written and swapped.
+//! Tests for loading and reloading a credentials directory.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -9,16 +9,16 @@ use crate::endpoint::table::tests::endpoint;
 
 fn write(path: &Path, text: &str, mode: u32) {
     let temp = path.with_extension("new");
-    fs::write(&temp, text).expect("written");
-    fs::set_permissions(&temp, fs::Permissions::from_mode(mode)).expect("allowed");
-    fs::rename(&temp, path).expect("renamed");
+    fs::write(&temp, text).unwrap();
+    fs::set_permissions(&temp, fs::Permissions::from_mode(mode)).unwrap();
+    fs::rename(&temp, path).unwrap();
 }
 
 fn open(dir: &Path) -> Credentials {
-    Credentials::open(Some(&CredentialConfig::Files { dir: dir.to_owned() })).expect("a folder")
+    Credentials::open(Some(&CredentialConfig::Files { dir: dir.to_owned() })).unwrap()
 }
 
-/// Reads what has changed, and says what is wrong with it.
+/// Reloads and returns the error message, if any.
 fn reload(credentials: &Credentials) -> String {
     credentials.reload().err().unwrap_or_default()
 }
@@ -28,55 +28,56 @@ fn get(credentials: &Credentials, name: &str) -> Option<Arc<Credential>> {
 }
 
 fn text(credentials: &Credentials, name: &str) -> Option<String> {
-    get(credentials, name).and_then(|credential| credential.value.text().map(|text| String::from_utf8_lossy(text).into_owned()))
+    get(credentials, name)
+        .and_then(|credential| credential.value.text().map(|text| String::from_utf8_lossy(text).into_owned()))
 }
 
 #[test]
 fn skips_and_reports_unsafe_files() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     write(&dir.path().join("open"), "hunter2", 0o644);
     write(&dir.path().join("good"), "s3cr3t", 0o400);
-    fs::create_dir(dir.path().join("folder")).expect("made");
-    nix::unistd::mkfifo(&dir.path().join("pipe"), nix::sys::stat::Mode::S_IRUSR).expect("made");
+    fs::create_dir(dir.path().join("subdir")).unwrap();
+    nix::unistd::mkfifo(&dir.path().join("pipe"), nix::sys::stat::Mode::S_IRUSR).unwrap();
     write(&dir.path().join("Not_A_Name"), "hunter2", 0o400);
     let credentials = open(dir.path());
     assert_eq!(text(&credentials, "good").as_deref(), Some("s3cr3t"));
-    assert!(["open", "folder", "pipe", "Not_A_Name"].iter().all(|name| get(&credentials, name).is_none()));
+    assert!(["open", "subdir", "pipe", "Not_A_Name"].iter().all(|name| get(&credentials, name).is_none()));
     let warnings = reload(&credentials);
-    assert!(warnings.contains("credential open: it cannot be used") && warnings.contains("0644"), "{warnings}");
+    assert!(warnings.contains("credential open: unusable") && warnings.contains("0644"), "{warnings}");
     assert!(!warnings.contains("hunter2"));
     assert!(Credentials::open(Some(&CredentialConfig::Files { dir: dir.path().join("none") })).is_err());
 }
 
 #[test]
 fn version_changes_only_with_value() {
-    let dir = tempfile::tempdir().expect("a folder");
-    // As Kubernetes mounts a secret: links over `..data`, which is swapped as a whole.
+    let dir = tempfile::tempdir().unwrap();
+    // Mimics a Kubernetes secret volume: symlinks through `..data`, which is swapped atomically.
     let publish = |number: u32, value: &str| {
         let data = dir.path().join(format!("..{number}"));
-        fs::create_dir(&data).expect("made");
+        fs::create_dir(&data).unwrap();
         write(&data.join("key"), value, 0o400);
         write(&data.join("same"), "same", 0o400);
-        symlink(&data, dir.path().join("..new")).expect("linked");
-        fs::rename(dir.path().join("..new"), dir.path().join("..data")).expect("swapped");
+        symlink(&data, dir.path().join("..new")).unwrap();
+        fs::rename(dir.path().join("..new"), dir.path().join("..data")).unwrap();
     };
     publish(1, "one");
     for name in ["key", "same"] {
-        symlink(format!("..data/{name}"), dir.path().join(name)).expect("linked");
+        symlink(format!("..data/{name}"), dir.path().join(name)).unwrap();
     }
     let credentials = open(dir.path());
-    let version = |name: &str| get(&credentials, name).expect("held").version();
+    let version = |name: &str| get(&credentials, name).unwrap().version();
     let (key, same) = (version("key"), version("same"));
     publish(2, "two");
     assert_eq!(reload(&credentials), "");
     assert_eq!(text(&credentials, "key").as_deref(), Some("two"));
     assert!(version("key") > key && version("same") == same);
-    // What cannot be used changes nothing, what is gone is gone.
+    // An invalid file keeps its previous value, while a deleted one loses it.
     publish(3, "a\nb");
     let error = reload(&credentials);
     assert_eq!(text(&credentials, "key").as_deref(), Some("two"));
-    assert!(error.contains("the old value stays in force"), "{error}");
-    fs::remove_file(dir.path().join("key")).expect("removed");
+    assert!(error.contains("keeping the previous value"), "{error}");
+    fs::remove_file(dir.path().join("key")).unwrap();
     assert_eq!(reload(&credentials), "");
     assert!(get(&credentials, "key").is_none());
 }

@@ -1,4 +1,4 @@
-//! What a credential may be, in its file or in the answer of a store.
+//! Parses and validates credential values from files and secret stores.
 
 use std::io;
 
@@ -6,46 +6,45 @@ use nova_daemon::sys::SecretBytes;
 use serde::{Deserialize, Deserializer};
 use zeroize::Zeroizing;
 
-/// Longest value in bytes: with room for signed tokens, and small beside the 64 KiB of a head.
+/// Maximum value size in bytes. Large enough for signed tokens, and small relative to a 64 KiB
+/// request head.
 pub(super) const MAX_VALUE_LEN: usize = 16 * 1024;
 
-/// Why a value cannot be used. Never holds a part of it.
+/// An invalid credential value. Never contains any part of the value.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCredentialError {
-    /// The file cannot be read, is no file, or is exposed.
+    /// The file is unreadable, is not a regular file, or is accessible to other users.
     #[error(transparent)]
     File(#[from] crate::identity::IdentityError),
-    /// Nothing in it.
-    #[error("it is empty; write the secret into it")]
+    #[error("the value is empty; write the secret into it")]
     Empty,
-    /// Too long.
-    #[error("it has more than {MAX_VALUE_LEN} bytes")]
+    #[error("the value has more than {MAX_VALUE_LEN} bytes")]
     TooLong,
-    /// A line break, a NUL or the like: it would end the header field that it is put into.
+    /// A line break, NUL or similar byte, which would allow header injection.
     #[error(
-        "a line break, another control character or a byte that is not UTF-8 is in it; write the secret alone, in one line \
-         (printf %s), or keys of AWS as JSON with access_key_id and secret_access_key"
+        "the value contains a line break, another control character or invalid UTF-8; write only the secret, \
+         on one line (printf %s), or AWS keys as JSON with access_key_id and secret_access_key"
     )]
     ControlCharacter,
-    /// An answer of a store without any of the fields that are read.
+    /// The stored secret has none of the supported fields.
     #[error(
-        "it has no text in the field `value`; write the secret there, or keys of AWS as access_key_id and secret_access_key"
+        "the secret has no string field `value`; store it there, or store AWS keys as access_key_id and \
+         secret_access_key"
     )]
     MissingField,
-    /// No memory for it.
-    #[error("there is no memory for it")]
+    #[error("failed to allocate memory for the value")]
     Alloc(#[source] io::Error),
 }
 
-/// The value of a credential: one line of text, keys of AWS, or JSON that is both.
+/// A credential's value: one line of text, AWS keys, or single-line JSON that is both.
 pub struct CredentialValue {
     text: Option<SecretBytes>,
     keys: Option<AwsKeys>,
 }
 
-/// What AWS signs with.
+/// AWS signing credentials.
 pub(super) struct AwsKeys {
-    /// Which key; no secret.
+    /// The access key ID, which is not secret.
     pub(super) id: String,
     pub(super) secret: SecretBytes,
     pub(super) session: Option<SecretBytes>,
@@ -61,7 +60,7 @@ struct RawAwsKeys {
     session_token: Option<Zeroizing<String>>,
 }
 
-/// The fields of a secret in a store. Others are not looked at.
+/// The supported fields of a stored secret. Other fields are ignored.
 #[derive(Deserialize)]
 pub(super) struct StoredSecret {
     #[serde(default, deserialize_with = "wiped_if_any")]
@@ -73,7 +72,7 @@ pub(super) struct StoredSecret {
     session_token: Option<Zeroizing<String>>,
 }
 
-/// Reads a text that is wiped also if a later field is a mistake.
+/// Deserializes a string that is zeroized even if a later field fails to parse.
 pub(super) fn wiped<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Zeroizing<String>, D::Error> {
     String::deserialize(deserializer).map(Zeroizing::new)
 }
@@ -83,10 +82,11 @@ fn wiped_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Zer
 }
 
 impl CredentialValue {
-    /// Reads the content of a file. One line feed at the end is not part of the value.
+    /// Parses the contents of a credential file, ignoring one trailing line feed.
     ///
     /// # Errors
-    /// [`ValueError`]
+    /// Fails if the value is empty, too long or contains control characters, or if allocation
+    /// fails.
     pub fn parse(file: &[u8]) -> Result<Self, InvalidCredentialError> {
         if file.len() > MAX_VALUE_LEN {
             return Err(InvalidCredentialError::TooLong);
@@ -96,22 +96,30 @@ impl CredentialValue {
             return Err(InvalidCredentialError::Empty);
         }
         let keys = AwsKeys::parse(line)?;
-        let text = if is_printable(line) { Some(SecretBytes::new(line).map_err(InvalidCredentialError::Alloc)?) } else { None };
-        if text.is_none() && keys.is_none() { Err(InvalidCredentialError::ControlCharacter) } else { Ok(Self { text, keys }) }
+        let text = if is_printable(line) {
+            Some(SecretBytes::new(line).map_err(InvalidCredentialError::Alloc)?)
+        } else {
+            None
+        };
+        if text.is_none() && keys.is_none() {
+            Err(InvalidCredentialError::ControlCharacter)
+        } else {
+            Ok(Self { text, keys })
+        }
     }
 
-    /// Reads the fields of a secret in a store: `value` is what a file would hold.
+    /// Parses a stored secret. Its `value` field has the same format as a file.
     pub(super) fn from_stored(fields: StoredSecret) -> Result<Self, InvalidCredentialError> {
         if let Some(value) = fields.value {
             return Self::parse(value.as_bytes());
         }
         let (access_key_id, secret_access_key) =
             fields.access_key_id.zip(fields.secret_access_key).ok_or(InvalidCredentialError::MissingField)?;
-        let keys = AwsKeys::from_raw(RawAwsKeys { access_key_id, secret_access_key, session_token: fields.session_token })?;
+        let keys =
+            AwsKeys::from_raw(RawAwsKeys { access_key_id, secret_access_key, session_token: fields.session_token })?;
         keys.map(|keys| Self { text: None, keys: Some(keys) }).ok_or(InvalidCredentialError::ControlCharacter)
     }
 
-    /// The text, as it stands in the file.
     pub(super) fn text(&self) -> Option<&[u8]> {
         self.text.as_deref()
     }
@@ -140,25 +148,26 @@ impl PartialEq for CredentialValue {
 }
 
 impl AwsKeys {
-    /// `None`: the text holds no keys.
+    /// Parses AWS keys from JSON. Returns `None` if `text` is anything else.
     fn parse(text: &[u8]) -> Result<Option<Self>, InvalidCredentialError> {
-        // Any other text is no JSON object, and the parser would copy it to say so.
+        // Skip text that cannot be a JSON object, since serde_json would copy it into its error.
         if !text.trim_ascii_start().starts_with(b"{") {
             return Ok(None);
         }
-        // The parser's error would quote what it found.
+        // Discard the error, which may quote the input.
         let Ok(raw) = serde_json::from_slice::<RawAwsKeys>(text) else { return Ok(None) };
         Self::from_raw(raw)
     }
 
-    /// `None`: a part is empty, or more than one line.
+    /// Returns `None` if a field is empty or contains control characters.
     fn from_raw(raw: RawAwsKeys) -> Result<Option<Self>, InvalidCredentialError> {
         let secrets = [Some(&raw.secret_access_key), raw.session_token.as_ref()];
         let parts = secrets.into_iter().flatten().map(|secret| secret.as_str()).chain([raw.access_key_id.as_str()]);
         if parts.into_iter().any(|part| part.is_empty() || !is_printable(part.as_bytes())) {
             return Ok(None);
         }
-        let secret = |text: &Zeroizing<String>| SecretBytes::new(text.as_bytes()).map_err(InvalidCredentialError::Alloc);
+        let secret =
+            |text: &Zeroizing<String>| SecretBytes::new(text.as_bytes()).map_err(InvalidCredentialError::Alloc);
         Ok(Some(Self {
             id: raw.access_key_id,
             secret: secret(&raw.secret_access_key)?,
@@ -167,7 +176,8 @@ impl AwsKeys {
     }
 }
 
-/// Text that may stand in a header field, a query and a body alike.
+/// Returns whether `text` is UTF-8 without control characters, and so safe in a header, query or
+/// body.
 fn is_printable(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|text| !text.chars().any(char::is_control))
 }
@@ -193,14 +203,21 @@ mod tests {
         }
         assert!(parse_error(&[b'a'; MAX_VALUE_LEN + 1]).contains("more than 16384 bytes"));
         let keys = br#"{"access_key_id": "a", "secret_access_key": "hunter2\n", "more": 1}"#;
-        assert!(CredentialValue::parse(keys).is_ok_and(|value| value.keys.is_none()), "one line of JSON may be any text");
+        assert!(
+            CredentialValue::parse(keys).is_ok_and(|value| value.keys.is_none()),
+            "single-line JSON is also valid as plain text"
+        );
         assert!(!parse_error(b"{\n\"access_key_id\": \"a\", \"secret_access_key\": 12345}").contains("12345"));
     }
 
     #[test]
     fn ignores_trailing_line_feed() {
-        assert_eq!(CredentialValue::parse(b"s3cr3t\n").ok().as_ref().and_then(CredentialValue::text), Some(&b"s3cr3t"[..]));
-        let keys = CredentialValue::parse(b"{\n \"access_key_id\": \"a\",\n \"secret_access_key\": \"b\"\n}\n").expect("keys");
+        assert_eq!(
+            CredentialValue::parse(b"s3cr3t\n").ok().as_ref().and_then(CredentialValue::text),
+            Some(&b"s3cr3t"[..])
+        );
+        let keys =
+            CredentialValue::parse(b"{\n \"access_key_id\": \"a\",\n \"secret_access_key\": \"b\"\n}\n").unwrap();
         assert!(keys.text().is_none() && keys.keys().is_some_and(|keys| keys.id == "a" && keys.session.is_none()));
     }
 }

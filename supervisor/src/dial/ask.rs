@@ -1,4 +1,4 @@
-//! One exchange as a stream of HTTP/2: the request goes out, and its answer is waited for.
+//! Sends one request on an HTTP/2 stream and awaits its response.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -11,26 +11,27 @@ use h2::client::SendRequest;
 use http::{HeaderMap, Request, Response, StatusCode};
 use hyper::body::Body;
 
-use crate::conn::body::{UpstreamBody, H2ResponseBody, RequestBody, UploadTask};
+use crate::conn::body::{H2ResponseBody, RequestBody, UploadTask, UpstreamBody};
 use crate::limits::memory;
 use crate::protocol::framing::OpenedStreams;
 
-/// Is told of interim answers, in the order in which they come.
+/// A callback that receives interim (1xx) responses in order.
 pub trait InterimHandler: Fn(StatusCode, &HeaderMap) + Clone + Send + Sync + 'static {}
 
 impl<F: Fn(StatusCode, &HeaderMap) + Clone + Send + Sync + 'static> InterimHandler for F {}
 
-/// Why there is no answer.
+/// An error from sending an HTTP/2 request.
 pub(super) enum Http2SendError {
-    /// The connection takes no more requests, and has not seen this one.
+    /// The connection accepts no more requests. This one was not sent.
     Unsent(Box<Request<RequestBody>>),
-    /// The stream or its connection ended.
+    /// The stream or its connection failed.
     Failed(h2::Error),
-    /// The other side says that it speaks another protocol from here on.
+    /// The upstream sent a 101, which HTTP/2 does not allow.
     UnexpectedUpgrade,
 }
 
-/// Sends a request and waits for the head of its answer; `hear` is told of interim ones. Dropping it resets the stream.
+/// Sends a request and waits for the response head, passing interim responses to `on_interim`.
+/// Dropping the future resets the stream.
 pub(super) async fn send_request(
     sender: SendRequest<Bytes>,
     streams: OpenedStreams,
@@ -59,7 +60,8 @@ pub(super) async fn send_request(
     Ok(Response::from_parts(head, UpstreamBody::Http2(body)))
 }
 
-/// Sends a body while the answer is waited for, which may come before the body's end. Most bodies are sent at once.
+/// Starts sending the body concurrently, since the response may arrive before it ends. Most bodies
+/// complete immediately and need no task.
 async fn start_upload(body: RequestBody, stream: SendStream<Bytes>) -> UploadTask {
     let mut sending = Box::pin(send_body(body, stream));
     match poll_immediate(sending.as_mut()).await {
@@ -70,13 +72,13 @@ async fn start_upload(body: RequestBody, stream: SendStream<Bytes>) -> UploadTas
 
 async fn send_body(body: RequestBody, mut stream: SendStream<Bytes>) {
     let mut body = pin!(body);
-    // An error means that the stream has ended: the answer tells why.
+    // An error means that the stream has closed. The response future reports the cause.
     while let Ok(true) = send_next_frame(body.as_mut(), &mut stream).await {}
 }
 
-/// Sends the next piece of the body. Returns whether there is more to come.
+/// Sends the next body frame. Returns whether more may follow.
 async fn send_next_frame(mut body: Pin<&mut RequestBody>, stream: &mut SendStream<Bytes>) -> Result<bool, h2::Error> {
-    // Nothing is read before there is room for it.
+    // Apply backpressure: read from the body only when there is send capacity.
     stream.reserve_capacity(1);
     let frame = poll_fn(|cx| {
         ready!(poll_send_capacity(stream, cx))?;
@@ -107,7 +109,7 @@ async fn send_next_frame(mut body: Pin<&mut RequestBody>, stream: &mut SendStrea
     }
 }
 
-/// Ready when the other side takes more of the body, or has reset the stream.
+/// Polls for send capacity. Fails if the stream has been reset.
 fn poll_send_capacity(stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
     if let Poll::Ready(reset) = stream.poll_reset(cx) {
         return Poll::Ready(Err(reset.map_or_else(|error| error, h2::Error::from)));

@@ -1,4 +1,4 @@
-//! Why a dial failed.
+//! Constructors and classification for dial failures.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +8,8 @@ use crate::net::outbound::ConnectError;
 use crate::net::ssrf_guard::ForbiddenReason;
 use crate::reason::Reason;
 
-/// The workload's address is not usable here: its route is gone, or it belongs to another node by now.
+/// Audit detail for a workload address that cannot be used as the source, because its route is gone
+/// or it has moved to another node.
 const NO_SOURCE_ADDRESS: &str = "no_source_address";
 
 impl DialFailure {
@@ -28,7 +29,7 @@ impl DialFailure {
         Self { reason, detail, addr: None }
     }
 
-    /// An address that may not be dialled.
+    /// Creates the failure for an address blocked by the SSRF guard.
     pub(super) fn forbidden(reason: ForbiddenReason, address: IpAddr, port: u16) -> Self {
         let addr = Some(SocketAddr::new(address, port));
         Self { reason: Reason::AddressForbidden, detail: reason.as_str(), addr }
@@ -39,22 +40,26 @@ impl DialFailure {
         match error {
             ConnectError::TimedOut => Self::for_addr(Reason::UpstreamTimeout, addr),
             ConnectError::PortsExhausted => Self::for_addr(Reason::LimitPorts, addr),
-            // A reset comes from a destination that is there. Where nobody listens the kernel refuses.
+            // A reset means that the destination is up. A port without a listener gives
+            // `ECONNREFUSED` instead.
             ConnectError::Failed(error) if error.kind() == io::ErrorKind::ConnectionReset => {
                 Self::for_addr(Reason::UpstreamClosed, addr)
             }
-            ConnectError::Source(_) => Self { detail: NO_SOURCE_ADDRESS, ..Self::for_addr(Reason::UpstreamRefused, addr) },
+            ConnectError::Source(_) => {
+                Self { detail: NO_SOURCE_ADDRESS, ..Self::for_addr(Reason::UpstreamRefused, addr) }
+            }
             ConnectError::Failed(_) => Self::for_addr(Reason::UpstreamRefused, addr),
         }
     }
 
-    /// Whether the failure says that the destination does not answer, whoever dials it.
+    /// Returns whether the destination itself is unreachable, which counts against its circuit
+    /// breaker.
     pub(super) fn is_destination_down(self) -> bool {
         matches!(self.reason, Reason::ResolveFailed | Reason::UpstreamRefused | Reason::UpstreamTimeout)
     }
 
-    /// Whether another address of the same name may do better. A wrong certificate is reported instead: the server
-    /// there is not the right one.
+    /// Returns whether another address of the same host might succeed. A certificate error is
+    /// reported rather than retried, since it means that the wrong server responded.
     pub(super) fn is_address_specific(self) -> bool {
         matches!(
             self.reason,

@@ -1,4 +1,4 @@
-//! Gives a request the form of the HTTP version that carries it. What it asks for, and of whom, stays the same.
+//! Converts a request between its HTTP/1.1 and HTTP/2 forms, preserving its authority and target.
 
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Request, Uri, Version, header};
@@ -6,14 +6,15 @@ use hyper::body::Body;
 
 use crate::reason::Reason;
 
-/// HTTP/1.1: the destination stands in Host, and the target is path and query.
+/// Converts to HTTP/1.1, with the authority in `Host` and an origin-form target.
 pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {
     let may_ignore_body = [Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS].contains(request.method());
     if may_ignore_body && !request.body().is_end_stream() {
-        // A server that ignores the body of such a request takes it for the next request, unless the connection ends.
+        // A server that ignores the body of such a request would parse it as the next request, so
+        // close the connection afterwards.
         request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         if request.body().size_hint().exact().is_none() {
-            // hyper sends no body of unknown length with a GET, if it is not told to.
+            // hyper omits a GET body of unknown length unless this header is set.
             request.headers_mut().insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
     }
@@ -27,10 +28,10 @@ pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> 
     Ok(())
 }
 
-/// HTTP/2: the destination stands in the target, and there is no Host.
+/// Converts to HTTP/2, with the authority in the URI and no `Host` header.
 pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Result<(), Reason> {
     if !request.uri().path_and_query().is_none_or(|target| target.as_str().is_ascii()) {
-        // Only a gate can write such a target back as it came, and HTTP/2 has none.
+        // Only the HTTP/1.1 gate can restore such a target to its original bytes.
         return Err(Reason::BadPath);
     }
     let mut parts = request.uri().clone().into_parts();
@@ -38,7 +39,7 @@ pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Re
         parts.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| Reason::BadDestination)?);
     }
     set_content_length(request);
-    // Set by an earlier try over HTTP/1.1, where they frame the message.
+    // An earlier attempt over HTTP/1.1 may have added these framing headers.
     request.headers_mut().remove(header::CONNECTION);
     request.headers_mut().remove(header::TRANSFER_ENCODING);
     parts.scheme = Some(scheme.clone());
@@ -47,8 +48,9 @@ pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Re
     Ok(())
 }
 
-/// Announces the length of a body if it is known and the sender has not announced it. A length of 0 is announced only
-/// for methods that usually have a body: some servers want to be told (411).
+/// Adds `Content-Length` if the length is known and the request has no framing header. A zero
+/// length is added only for methods that usually have a body, for which some servers would
+/// otherwise return 411.
 fn set_content_length<B: Body>(request: &mut Request<B>) {
     let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
     let headers = request.headers();
@@ -68,24 +70,24 @@ mod tests {
     fn round_trips_between_versions() {
         let original = || {
             let request = Request::get("/a%20b?c=d").header(header::HOST, "api.test:9443").header("x", "y");
-            request.body(String::new()).expect("a request")
+            request.body(String::new()).unwrap()
         };
         let mut request = original();
-        to_http2(&mut request, &Scheme::HTTPS).expect("a form of HTTP/2");
+        to_http2(&mut request, &Scheme::HTTPS).unwrap();
         assert_eq!(request.uri().to_string(), "https://api.test:9443/a%20b?c=d");
         assert!(request.version() == Version::HTTP_2 && !request.headers().contains_key(header::HOST));
-        to_http1(&mut request).expect("a form of HTTP/1.1");
+        to_http1(&mut request).unwrap();
         assert_eq!((request.uri(), request.headers()), (original().uri(), original().headers()));
         assert_eq!(request.version(), Version::HTTP_11);
-        to_http1(&mut request).expect("nothing to do");
+        to_http1(&mut request).unwrap();
         assert_eq!(request.headers(), original().headers());
     }
 
     #[test]
     fn rejects_invalid_or_missing_host() {
-        let mut request = Request::get("/").header(header::HOST, "a b").body(String::new()).expect("a request");
+        let mut request = Request::get("/").header(header::HOST, "a b").body(String::new()).unwrap();
         assert_eq!(to_http2(&mut request, &Scheme::HTTP), Err(Reason::BadDestination));
-        let mut request = Request::get("/").body(String::new()).expect("a request");
+        let mut request = Request::get("/").body(String::new()).unwrap();
         assert_eq!(to_http2(&mut request, &Scheme::HTTP), Err(Reason::BadDestination));
     }
 }

@@ -1,5 +1,7 @@
-//! Several addresses of one name, tried as RFC 8305 says: families in turn, IPv6 first, a new attempt every 250 ms or as soon
-//! as one has failed, and the first connection wins.
+//! Happy Eyeballs (RFC 8305): races connection attempts across the addresses of one host.
+//!
+//! Address families alternate, starting with IPv6. A new attempt starts every 250 ms or as soon as
+//! one fails, and the first connection wins.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +15,7 @@ use super::DialFailure;
 /// The delay that RFC 8305 recommends.
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Puts a list in another order each time, by chance.
+/// Shuffles `list` into a random order.
 pub(super) fn shuffle<T>(list: &mut [T]) {
     let (hasher, mut index) = (RandomState::new(), 0_usize);
     list.sort_by_cached_key(|_| {
@@ -22,7 +24,7 @@ pub(super) fn shuffle<T>(list: &mut [T]) {
     });
 }
 
-/// Families in turn, IPv6 first; the order within a family stays.
+/// Alternates address families, starting with IPv6 and preserving the order within each family.
 pub(super) fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
     let (mut v6, mut v4): (Vec<_>, Vec<_>) = addresses.iter().copied().partition(IpAddr::is_ipv6);
     v6.reverse();
@@ -35,10 +37,10 @@ pub(super) fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
     ordered
 }
 
-/// The first connection, and the address that it goes to. `addresses` keeps those that have neither failed nor won.
+/// Returns the first connection to succeed, along with its address.
 ///
-/// # Errors
-/// The failure of the attempt that ended last.
+/// On return, `addresses` holds the candidates that neither failed nor won. If every attempt fails,
+/// returns the last error.
 pub(super) async fn race<T>(
     addresses: &mut Vec<SocketAddr>,
     connect: impl AsyncFn(SocketAddr) -> Result<T, DialFailure>,
@@ -82,13 +84,13 @@ mod tests {
     use crate::reason::Reason;
 
     fn addresses(texts: &[&str]) -> Vec<SocketAddr> {
-        texts.iter().map(|text| SocketAddr::new(text.parse().expect("an address"), 80)).collect()
+        texts.iter().map(|text| SocketAddr::new(text.parse().unwrap(), 80)).collect()
     }
 
-    /// What comes of it, and how long it waited.
+    /// Runs `future` with paused time and returns its output and the elapsed virtual time.
     fn run<T>(future: impl Future<Output = T>) -> (T, Duration) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.expect("a runtime").block_on(async {
+        runtime.unwrap().block_on(async {
             let started = Instant::now();
             (future.await, started.elapsed())
         })
@@ -96,7 +98,7 @@ mod tests {
 
     #[test]
     fn interleaves_families_ipv6_first() {
-        let all = ["1.1.1.1", "1.1.1.2", "1.1.1.3", "2606::1", "2606::2"].map(|text| text.parse().expect("an address"));
+        let all = ["1.1.1.1", "1.1.1.2", "1.1.1.3", "2606::1", "2606::2"].map(|text| text.parse().unwrap());
         let ordered: Vec<_> = interleave_families(&all).iter().map(ToString::to_string).collect();
         assert_eq!(ordered, ["2606::1", "1.1.1.1", "2606::2", "1.1.1.2", "1.1.1.3"]);
     }
@@ -110,7 +112,7 @@ mod tests {
         }));
         assert_eq!(result.map(|(_, addr)| addr.to_string()), Ok("1.1.1.1:80".to_owned()));
         assert!(elapsed >= CONNECTION_ATTEMPT_DELAY && elapsed < CONNECTION_ATTEMPT_DELAY * 2, "{elapsed:?}");
-        // Left for a next try: the address that was still being tried, and the one that had no turn.
+        // The in-flight address and the untried one remain for the next attempt.
         assert_eq!(remaining, addresses(&["2606::1", "1.1.1.2"]));
     }
 

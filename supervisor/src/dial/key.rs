@@ -1,5 +1,5 @@
-//! Which calls may share connections to the other side: those with the same key, which holds everything that makes
-//! connections different. When any of it changes, no call finds the old connections, and they expire.
+//! Connection pool keys. A key contains everything that distinguishes upstream connections. When
+//! any of it changes, the old connections are no longer found and eventually expire.
 
 use nova_engine::data::EgressTarget;
 use nova_model::PortTarget;
@@ -11,55 +11,70 @@ use crate::authz::Permit;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::protocol::framing::MessageLimits;
 
-/// What calls that share connections have in common.
+/// Requests share upstream connections only if their keys are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PoolKey {
-    /// No workload gets a connection of another one.
+    /// Connections are never shared between pods.
     pub(super) pod: PodUid,
     pub(super) generation: u64,
-    /// A new bundle may lead to another destination.
+    /// A new bundle may change the destination.
     revision: String,
     pub(super) protocol: UpstreamProtocol,
-    /// Limits that answers must keep to.
+    /// Limits applied to responses.
     pub(super) limits: MessageLimits,
     destination: Destination,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Destination {
-    /// The app, for one caller.
+    /// The local app, on behalf of one caller.
     Guest { target: Option<PortTarget>, caller: String },
-    /// A destination outside. Its address is not in the key: it is chosen and checked when a connection is made, and no
-    /// connection is used for longer than five minutes.
+    /// An egress destination. Its address is not part of the key: it is resolved and checked at
+    /// connect time, and no connection is reused for longer than five minutes.
     Egress {
         host: String,
         port: u16,
-        /// The rule says scheme, CA and everything else about the destination.
+        /// The rule determines the scheme, CA and other properties of the destination.
         rule: String,
         /// Under a passthrough rule, this depends on the request.
         tls: bool,
-        /// Serial of the caller's SVID, with which we connect.
+        /// Serial number of the caller's SVID, which is presented as the client certificate.
         svid: String,
-        /// Version of the CAs that the callee was checked against; 0 where the destination is no workload.
+        /// Version of the trust bundle that verified the callee, or 0 if the destination is not a
+        /// workload.
         trust: u64,
-        /// Name and version of the credential: a connection never carries two values.
+        /// Credential name and version, so that one connection never carries two different values.
         credential: Option<(String, u64)>,
-        /// Name and version of the proxy: our login there may change.
+        /// Parent proxy name and version, since its login may change.
         proxy: Option<(String, u64)>,
     },
 }
 
 impl PoolKey {
-    /// For calls to the app of `spec`, which `connect` grants to the caller whose certificate has the digest `caller`.
+    /// Creates the key for requests to the app of `spec`. `connect` is the connection's permit, and
+    /// `caller` the digest of the client's certificate.
     #[must_use]
-    pub fn for_guest(spec: &EndpointSpec, connect: &Permit, caller: &str, protocol: UpstreamProtocol, limits: MessageLimits) -> Self {
+    pub fn for_guest(
+        spec: &EndpointSpec,
+        connect: &Permit,
+        caller: &str,
+        protocol: UpstreamProtocol,
+        limits: MessageLimits,
+    ) -> Self {
         let port = connect.input().port().and_then(|name| spec.workload.port(name));
-        let destination = Destination::Guest { target: port.map(|port| port.target.clone()), caller: caller.to_owned() };
+        let destination =
+            Destination::Guest { target: port.map(|port| port.target.clone()), caller: caller.to_owned() };
         Self::new(spec, connect, protocol, limits, destination)
     }
 
-    /// For calls to the destination that `permit` grants to `caller`.
-    pub(super) fn for_egress(dialer: &Dialer, permit: &Permit, caller: &Endpoint, protocol: UpstreamProtocol, limits: MessageLimits) -> Self {
+    /// Creates the key for egress requests that `permit` grants to `caller`.
+    pub(super) fn for_egress(
+        dialer: &Dialer,
+        permit: &Permit,
+        caller: &Endpoint,
+        protocol: UpstreamProtocol,
+        limits: MessageLimits,
+    ) -> Self {
         let (input, target) = (permit.input(), permit.target());
         let host = input.dest_host().unwrap_or_default();
         let is_workload = matches!(target, Some(EgressTarget::Workload { .. }));
@@ -80,7 +95,13 @@ impl PoolKey {
         Self::new(&caller.spec(), permit, protocol, limits, destination)
     }
 
-    fn new(spec: &EndpointSpec, permit: &Permit, protocol: UpstreamProtocol, limits: MessageLimits, destination: Destination) -> Self {
+    fn new(
+        spec: &EndpointSpec,
+        permit: &Permit,
+        protocol: UpstreamProtocol,
+        limits: MessageLimits,
+        destination: Destination,
+    ) -> Self {
         let revision = permit.policy().revision().to_owned();
         Self { pod: spec.pod_uid.clone(), generation: spec.generation, revision, protocol, limits, destination }
     }

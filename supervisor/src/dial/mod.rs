@@ -1,5 +1,5 @@
-//! Opens connections for permits, and for nothing else. What is dialled comes out of the permit itself: its input and the
-//! rule that granted it; a caller of this module has no other way to say where to.
+//! Opens connections for permits. The destination is derived solely from the permit's input and
+//! granting rule, so callers of this module cannot choose another.
 
 mod ask;
 mod failure;
@@ -47,7 +47,7 @@ use crate::net::stream::Stream;
 use crate::net::{guest, outbound};
 use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
-use crate::tls::{TrustCell, TlsVersions};
+use crate::tls::{TlsVersions, TrustCell};
 
 pub use self::ask::InterimHandler;
 pub use self::failure::DialFailure;
@@ -55,35 +55,35 @@ pub use self::health::check_health;
 pub use self::http::{HttpUpstream, SendFailure, send};
 pub use self::key::PoolKey;
 pub use self::outgoing::SendMarker;
-pub use self::parent::{ParentProxy, ParentProxyError, ParentProxies};
+pub use self::parent::{ParentProxies, ParentProxy, ParentProxyError};
 pub use self::ping::PendingPing;
 pub use self::pool::{ConnectionRequirements, Pool, Pools};
 pub use self::pooled::PooledUpstream;
 pub use self::speaks::UpstreamProtocol;
 
-/// Which limit of connections is reached: that of one destination, or of a guest's relay.
+/// Audit details that identify the exhausted connection limit: per destination, or of the guest's
+/// relay.
 const DESTINATION_LIMIT: &str = "destination";
 const RELAY_LIMIT: &str = "relay";
-/// How long a call waits for a place below these limits.
+/// How long a dial waits for capacity under these limits.
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Deadline of a whole dial: lookup, attempts, handshakes.
+/// Timeout for a whole dial, including DNS resolution, connection attempts and handshakes.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How calls leave the node.
+/// Configuration for connections that leave the node.
 pub struct EgressConfig {
-    /// The proxies on the way.
+    /// Parent proxies.
     pub parents: Arc<ParentProxies>,
-    /// The CAs that callees are checked against.
+    /// Trust bundles for verifying callee workloads.
     pub trust: Arc<TrustCell>,
-    /// TLS versions for hosts outside.
+    /// TLS versions allowed for external hosts.
     pub versions: TlsVersions,
-    /// Which addresses may be dialled.
+    /// The SSRF guard for destination addresses.
     pub guard: AddressGuard,
-    /// Finds the addresses of names.
     pub resolver: Resolver,
 }
 
-/// The dialler of one data-plane thread.
+/// The dialer of one data-plane thread.
 pub struct Dialer {
     endpoints: Arc<EndpointTable>,
     links: AppConnector,
@@ -93,12 +93,12 @@ pub struct Dialer {
     parents: Arc<ParentProxies>,
     pools: Rc<Pools>,
     http1_fallbacks: Http1FallbackCache,
-    /// Sequence of this thread's next ping. The kernel chooses each ping's identifier, so threads need not agree.
+    /// Sequence number of this thread's next ping. The kernel assigns each ping's identifier, so
+    /// threads need not coordinate.
     next_sequence: Cell<u16>,
 }
 
 impl Dialer {
-    /// A dialler for this thread.
     #[must_use]
     pub fn new(endpoints: Arc<EndpointTable>, links: AppConnector, config: EgressConfig) -> Self {
         Self {
@@ -114,15 +114,22 @@ impl Dialer {
         }
     }
 
-    /// The idle HTTP connections of this thread.
+    /// Returns this thread's HTTP connection pools.
     #[must_use]
     pub fn pools(&self) -> &Rc<Pools> {
         &self.pools
     }
 
-    /// The connections that may carry what `permit` grants to `caller`, and whose answers keep to `limits`.
+    /// Returns the pool for requests that `permit` grants to `caller`, with responses subject to
+    /// `limits`.
     #[must_use]
-    pub fn pool(&self, permit: &Permit, caller: &Endpoint, protocol: UpstreamProtocol, limits: MessageLimits) -> Rc<Pool> {
+    pub fn pool(
+        &self,
+        permit: &Permit,
+        caller: &Endpoint,
+        protocol: UpstreamProtocol,
+        limits: MessageLimits,
+    ) -> Rc<Pool> {
         let pool = self.pools.get(PoolKey::for_egress(self, permit, caller, protocol, limits));
         if protocol == UpstreamProtocol::Negotiated {
             let (host, port) = (permit.input().dest_host(), permit.input().dest_port());
@@ -133,7 +140,8 @@ impl Dialer {
         pool
     }
 
-    /// Closes idle connections that are too old, and those of endpoints that drain, are gone, or have calls waiting.
+    /// Closes idle connections that have expired, or whose endpoint is draining, gone, or has dials
+    /// waiting for relay capacity.
     pub fn tick(&self) {
         let endpoints = self.endpoints.load();
         self.http1_fallbacks.tick();
@@ -146,11 +154,12 @@ impl Dialer {
         });
     }
 
-    /// Opens a connection to the app that an ingress permit names, for a caller at `from`. Waits while the guest's relay carries
-    /// as many as it can.
+    /// Connects to the app named by an ingress permit, for a client at `from`. Waits if the guest's
+    /// relay is at capacity.
     ///
     /// # Errors
-    /// [`DialFailure`] with the reason for the record.
+    /// Fails if the permit does not match a port of the endpoint, the wait times out, or the app is
+    /// unreachable.
     pub async fn connect_guest(
         &self,
         permit: &Permit,
@@ -173,12 +182,17 @@ impl Dialer {
         Ok((stream, link))
     }
 
-    /// Opens a connection to the destination that an egress permit names, from the caller's own address. `record` gets
-    /// the address that was dialled or refused, and the name that aliases lead to.
+    /// Connects to the destination of an egress permit from the caller's own address. Notes in
+    /// `record` the address that was dialed or blocked, and any canonical DNS name.
     ///
     /// # Errors
-    /// The reason for the record, which has the detail.
-    pub async fn connect_upstream(&self, permit: &Permit, caller: &Endpoint, record: &mut Record) -> Result<Stream, Reason> {
+    /// Returns the reason for the failure. Its detail is already in `record`.
+    pub async fn connect_upstream(
+        &self,
+        permit: &Permit,
+        caller: &Endpoint,
+        record: &mut Record,
+    ) -> Result<Stream, Reason> {
         let mut canonical = None;
         let dial = self.dial_with_circuit_breaker(permit, caller, &mut canonical);
         let result = tokio::time::timeout(DIAL_TIMEOUT, dial).await;
@@ -214,7 +228,8 @@ impl Dialer {
         })
     }
 
-    /// Resolves the name once, and tries its addresses until one connects and proves to be the destination.
+    /// Resolves the host once, then tries its addresses until one connects and authenticates as the
+    /// destination.
     async fn dial(
         &self,
         permit: &Permit,
@@ -233,7 +248,8 @@ impl Dialer {
         loop {
             let acquire = attempt.acquire_permit(caller.spec().limits.destination_connections());
             let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
-            let capacity = capacity.map_err(|_| DialFailure::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
+            let capacity =
+                capacity.map_err(|_| DialFailure::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
             let connected = race(&mut addresses, async |addr| connect(sources, addr).await).await;
             let (tcp, addr) = if parent.is_some() { connected.map_err(parent::unreachable)? } else { connected? };
             attempt.record_success();
@@ -249,7 +265,7 @@ impl Dialer {
         }
     }
 
-    /// Adds the TLS that the permit's rule asks for.
+    /// Originates TLS on `stream` if the permit requires it.
     async fn originate_tls(
         &self,
         stream: Stream,

@@ -1,7 +1,9 @@
-//! Hosts outside whose HTTP/2 does not work: they agree on it, and then answer in a way that no client takes, such as
-//! with fields of HTTP/1.1 in their heads. For a while only HTTP/1.1 is offered to them.
+//! Tracks external hosts with broken HTTP/2. These negotiate it but then send responses that no
+//! client accepts, for example with HTTP/1.1 connection headers. Only HTTP/1.1 is offered to them
+//! for a while.
 //!
-//! Each pod finds that out for itself: what one app has a host answer must not change the calls of another.
+//! The state is per pod, so that a response provoked by one app cannot affect another app's
+//! requests.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -10,27 +12,27 @@ use std::time::{Duration, Instant};
 
 use nova_proto::ids::PodUid;
 
-/// How long a host is remembered: it may be mended.
+/// How long to avoid HTTP/2 before retrying it, in case the host has been fixed.
 const FALLBACK_TTL: Duration = Duration::from_mins(10);
 
-/// What a thread has found out.
+/// The fallback state of one thread.
 #[derive(Default)]
 pub(super) struct Http1FallbackCache(RefCell<HashMap<FallbackKey, Http1Fallback>>);
 
-/// Who has found it out, and of which host and port.
+/// Pod, host and port.
 type FallbackKey = (PodUid, Box<str>, u16);
 
-/// Until when HTTP/2 is taken as not working with one host.
+/// The time until which HTTP/2 is avoided for one host.
 #[derive(Clone, Default)]
 pub(super) struct Http1Fallback(Rc<Cell<Option<Instant>>>);
 
 impl Http1Fallback {
-    /// Notes that HTTP/2 does not work with the host.
+    /// Records that HTTP/2 does not work with the host.
     pub(super) fn activate(&self) {
         self.0.set(Some(Instant::now() + FALLBACK_TTL));
     }
 
-    /// Forgets it: a host that speaks no HTTP/1.1 either is better asked in the version that it knows.
+    /// Ends the fallback. If HTTP/1.1 fails too, the host's preferred version is the better choice.
     pub(super) fn clear(&self) {
         self.0.set(None);
     }
@@ -41,12 +43,12 @@ impl Http1Fallback {
 }
 
 impl Http1FallbackCache {
-    /// The finding of a pod about a host, to be noted or looked at.
+    /// Returns the pod's fallback state for a host, creating it if needed.
     pub(super) fn entry(&self, pod: &PodUid, host: &str, port: u16) -> Http1Fallback {
         self.0.borrow_mut().entry((pod.clone(), host.into(), port)).or_default().clone()
     }
 
-    /// Forgets expired findings about hosts that nobody calls.
+    /// Removes expired entries that are no longer referenced.
     pub(super) fn tick(&self) {
         self.0.borrow_mut().retain(|_, fallback| Rc::strong_count(&fallback.0) > 1 || fallback.is_active());
     }

@@ -1,27 +1,27 @@
-//! Whether anything of a request has left, for its record: one that may have been acted on is never called refused.
+//! Detects whether any part of a request was sent, so that the audit record never reports a
+//! possibly processed request as denied.
 
 use crate::protocol::framing::{GateHandle, OpenedStreams};
 
-/// How far a connection was before a request was handed to it.
+/// A snapshot of a connection's progress, taken before a request is sent on it.
 pub enum SendMarker {
-    /// HTTP/1.1: the request is alone on its connection.
+    /// The request has the connection to itself.
     Http1 {
-        /// The connection's gate.
         gate: GateHandle,
         /// Number of writes before the request.
         writes: u32,
     },
-    /// HTTP/2: other requests share the connection.
+    /// Other requests share the connection.
     Http2 {
-        /// The connection's streams.
         streams: OpenedStreams,
-        /// The last stream before the request.
+        /// ID of the last stream opened before the request.
         last_id: u32,
     },
 }
 
 impl SendMarker {
-    /// Whether a byte of the request has left, or may have: on HTTP/2 the next stream is taken for the request's own.
+    /// Returns whether any of the request may have been sent. On HTTP/2, any newly opened stream is
+    /// assumed to be the request's.
     #[must_use]
     pub fn was_sent(&self) -> bool {
         match self {

@@ -1,4 +1,4 @@
-//! Pings for permits.
+//! Sends ICMP echo requests for permits.
 
 use std::io;
 use std::net::IpAddr;
@@ -10,10 +10,11 @@ use crate::net::ping::{self, Ping, PingError};
 use crate::reason::Reason;
 
 impl Dialer {
-    /// Pings the address that a permit for ICMP names, from the caller's own address.
+    /// Pings the address in an ICMP permit from the caller's own address.
     ///
     /// # Errors
-    /// [`DialFailure`] with the reason for the record.
+    /// Fails if the permit is not for ICMP, the address is blocked, the caller has no IPv4 address,
+    /// or sending fails.
     pub async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<PendingPing, DialFailure> {
         let to = permit.ping().ok_or(DialFailure::new(Reason::NoGrant))?.address;
         self.check_ping_target(IpAddr::V4(to)).map_err(|reason| DialFailure::forbidden(reason, IpAddr::V4(to), 0))?;
@@ -25,7 +26,7 @@ impl Dialer {
         self.next_sequence.set(sequence.wrapping_add(1));
         ping::send(from, to, sequence).await.map(PendingPing).map_err(|error| match error {
             PingError::NotAllowed(_) => {
-                tracing::warn!(%error, "a ping that a rule grants was not sent");
+                tracing::warn!(%error, "failed to send a permitted ping");
                 DialFailure::new(Reason::PingUnavailable)
             }
             PingError::Io(error) => DialFailure::new(failure_reason(&error)),
@@ -33,20 +34,21 @@ impl Dialer {
     }
 }
 
-/// A ping that has left.
+/// An echo request that has been sent.
 pub struct PendingPing(Ping);
 
 impl PendingPing {
-    /// Waits for the answer.
+    /// Waits for the echo reply.
     ///
     /// # Errors
-    /// The reason for the record.
+    /// [`Reason::UpstreamTimeout`] on timeout, or [`Reason::UpstreamRefused`] on any other I/O
+    /// error.
     pub async fn wait_for_reply(self) -> Result<(), Reason> {
         self.0.wait_for_reply().await.map_err(|error| failure_reason(&error))
     }
 }
 
 fn failure_reason(error: &io::Error) -> Reason {
-    tracing::debug!(%error, "no answer to a ping");
+    tracing::debug!(%error, "ping failed");
     if error.kind() == io::ErrorKind::TimedOut { Reason::UpstreamTimeout } else { Reason::UpstreamRefused }
 }

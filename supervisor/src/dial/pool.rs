@@ -1,6 +1,7 @@
-//! HTTP connections of one thread: idle ones of HTTP/1.1, and those of HTTP/2, which many exchanges share.
+//! Per-thread HTTP connection pools, holding idle HTTP/1.1 connections and shared HTTP/2
+//! connections.
 //!
-//! A connection serves only calls with the same [`Key`].
+//! A connection serves only requests with the same [`PoolKey`].
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
@@ -12,7 +13,7 @@ use tokio::sync::Semaphore;
 
 use super::http::HttpUpstream;
 use super::only_http1::Http1Fallback;
-use super::shared::{MaxConcurrentStreams, Http2Connection};
+use super::shared::{Http2Connection, MaxConcurrentStreams};
 use super::{PoolKey, UpstreamProtocol};
 use crate::endpoint::quota::{Lease, UpstreamQuota};
 use crate::identity::not_after;
@@ -20,44 +21,54 @@ use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 
-/// Most idle connections per key. As many as callers keep busy at a time: with fewer, one in seven requests of 64 callers
-/// pays for a dial through the guest's relay.
+/// Maximum idle connections per key, sized to typical client concurrency. With a lower limit, one
+/// in seven requests from 64 clients had to dial through the guest's relay.
 const MAX_IDLE: usize = 64;
-/// An idle connection is closed after this long: servers close theirs after 5 s at the earliest.
+/// Below 5 s, the shortest keep-alive timeout that servers commonly use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A request that cannot be sent twice goes out on no connection that was idle for longer: its server may be closing it.
+/// Stricter idle limit for requests that cannot be retried, since the server may be closing an
+/// older connection.
 const NON_RETRYABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection takes no new exchange at this age, however busy it is: its name may lead elsewhere by then.
+/// Age at which even a busy connection accepts no new requests, since its host name may now resolve
+/// elsewhere.
 const MAX_AGE: Duration = Duration::from_mins(5);
 
-/// The pools, by key.
+/// All connection pools of one thread.
 #[derive(Default)]
 pub struct Pools {
     by_key: RefCell<HashMap<PoolKey, Rc<Pool>>>,
-    /// Pools that serve one connection of a caller each and end with it, with the pod and generation that they lead to.
+    /// Pools that belong to a single client connection and end with it, each with its target pod
+    /// and generation.
     private: RefCell<Vec<(PodUid, u64, Weak<Pool>)>>,
 }
 
 impl Pools {
-    /// The pool of a key.
+    /// Returns the pool for `key`, creating it if needed.
     #[must_use]
     pub fn get(&self, key: PoolKey) -> Rc<Pool> {
         let new = |key: &PoolKey| Rc::new(Pool::new(key.protocol, key.limits));
         Rc::clone(self.by_key.borrow_mut().entry(key).or_insert_with_key(new))
     }
 
-    /// A pool for one connection of a caller without an identity: the next one from there may be somebody else's.
+    /// Creates a pool for one connection of an anonymous client. It is not shared, because the next
+    /// connection from that address may be another client's.
     #[must_use]
-    pub fn new_private(&self, (pod, generation): (&PodUid, u64), protocol: UpstreamProtocol, limits: MessageLimits) -> Rc<Pool> {
+    pub fn new_private(
+        &self,
+        (pod, generation): (&PodUid, u64),
+        protocol: UpstreamProtocol,
+        limits: MessageLimits,
+    ) -> Rc<Pool> {
         let pool = Rc::new(Pool { is_private: true, ..Pool::new(protocol, limits) });
         self.private.borrow_mut().push((pod.clone(), generation, Rc::downgrade(&pool)));
         pool
     }
 
-    /// Closes connections that were idle for too long, and all of pods (and generations) that are not in use any more;
-    /// forgets pools that nobody uses.
+    /// Closes expired idle connections and all idle connections of pod generations that are no
+    /// longer in use, then drops unused pools.
     pub fn tick(&self, in_use: impl Fn(&PodUid, u64) -> bool) {
-        let idle_timeout = |pod: &PodUid, generation| if in_use(pod, generation) { IDLE_TIMEOUT } else { Duration::ZERO };
+        let idle_timeout =
+            |pod: &PodUid, generation| if in_use(pod, generation) { IDLE_TIMEOUT } else { Duration::ZERO };
         self.private.borrow_mut().retain(|(pod, generation, pool)| {
             let pool = pool.upgrade();
             pool.inspect(|pool| pool.close_idle(idle_timeout(pod, *generation))).is_some()
@@ -69,34 +80,35 @@ impl Pools {
     }
 }
 
-/// What an exchange needs of its connection.
+/// A request's requirements for its upstream connection.
 #[derive(Clone, Copy)]
 pub struct ConnectionRequirements<'a> {
-    /// What the caller's connection may open.
+    /// Limits the upstream connections that the client's connection may open.
     pub quota: &'a Rc<UpstreamQuota>,
-    /// The request cannot be sent a second time.
+    /// The request cannot be retried.
     pub non_retryable: bool,
-    /// When an older connection failed this exchange: others as old may be as dead.
+    /// The time at which a previous attempt failed. Connections older than that may be dead too.
     pub newer_than: Option<Instant>,
 }
 
-/// Connections that are equal in every respect.
+/// A set of interchangeable upstream connections.
 pub struct Pool {
     protocol: UpstreamProtocol,
     limits: MessageLimits,
     max_age: Duration,
-    /// The pool serves one connection of a caller.
+    /// Whether the pool belongs to a single client connection.
     is_private: bool,
-    /// Where to note that HTTP/2 does not work.
+    /// Records that the host's HTTP/2 is broken.
     http1_fallback: OnceCell<Http1Fallback>,
-    /// Whether the last connection agreed on HTTP/2; true until there is a connection.
+    /// Whether the last connection negotiated HTTP/2. Initially true.
     negotiated_http2: Cell<bool>,
     idle: RefCell<Vec<(HttpUpstream, Instant)>>,
     shared: RefCell<Vec<Http2Connection>>,
     max_streams: MaxConcurrentStreams,
-    /// Lets one exchange at a time dial when shared connections are full: the others find a place on the new one.
+    /// Allows one dial at a time when the shared connections are full. The waiters then use streams
+    /// on the new connection.
     dial_lock: Semaphore,
-    /// When the last failed dial ended, and why.
+    /// Time and reason of the last failed dial.
     last_failure: Cell<Option<(Instant, Reason)>>,
 }
 
@@ -117,18 +129,19 @@ impl Pool {
         }
     }
 
-    /// Limits that answers on its connections must keep to.
+    /// Returns the limits for responses on this pool's connections.
     #[must_use]
     pub fn limits(&self) -> &MessageLimits {
         &self.limits
     }
 
-    /// Sets where the pool notes that HTTP/2 does not work with its host.
+    /// Sets the HTTP/1.1 fallback state for the pool's host, if it is not set yet.
     pub(super) fn set_http1_fallback(&self, http1_fallback: impl FnOnce() -> Http1Fallback) {
         self.http1_fallback.get_or_init(http1_fallback);
     }
 
-    /// Notes that HTTP/2 does not work with the host, which agreed on it. Returns whether HTTP/1.1 can be tried.
+    /// Records that the host negotiated HTTP/2 but does not speak it correctly. Returns whether
+    /// HTTP/1.1 can be tried instead.
     #[must_use]
     pub fn fall_back_to_http1(&self) -> bool {
         let Some(http1_fallback) = self.http1_fallback.get() else { return false };
@@ -138,13 +151,15 @@ impl Pool {
         true
     }
 
-    /// A place on a shared connection, or else the last used idle one that fits: first of those kept for this caller.
+    /// Reserves a stream on a shared connection, or else takes the most recently used suitable idle
+    /// connection, preferring those pinned to this client.
     #[must_use]
     pub fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
         let now = Instant::now();
         let idle_timeout = if requirements.non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         let reserve = |shared: &Http2Connection| {
-            let fits = requirements.newer_than.is_none_or(|newer_than| shared.opened_at() > newer_than) && shared.should_keep(idle_timeout);
+            let fits = requirements.newer_than.is_none_or(|newer_than| shared.opened_at() > newer_than)
+                && shared.should_keep(idle_timeout);
             let upstream = if fits { HttpUpstream::reserve_http2(shared) } else { None };
             upstream.filter(|upstream| now < upstream.expires_at())
         };
@@ -168,16 +183,17 @@ impl Pool {
         None
     }
 
-    /// A connection that `open` makes, or a place on one that somebody else made meanwhile.
+    /// Opens a connection with `dial`, or reserves a stream on one that another request opened
+    /// meanwhile.
     ///
     /// # Errors
-    /// The reason for the record.
+    /// Fails if the quota is exhausted, or the dial or handshake fails.
     pub async fn open(
         &self,
         requirements: ConnectionRequirements<'_>,
         dial: impl Future<Output = Result<Stream, Reason>>,
     ) -> Result<HttpUpstream, Reason> {
-        // The lease is taken before the dial: a descriptor that there is no room for is not opened.
+        // Acquire the lease first, so that no descriptor is opened beyond the budget.
         let connect = async {
             let lease = requirements.quota.acquire()?;
             self.handshake(dial.await?, lease).await
@@ -186,18 +202,23 @@ impl Pool {
             return connect.await;
         }
         let wait_started = Instant::now();
-        // The semaphore is never closed, so a turn always comes.
+        // The semaphore is never closed, so this cannot fail.
         let permit = self.dial_lock.acquire().await;
         if let Some(upstream) = self.checkout(requirements) {
             return Ok(upstream);
         }
-        // A dial that failed while this one waited counts for this one too: else a queue would wait for a dead app one
-        // by one. Not so a dial that was broken off or had no room: the next may do better, and knows at once.
+        // Share the failure of a dial that ended during the wait, or the queue would time out on a
+        // dead app one by one. A closed connection or an exhausted budget is not shared: the next
+        // dial may succeed, and otherwise fails fast.
         let is_shared_failure = |reason| !matches!(reason, Reason::UpstreamClosed | Reason::LimitProcess);
-        if let Some((_, reason)) = self.last_failure.get().filter(|(failed_at, reason)| *failed_at > wait_started && is_shared_failure(*reason)) {
+        if let Some((_, reason)) = self
+            .last_failure
+            .get()
+            .filter(|(failed_at, reason)| *failed_at > wait_started && is_shared_failure(*reason))
+        {
             return Err(reason);
         }
-        // Meanwhile the other side has turned out to speak HTTP/1.1: each exchange needs a connection of its own.
+        // The upstream has turned out to speak HTTP/1.1, so each request needs its own connection.
         if !self.is_multiplexed() {
             drop(permit);
             return connect.await;
@@ -205,7 +226,7 @@ impl Pool {
         connect.await.inspect_err(|reason| self.last_failure.set(Some((Instant::now(), *reason))))
     }
 
-    /// Whether its connections carry many exchanges, as far as is known.
+    /// Returns whether new connections are expected to be HTTP/2.
     fn is_multiplexed(&self) -> bool {
         match self.protocol {
             UpstreamProtocol::Http1 => false,
@@ -221,13 +242,14 @@ impl Pool {
         if !is_http2 {
             return HttpUpstream::new_http1(stream, self.limits, lease, expires_at).await;
         }
-        let shared = Http2Connection::handshake(stream, self.max_streams.clone(), lease.into_shared()?, expires_at).await?;
+        let shared =
+            Http2Connection::handshake(stream, self.max_streams.clone(), lease.into_shared()?, expires_at).await?;
         let upstream = HttpUpstream::reserve_http2(&shared).ok_or(Reason::UpstreamClosed)?;
         self.shared.borrow_mut().push(shared);
         Ok(upstream)
     }
 
-    /// Keeps a connection whose last exchange ended as it should.
+    /// Returns a connection to the pool after a successful exchange.
     pub fn put(&self, upstream: HttpUpstream) {
         let mut idle = self.idle.borrow_mut();
         if idle.len() < MAX_IDLE
@@ -238,7 +260,8 @@ impl Pool {
         }
     }
 
-    /// Closes connections that were idle for `idle_time`, are too old, or were kept for a caller that has left.
+    /// Closes connections that have been idle for `idle_timeout`, have expired, or are pinned to a
+    /// closed client connection.
     fn close_idle(&self, idle_timeout: Duration) {
         let now = Instant::now();
         let is_fresh = |since| now.duration_since(since) < idle_timeout;
@@ -252,8 +275,9 @@ impl Pool {
     }
 }
 
-/// How long the other side's certificate is still valid, including its last second, as in a handshake. The CAs above it
-/// may be others than were sent, so the next handshake decides about them.
+/// Returns the remaining validity of the server certificate, including its final second, as a
+/// handshake would. CA expiry is left to the next handshake, since the verified chain may differ
+/// from the one that was sent.
 fn certificate_ttl(stream: &Stream) -> Duration {
     let Some(expiry) = stream.server_certificate().and_then(not_after) else { return Duration::MAX };
     (expiry + Duration::from_secs(1)).duration_since(SystemTime::now()).unwrap_or_default()
@@ -270,11 +294,13 @@ mod tests {
         UpstreamQuota::new(&endpoint("a", "10.0.0.1", 3))
     }
 
-    /// A connection that the pool opens to `listener`.
+    /// Opens a connection to `listener` through `pool`.
     async fn connect(pool: &Pool, listener: &TcpListener) -> HttpUpstream {
-        let addr = listener.local_addr().expect("bound");
+        let addr = listener.local_addr().unwrap();
         let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
-        pool.open(ConnectionRequirements { quota: &quota(), non_retryable: false, newer_than: None }, dial).await.expect("open")
+        pool.open(ConnectionRequirements { quota: &quota(), non_retryable: false, newer_than: None }, dial)
+            .await
+            .unwrap()
     }
 
     #[tokio::test]
@@ -283,7 +309,7 @@ mod tests {
         let local = tokio::task::LocalSet::new();
         local
             .run_until(async {
-                let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
                 for protocol in [UpstreamProtocol::Http1, UpstreamProtocol::Http2] {
                     let max_age = Duration::from_millis(400);
                     let pool = Pool { max_age, ..Pool::new(protocol, MessageLimits::default()) };
@@ -293,11 +319,11 @@ mod tests {
                     let quota = quota();
                     let requirements = ConnectionRequirements { quota: &quota, non_retryable: false, newer_than: None };
                     while let Some(upstream) = pool.checkout(requirements) {
-                        assert!(created.elapsed() < Duration::from_secs(60), "{protocol:?} is used for ever");
+                        assert!(created.elapsed() < Duration::from_secs(60), "{protocol:?} connection never expired");
                         pool.put(upstream);
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
-                    assert!(created.elapsed() >= max_age, "{protocol:?} was idle for no time at all");
+                    assert!(created.elapsed() >= max_age, "{protocol:?} connection expired early");
                 }
             })
             .await;
@@ -306,9 +332,13 @@ mod tests {
     #[tokio::test]
     async fn tick_closes_fresh_idle_connections_of_unused_pod() {
         let test = async {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let pools = Pools::default();
-            let pool = pools.new_private((&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1), UpstreamProtocol::Http2, MessageLimits::default());
+            let pool = pools.new_private(
+                (&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1),
+                UpstreamProtocol::Http2,
+                MessageLimits::default(),
+            );
             drop(connect(&pool, &listener).await);
             assert!(!pool.is_empty());
             pools.tick(|_, _| false);

@@ -1,4 +1,4 @@
-//! A connection of a pool while an exchange goes on over it.
+//! An upstream connection that is checked out of its pool for one exchange.
 
 use std::rc::Rc;
 
@@ -7,14 +7,13 @@ use super::pool::Pool;
 use crate::conn::body::ReturnToPool;
 use crate::reason::Reason;
 
-/// Gives a connection back to its pool when the exchange ended as it should.
+/// Returns a connection to its pool after a successful exchange.
 pub struct PooledUpstream {
     upstream: HttpUpstream,
     pool: Rc<Pool>,
 }
 
 impl PooledUpstream {
-    /// A lease of a connection that came from, or will go to, `pool`.
     #[must_use]
     pub fn new(upstream: HttpUpstream, pool: Rc<Pool>) -> Box<Self> {
         Box::new(Self { upstream, pool })

@@ -1,4 +1,4 @@
-//! From the permitted name to the addresses that may be dialled.
+//! Resolves a permitted host to the addresses that may be dialed, applying the SSRF guard.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,18 +14,19 @@ use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::limits::names::ResolvedName;
 use crate::net::dns::{AddressFamilies, LookupError};
 use crate::net::outbound;
-use crate::net::ssrf_guard::{ForbiddenReason, DestinationKind};
+use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
 use crate::reason::Reason;
 
-/// Most addresses of one name that are tried. All of its addresses are checked.
+/// Maximum number of addresses attempted per name. The SSRF guard still checks all of them.
 const MAX_DIAL_ADDRESSES: usize = 8;
-/// Most labels and bytes that a name may add to the domain of a wildcard rule: names can carry data out.
+/// Maximum labels and bytes a name may prepend to a wildcard rule's domain. Limits DNS
+/// exfiltration.
 const MAX_WILDCARD_LABELS: usize = 3;
 const MAX_WILDCARD_BYTES: usize = 100;
-/// How long a name that a parent proxy was told counts as known.
+/// How long a name sent to a parent proxy is cached, and so exempt from the DNS query rate limit.
 const PROXIED_NAME_TTL: Duration = Duration::from_mins(1);
 
-/// The addresses of a workload, by family.
+/// A workload's source address for each IP family.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SourceAddrs {
     v4: Option<IpAddr>,
@@ -38,7 +39,7 @@ impl SourceAddrs {
         Self { v4: first_of_family(false), v6: first_of_family(true) }
     }
 
-    /// The address that a dial to `address` comes from.
+    /// Returns the source address to use when dialing `address`.
     pub(super) fn for_destination(self, address: IpAddr) -> Option<IpAddr> {
         if address.is_ipv4() { self.v4 } else { self.v6 }
     }
@@ -49,9 +50,13 @@ impl SourceAddrs {
 }
 
 impl Dialer {
-    /// Resolves once and checks every answer. One forbidden address among them refuses the whole name: an answer that
-    /// mixes public and private addresses is an attack or a mistake, and a retry must not choose the other half.
-    /// `canonical` gets the name that the addresses belong to, also when they are refused.
+    /// Resolves `host` once and checks every resulting address.
+    ///
+    /// A single forbidden address rejects the whole name: a DNS answer that mixes public and
+    /// private addresses is an attack or a misconfiguration, and a retry must not pick the other
+    /// half.
+    ///
+    /// `canonical` is set to the canonical name even if the addresses are rejected.
     pub(super) async fn resolve_addresses(
         &self,
         host: &str,
@@ -63,7 +68,7 @@ impl Dialer {
     ) -> Result<Vec<SocketAddr>, DialFailure> {
         let found = match (host.trim_matches(['[', ']']).parse(), target) {
             (Ok(literal), _) => static_addresses([literal]),
-            // Aliases are names of the policy; DNS knows the full name.
+            // Aliases exist only in the policy, so look up the fully qualified name.
             (Err(_), EgressTarget::Workload { host: full, spiffe_id, .. }) => {
                 match self.local_addresses(full, spiffe_id) {
                     Some(found) => found,
@@ -76,7 +81,7 @@ impl Dialer {
             }
         };
         *canonical = found.canonical;
-        // A mapped address means the IPv4 address in it, also when our own address is chosen.
+        // Treat IPv4-mapped addresses as IPv4, including for source address selection.
         let addresses: Vec<IpAddr> = found.addresses.iter().map(IpAddr::to_canonical).collect();
         for address in &addresses {
             self.check_address(*address, target).map_err(|reason| DialFailure::forbidden(reason, *address, port))?;
@@ -88,7 +93,8 @@ impl Dialer {
             return Err(DialFailure::from_detail(Reason::ResolveFailed, LookupError::NoAddress.as_str()));
         }
         if !matches!(target, EgressTarget::Workload { .. }) {
-            // Only what is dialled: each address is a question to the kernel, and a name may have thousands.
+            // Check only the addresses to be dialed: each check queries the kernel, and a name may
+            // have thousands of addresses.
             for address in &usable {
                 self.ensure_not_local(*address).map_err(|reason| DialFailure::forbidden(reason, *address, port))?;
             }
@@ -96,8 +102,10 @@ impl Dialer {
         Ok(usable.into_iter().map(|address| SocketAddr::new(address, port)).collect())
     }
 
-    /// Whether a parent proxy may be told `host`. The proxy asks its own DNS server for it, and a name carries as much
-    /// out there as here, so the same bounds hold.
+    /// Checks whether `host` may be sent to a parent proxy.
+    ///
+    /// The proxy resolves the name itself, which allows the same exfiltration as a local lookup, so
+    /// the same name checks and rate limit apply.
     pub(super) async fn check_proxied_name(
         parent: &str,
         host: &str,
@@ -105,7 +113,7 @@ impl Dialer {
         caller: &Endpoint,
     ) -> Result<(), DialFailure> {
         check_name(host, target)?;
-        // The space keeps this entry apart from names that are looked up here.
+        // The space prevents collisions with locally resolved names.
         let cache_key = format!("{parent} {host}");
         if caller.dns_cache.get(&cache_key).is_none() {
             let delay = caller.charge_lookup().ok_or(DialFailure::new(Reason::LimitNames))?;
@@ -115,8 +123,11 @@ impl Dialer {
         Ok(())
     }
 
-    /// Where a workload is on this node. Only without DNS, which also knows the pods of other nodes. What this instance does not serve, as
-    /// while it starts or ends, another one may: it comes last.
+    /// Returns a workload's addresses on this node.
+    ///
+    /// Used only when no DNS servers are configured, since DNS also covers pods on other nodes.
+    /// Endpoints that are starting or stopping are sorted last rather than omitted, because another
+    /// instance may be serving them.
     fn local_addresses(&self, name: &str, workload: &SpiffeId) -> Option<ResolvedName> {
         if self.resolver.has_servers() || self.resolver.static_addresses(name).is_some() {
             return None;
@@ -131,8 +142,9 @@ impl Dialer {
         (!addresses.is_empty()).then(|| static_addresses(addresses))
     }
 
-    /// What the configuration says, in its order, or what DNS does, in another order each time: an answer is used for many dials, and
-    /// they are to reach all replicas.
+    /// Returns the statically configured addresses in order, or else the DNS addresses shuffled.
+    ///
+    /// A cached DNS answer serves many dials, and shuffling spreads them over all replicas.
     async fn lookup(&self, name: &str, caller: &Endpoint, sources: SourceAddrs) -> Result<ResolvedName, DialFailure> {
         if let Some(fixed) = self.resolver.static_addresses(name) {
             return Ok(static_addresses(fixed));
@@ -143,8 +155,13 @@ impl Dialer {
         Ok(ResolvedName { addresses: addresses.into(), ..found })
     }
 
-    /// What the endpoint knows, or what a server answers.
-    async fn resolve_cached(&self, name: &str, caller: &Endpoint, sources: SourceAddrs) -> Result<ResolvedName, DialFailure> {
+    /// Resolves `name` from the endpoint's cache, or with a rate-limited DNS query.
+    async fn resolve_cached(
+        &self,
+        name: &str,
+        caller: &Endpoint,
+        sources: SourceAddrs,
+    ) -> Result<ResolvedName, DialFailure> {
         if let Some(cached) = caller.dns_cache.get(name) {
             return Ok(cached);
         }
@@ -168,12 +185,14 @@ impl Dialer {
     }
 
     fn check_address(&self, address: IpAddr, target: &EgressTarget) -> Result<(), ForbiddenReason> {
-        let local_owner = self.endpoints.load().by_ip(address).map(|endpoint| endpoint.spec().workload.spiffe_id.clone());
+        let local_owner =
+            self.endpoints.load().by_ip(address).map(|endpoint| endpoint.spec().workload.spiffe_id.clone());
         match (target, local_owner) {
-            // Own listeners are reached only by naming their workload, at that workload's address.
+            // Our own listeners are reachable only through a rule that names the workload at that
+            // address.
             (EgressTarget::Workload { spiffe_id, .. }, Some(owner)) if owner == *spiffe_id => Ok(()),
             (_, Some(_)) => Err(ForbiddenReason::OwnListener),
-            // A workload may be served by another instance of this machine.
+            // The workload may be served by another instance on this node.
             (EgressTarget::Workload { .. }, None) => self.guard.check(address, DestinationKind::Workload),
             (EgressTarget::Cidr { .. }, None) => self.guard.check(address, DestinationKind::Literal),
             (EgressTarget::External { addresses, .. }, None) => {
@@ -183,7 +202,8 @@ impl Dialer {
         }
     }
 
-    /// Whether a ping may go to `address`: the same checks as for a call to an address that a rule names.
+    /// Checks a ping target, using the same checks as for a connection to an address named by a
+    /// rule.
     pub(super) fn check_ping_target(&self, address: IpAddr) -> Result<(), ForbiddenReason> {
         if self.endpoints.load().by_ip(address).is_some() {
             return Err(ForbiddenReason::OwnListener);
@@ -192,22 +212,24 @@ impl Dialer {
         self.ensure_not_local(address)
     }
 
-    /// Refuses this machine's own addresses, for what no rule calls a workload's: a guest would reach what listens here for others.
+    /// Rejects this node's own addresses, which would expose local services to the guest. Not
+    /// applied to workload targets.
     fn ensure_not_local(&self, address: IpAddr) -> Result<(), ForbiddenReason> {
         if self.guard.is_lab(address) {
             return Ok(());
         }
-        // If that cannot be found out, the address counts as our own.
+        // Fail closed if the check itself fails.
         if outbound::is_local(address).unwrap_or(true) { Err(ForbiddenReason::OwnAddress) } else { Ok(()) }
     }
 }
 
-/// Addresses that no server was asked about.
+/// Wraps addresses that did not come from DNS.
 fn static_addresses(addresses: impl Into<Arc<[IpAddr]>>) -> ResolvedName {
     ResolvedName { addresses: addresses.into(), canonical: None }
 }
 
-/// Refuses names that mean the machine or a metadata service, and names that add too much to a wildcard.
+/// Rejects names of the local host or a metadata service, and wildcard matches that exceed the
+/// limits.
 fn check_name(host: &str, target: &EgressTarget) -> Result<(), DialFailure> {
     let reject = |detail| Err(DialFailure::from_detail(Reason::NameForbidden, detail));
     if Host::parse(host).is_ok_and(|host| host.is_special_name()) {
@@ -255,7 +277,7 @@ mod tests {
         assert_eq!(
             rejection_detail("a.b.c.d.e.example.com", "a.b.c.d.e.example.com"),
             None,
-            "what a rule spells out is its author's"
+            "limits apply only to wildcard rules"
         );
     }
 

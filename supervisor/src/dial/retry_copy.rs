@@ -1,11 +1,12 @@
-//! Requests that may be sent once more, on another connection.
+//! Support for retrying a request on another connection.
 //!
-//! A request that an HTTP/2 server refused without processing it may be sent again, whatever its method. RFC 9113,
-//! section 8.7: a stream that was refused (REFUSED_STREAM), or is above the last one that a GOAWAY names, was not
-//! processed in any way. Any other may have been processed: it is sent again only if it just reads, and its connection
-//! was idle and ended before any answer (RFC 9110, section 9.2.2).
+//! A request that an HTTP/2 server did not process may be retried regardless of its method. That
+//! covers streams reset with `REFUSED_STREAM` and streams above the last stream ID of a GOAWAY (RFC
+//! 9113, section 8.7). Any other request may have been processed, so it is retried only if its
+//! method is safe and it was sent on an idle connection that closed before any response (RFC 9110,
+//! section 9.2.2).
 //!
-//! Only requests without a body are sent again: some of a body has been read by then, and none is held here.
+//! Requests with a body are never retried, because bodies are not buffered.
 
 use h2::Reason as Code;
 use http::{Extensions, HeaderMap, Method, Request, Uri, Version};
@@ -13,7 +14,7 @@ use hyper::body::Body;
 
 use crate::conn::body::{InboundBody, RequestBody};
 
-/// A copy of a request without a body, to be sent again.
+/// A copy of a bodyless request, saved for a retry.
 pub(super) struct RetryCopy {
     method: Method,
     uri: Uri,
@@ -24,7 +25,7 @@ pub(super) struct RetryCopy {
 }
 
 impl RetryCopy {
-    /// Copies a request, if it has no body.
+    /// Copies `request`, or returns `None` if it has a body.
     pub(super) fn from_request(request: &Request<RequestBody>) -> Option<Self> {
         request.body().is_end_stream().then(|| Self {
             method: request.method().clone(),
@@ -35,7 +36,7 @@ impl RetryCopy {
         })
     }
 
-    /// Whether the method only reads (RFC 9110, section 9.2.1).
+    /// Returns whether the method is safe (RFC 9110, section 9.2.1).
     pub(super) fn is_safe(&self) -> bool {
         self.method.is_safe()
     }
@@ -52,23 +53,23 @@ impl RetryCopy {
     }
 }
 
-/// Why an exchange got no answer.
+/// The reason an exchange ended without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExchangeFailureKind {
-    /// The other side refused the request without processing it, and said so.
+    /// The peer signaled that it did not process the request.
     Unprocessed,
-    /// The other side breaks the rules of HTTP/2, says that we do, or asks for HTTP/1.1.
+    /// Either side detected an HTTP/2 protocol violation, or the peer requires HTTP/1.1.
     Http2Unusable,
-    /// The connection ended; the request may have been processed.
+    /// The connection closed. The request may have been processed.
     Closed,
-    /// The other side gave up this exchange alone.
+    /// The peer reset this stream only.
     Reset,
-    /// The same, since nobody wants its answer any more.
+    /// The peer reset this stream with `CANCEL`.
     Cancelled,
 }
 
 impl ExchangeFailureKind {
-    /// What the error of an HTTP/2 stream means.
+    /// Classifies an HTTP/2 stream error.
     pub(super) fn from_h2(cause: &h2::Error) -> Self {
         let code = cause.reason();
         if cause.is_library() || cause.is_remote() && code == Some(Code::HTTP_1_1_REQUIRED) {

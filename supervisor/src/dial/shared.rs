@@ -1,4 +1,4 @@
-//! HTTP/2 connections to apps and upstreams, each shared by many exchanges.
+//! Multiplexed HTTP/2 client connections to apps and upstreams.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -14,8 +14,8 @@ use h2::client::{Builder, Connection, SendRequest};
 use http::uri::Scheme;
 use http::{Request, Response};
 
-use super::ask::{InterimHandler, Http2SendError, send_request};
-use crate::conn::body::{UpstreamBody, RequestBody};
+use super::ask::{Http2SendError, InterimHandler, send_request};
+use crate::conn::body::{RequestBody, UpstreamBody};
 use crate::endpoint::quota::Lease;
 use crate::limits::memory;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -23,21 +23,21 @@ use crate::protocol::framing::{CountedIo, OpenedStreams, PeerRole};
 use crate::reason::Reason;
 use crate::tls::{Callee, until_distrusted};
 
-/// Most exchanges on one connection at a time, unless the app allows fewer.
+/// Maximum concurrent streams per connection. The server may advertise a lower limit.
 const MAX_STREAMS: usize = 100;
-/// Bytes that an app may send of an answer before its caller has taken any of it.
+/// Per-stream receive window: the response bytes a server may send before the client reads any.
 const STREAM_WINDOW: u32 = 256 * 1024;
-/// The same for all exchanges of a connection together: one whose caller takes nothing holds up none of the others.
+/// Connection receive window, sized so that a stalled stream cannot block the others.
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * MAX_STREAMS as u32;
-/// How long an app that allows no exchange may take to allow the one that waits.
+/// How long a request waits for a server that advertises a stream limit of zero to raise it.
 pub(super) const ZERO_STREAMS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes per exchange that wait in memory for an app that takes nothing.
+/// Per-stream send buffer, in bytes, for a server that is not reading.
 const SEND_BUFFER_SIZE: usize = 64 * 1024;
-/// Longest head that the library reads. It takes a longer one for a fault in the HTTP/2 of the other side, so this is far above the limit
-/// of every endpoint, which `gate::check_answer` keeps.
+/// Maximum header list size accepted by h2. h2 treats a larger one as a protocol error, so this is
+/// well above any endpoint's limit, which the gate enforces separately.
 const MAX_HEADER_LIST_SIZE: u32 = 256 * 1024;
 
-/// A connection, and how many exchanges are on it.
+/// A cloneable handle to an HTTP/2 connection that tracks its active streams.
 #[derive(Clone)]
 pub(super) struct Http2Connection {
     sender: SendRequest<Bytes>,
@@ -45,7 +45,7 @@ pub(super) struct Http2Connection {
     max_streams: MaxConcurrentStreams,
 }
 
-/// Exchanges that an app allows on one connection, as far as it has said; the same for all connections to it.
+/// The server's last known `SETTINGS_MAX_CONCURRENT_STREAMS`, shared by all connections to it.
 #[derive(Clone)]
 pub(super) struct MaxConcurrentStreams(Rc<Cell<usize>>);
 
@@ -58,11 +58,11 @@ impl Default for MaxConcurrentStreams {
 type ClientConnection = Connection<CountedIo<PrefixedStream>, Bytes>;
 
 struct ConnectionState {
-    /// Knows the app's settings; `None` when the connection has ended.
+    /// Holds the server's settings. `None` once the connection has closed.
     connection: RefCell<Option<ClientConnection>>,
     streams: OpenedStreams,
     active_streams: Cell<usize>,
-    /// The app has answered, so its settings are known.
+    /// Whether a response has arrived, which implies that the server's settings are known.
     settings_known: Cell<bool>,
     last_used: Cell<Instant>,
     opened_at: Instant,
@@ -72,12 +72,18 @@ struct ConnectionState {
     callee: Option<Arc<Callee>>,
 }
 
-/// One exchange's place on a connection; given back when dropped.
+/// A reservation for one stream on a connection, released on drop.
 pub(super) struct StreamReservation(Rc<ConnectionState>);
 
 impl Http2Connection {
-    /// Starts HTTP/2 on a fresh connection, whose other side is known to speak it. No exchange starts after `until`.
-    pub(super) async fn handshake(stream: Stream, max_streams: MaxConcurrentStreams, lease: Lease, expires_at: Instant) -> Result<Self, Reason> {
+    /// Performs the HTTP/2 handshake with a peer known to support it. No exchange starts after
+    /// `expires_at`.
+    pub(super) async fn handshake(
+        stream: Stream,
+        max_streams: MaxConcurrentStreams,
+        lease: Lease,
+        expires_at: Instant,
+    ) -> Result<Self, Reason> {
         let addr = stream.peer_addr();
         let scheme = if matches!(stream, Stream::TlsClient(..)) { Scheme::HTTPS } else { Scheme::HTTP };
         let callee = stream.callee().cloned();
@@ -107,8 +113,8 @@ impl Http2Connection {
             callee,
         });
         let task_state = Rc::clone(&state);
-        // Ends when every sender is dropped, the app closes, or nobody vouches for it any more; its error is that of the exchanges in
-        // progress.
+        // Runs until all senders are dropped, the server closes, or its certificate is no longer
+        // trusted. Errors surface through the active streams.
         tokio::task::spawn_local(memory::with_new_account(async move {
             let closed = poll_fn(|cx| {
                 let mut connection = task_state.connection.borrow_mut();
@@ -125,7 +131,7 @@ impl Http2Connection {
         Ok(Self { sender, state, max_streams })
     }
 
-    /// Sends a request and waits for its answer, as [`ask`].
+    /// Sends a request and waits for the response.
     pub(super) async fn send_request(
         &self,
         request: Request<RequestBody>,
@@ -134,7 +140,7 @@ impl Http2Connection {
         send_request(self.sender.clone(), self.streams(), request, observer).await
     }
 
-    /// Takes a place on the connection, if it has one.
+    /// Reserves a stream if the connection has capacity.
     pub(super) fn try_reserve(&self) -> Option<StreamReservation> {
         (self.is_open() && self.state.active_streams.get() < self.stream_limit()).then(|| {
             self.state.active_streams.set(self.state.active_streams.get() + 1);
@@ -142,8 +148,10 @@ impl Http2Connection {
         })
     }
 
-    /// Most exchanges on the connection at a time. Until the app has answered on it, that is what other connections to
-    /// the app have shown; but 0 on a connection that takes none.
+    /// Returns the concurrent stream limit, or 0 if the connection accepts no streams.
+    ///
+    /// Until the first response arrives, this is the limit learned from other connections to the
+    /// same server.
     fn stream_limit(&self) -> usize {
         let Some(allowed) = self.state.advertised_stream_limit() else { return 0 };
         if allowed > 0 && self.state.settings_known.get() {
@@ -152,25 +160,27 @@ impl Http2Connection {
         if allowed == 0 { 0 } else { self.max_streams.0.get() }
     }
 
-    /// The app has answered: its settings are known, also for connections that are opened when this one is not asked any more.
+    /// Records that a response has arrived and publishes the server's stream limit for future
+    /// connections.
     pub(super) fn on_response(&self) {
         self.state.settings_known.set(true);
         self.stream_limit();
     }
 
-    /// The last stream on the connection: an exchange that starts now gets a later one.
+    /// Returns the ID of the most recently opened stream. A new exchange gets a higher one.
     pub(super) fn last_stream_id(&self) -> u32 {
         self.state.streams.last_id()
     }
 
-    /// The streams that were opened on the connection.
     pub(super) fn streams(&self) -> OpenedStreams {
         self.state.streams.clone()
     }
 
-    /// To be awaited after [`SHUT_TIME`]. Resolves when the app allows no exchange and no stream was opened after
-    /// `last`: then a request that waits to be sent would wait for good. A stream opened after `last` may be that
-    /// request's, which then has the deadline of an answer.
+    /// Resolves once the server's stream limit is zero and no stream has been opened after `last`,
+    /// meaning that a queued request would wait forever.
+    ///
+    /// Await this after [`ZERO_STREAMS_TIMEOUT`]. A later stream may belong to the queued request,
+    /// in which case the response timeout applies instead.
     pub(super) async fn wait_until_stalled(&self, last: u32) {
         while self.last_stream_id() == last {
             if self.state.advertised_stream_limit() == Some(0) {
@@ -181,7 +191,6 @@ impl Http2Connection {
         std::future::pending().await
     }
 
-    /// When the connection was opened.
     pub(super) fn opened_at(&self) -> Instant {
         self.state.opened_at
     }
@@ -203,19 +212,20 @@ impl Http2Connection {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        // An ended connection says so at once: this new handle has no stream that waits to be opened.
+        // A fresh handle has no pending stream, so `poll_ready` reports a closed connection
+        // immediately.
         let readiness = self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
         !matches!(readiness, Poll::Ready(Err(_)))
     }
 
-    /// Whether the connection is open, and busy or used within `idle`.
+    /// Returns whether the connection is open and either busy or last used within `idle`.
     pub(super) fn should_keep(&self, idle: Duration) -> bool {
         self.is_open() && (self.state.active_streams.get() > 0 || self.state.last_used.get().elapsed() < idle)
     }
 }
 
 impl ConnectionState {
-    /// Exchanges that the app allows now, as far as it has said; `None` when the connection has ended.
+    /// Returns the server's current stream limit, or `None` if the connection has closed.
     fn advertised_stream_limit(&self) -> Option<usize> {
         let connection = self.connection.try_borrow().ok()?;
         connection.as_ref().map(|connection| connection.max_concurrent_send_streams().min(MAX_STREAMS))

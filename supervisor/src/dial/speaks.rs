@@ -1,4 +1,4 @@
-//! Which version of HTTP carries a call: what its permit asks for, and what the handshake offers and agrees on.
+//! Upstream HTTP version selection, from the permit and ALPN.
 
 use http::Version;
 use nova_engine::data::EgressTarget;
@@ -9,31 +9,34 @@ use crate::authz::Permit;
 use crate::net::stream::Stream;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP2};
 
-/// Names of protocols, the preferred one first.
+/// ALPN protocol IDs, in order of preference.
 pub(super) type Alpn = &'static [&'static [u8]];
 
-/// Which versions of HTTP the other side understands.
+/// The HTTP version to use with an upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum UpstreamProtocol {
-    /// HTTP/1.1.
     #[default]
     Http1,
-    /// HTTP/2 and nothing else: gRPC.
+    /// HTTP/2 only, as required by gRPC.
     Http2,
-    /// The one that the handshake agrees on.
+    /// Whichever version ALPN negotiates.
     Negotiated,
 }
 
 impl UpstreamProtocol {
-    /// For the destination of an egress permit, called by an app that speaks `version`. Without TLS the destination
-    /// cannot be asked for its version, but an app that speaks HTTP/2 from the start knows that its destination does.
+    /// Selects the protocol for an egress permit's destination, given the app's HTTP `version`.
+    ///
+    /// Cleartext has no ALPN, so an app that uses HTTP/2 with prior knowledge is assumed to know
+    /// that the destination supports it.
     #[must_use]
     pub fn for_permit(permit: &Permit, version: Version) -> Self {
         let protocol = match permit.target() {
             Some(
                 EgressTarget::Workload { protocol: Protocol::Grpc, .. } | EgressTarget::External { grpc: true, .. },
             ) => Self::Http2,
-            Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if permit.originates_tls() => Self::Negotiated,
+            Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if permit.originates_tls() => {
+                Self::Negotiated
+            }
             Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if version == Version::HTTP_2 => {
                 Self::Http2
             }
@@ -42,7 +45,6 @@ impl UpstreamProtocol {
         if permit.requires_http1() { Self::Http1 } else { protocol }
     }
 
-    /// The protocols that a handshake offers.
     fn alpn(self) -> Alpn {
         match self {
             Self::Http1 => &[ALPN_HTTP1],
@@ -51,7 +53,10 @@ impl UpstreamProtocol {
         }
     }
 
-    /// Whether `stream` speaks HTTP/2. Without TLS `self` says so; a TLS server that chose nothing speaks HTTP/1.1.
+    /// Returns whether `stream` uses HTTP/2.
+    ///
+    /// ALPN decides for TLS, defaulting to HTTP/1.1 if the server selected nothing. For cleartext,
+    /// `self` decides.
     pub(super) fn is_http2(self, stream: &Stream) -> bool {
         match stream {
             Stream::TlsClient(..) => stream.alpn() == Some(ALPN_HTTP2),
@@ -60,8 +65,10 @@ impl UpstreamProtocol {
     }
 }
 
-/// The protocols that the handshake for a permit offers: none for bytes of the app's own, which may be of any protocol.
-/// `only_http1`: the host's HTTP/2 does not work.
+/// Returns the ALPN protocols to offer for `permit`. The list is empty for opaque traffic, whose
+/// protocol is unknown.
+///
+/// `only_http1` is set for hosts whose HTTP/2 support is known to be broken.
 pub(super) fn alpn_for_permit(permit: &Permit, only_http1: bool) -> Alpn {
     let is_tcp_workload = matches!(permit.target(), Some(EgressTarget::Workload { protocol: Protocol::Tcp, .. }));
     if permit.input().phase() == Phase::Request && !is_tcp_workload {

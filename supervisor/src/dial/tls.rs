@@ -1,4 +1,5 @@
-//! TLS towards upstreams: with the caller's SVID to workloads, by name to external hosts.
+//! TLS origination: mTLS with the caller's SVID to workloads, and hostname-verified TLS to external
+//! hosts.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -19,37 +20,37 @@ use crate::identity::RootSet;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 use crate::tls::{
-    ALPN_HTTP2, Callee, ExternalRoots, HandshakeError, TrustCell, TlsVersions, client_config_for_external,
+    ALPN_HTTP2, Callee, ExternalRoots, HandshakeError, TlsVersions, TrustCell, client_config_for_external,
     client_config_for_workload,
 };
 
-/// A host outside whose handshake takes longer counts as not answering.
+/// Handshake timeout for external hosts.
 const EXTERNAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longer for a workload: its node lets handshakes wait for their turn.
+/// Handshake timeout for workloads. Longer because the callee's node may queue handshakes.
 const WORKLOAD_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Most configurations for calls to workloads on one thread. Nobody says here that a callee has ended, and what is missed is made again
-/// in microseconds.
+/// Maximum cached workload configurations per thread. The cache is not notified when a callee goes
+/// away, and a miss costs only microseconds.
 const MAX_WORKLOAD_CONFIGS: usize = 1024;
 
-/// A gRPC server that speaks HTTP/1.1 only.
+/// Failure detail: a gRPC upstream did not negotiate HTTP/2.
 const NO_HTTP2: &str = "no_http2";
 
-/// No certificate of the rule's own CA is valid now.
+/// Failure detail: none of the rule's CA certificates is currently valid.
 const CA_EXPIRED: &str = "ca_expired";
 
-/// The address of the caller's SVID cell, the callee, and the protocols that are offered.
+/// The address of the caller's SVID cell, the callee's ID and the ALPN list.
 type WorkloadKey = (usize, SpiffeId, Alpn);
-/// A configuration, and the caller that it was made for.
+/// A client configuration and the calling endpoint that owns it.
 type WorkloadConfig = (Weak<Endpoint>, Arc<ClientConfig>);
 
-/// A configuration, and when the set of CAs that are valid changes.
+/// A client configuration and the time at which its set of valid CAs next changes.
 type ExternalConfig = (Arc<ClientConfig>, Option<UnixTime>);
 
-/// Client configurations of one thread, made once per caller and callee, or per trust root.
+/// A per-thread TLS client that caches configurations by caller and callee, or by trust root.
 pub(super) struct TlsOriginator {
     trust: Arc<TrustCell>,
-    /// TLS versions for hosts outside.
+    /// TLS versions allowed for external hosts.
     versions: TlsVersions,
     workloads: RefCell<HashMap<WorkloadKey, WorkloadConfig>>,
     external: RefCell<HashMap<(String, Alpn), ExternalConfig>>,
@@ -60,12 +61,13 @@ impl TlsOriginator {
         Self { trust, versions, workloads: RefCell::default(), external: RefCell::default() }
     }
 
-    /// Grows whenever the CAs that vouch for workloads change.
+    /// Returns a counter that increases whenever the workload trust bundles change.
     pub(super) fn trust_version(&self) -> u64 {
         self.trust.version()
     }
 
-    /// Mutual TLS: the caller's SVID on our side, exactly `callee` on the other.
+    /// Performs an mTLS handshake, presenting the caller's SVID and requiring the peer to be
+    /// exactly `callee`.
     pub(super) async fn connect_workload(
         &self,
         stream: Stream,
@@ -80,13 +82,15 @@ impl TlsOriginator {
         if let Stream::TlsClient(tls, callee_slot) = &mut stream {
             let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
             let callee = Callee::from_chain(chain, &self.trust);
-            *callee_slot =
-                Some(callee.map_err(|failure| DialFailure::for_addr(failure_reason(failure), addr).with_detail(failure.as_str()))?);
+            *callee_slot = Some(callee.map_err(|failure| {
+                DialFailure::for_addr(failure_reason(failure), addr).with_detail(failure.as_str())
+            })?);
         }
         Ok(stream)
     }
 
-    /// TLS to a host outside, verified by name against the web's roots or the rule's own CA.
+    /// Performs a TLS handshake with an external host, verifying its name against the Web PKI roots
+    /// or the rule's own CA.
     pub(super) async fn connect_external(
         &self,
         stream: Stream,
@@ -126,7 +130,7 @@ impl TlsOriginator {
     }
 
     fn external_config(&self, ca: Option<&str>, alpn: Alpn, permit: &Permit) -> Result<Arc<ClientConfig>, DialFailure> {
-        // The certificates travel in the bundle, so a configuration belongs to a revision.
+        // CA certificates come from the policy bundle, so the key includes its revision.
         let key = (ca.map(|ca| format!("{}/{ca}", permit.policy().revision())).unwrap_or_default(), alpn);
         let now = UnixTime::now();
         if let Some((config, valid_until)) = self.external.borrow().get(&key)
@@ -176,7 +180,7 @@ async fn handshake(
             return Ok(stream);
         }
         Ok(Err(error)) => {
-            tracing::debug!(%addr, %error, "TLS to the upstream failed");
+            tracing::debug!(%addr, %error, "upstream TLS handshake failed");
             HandshakeError::from_io(&error)
         }
     };
@@ -201,15 +205,17 @@ mod tests {
 
     #[test]
     fn bounds_workload_config_cache() {
-        let trust = TrustBundles::new(TrustDomain::new("nova.test").expect("a domain"), Arc::default());
+        let trust = TrustBundles::new(TrustDomain::new("nova.test").unwrap(), Arc::default());
         let originator = TlsOriginator::new(Arc::new(TrustCell::from_pointee(trust)), TlsVersions::Tls13);
         let cache_len_after_call = |caller: &Endpoint, number: usize| {
-            let callee = SpiffeId::new(format!("spiffe://nova.test/t/t/w/job-{number}")).expect("an ID");
+            let callee = SpiffeId::new(format!("spiffe://nova.test/t/t/w/job-{number}")).unwrap();
             assert!(originator.workload_config(caller, &callee, &[ALPN_HTTP2]).is_ok());
             originator.workloads.borrow().len()
         };
         let caller = endpoint("a", "10.0.0.1", 3);
-        assert!((0..2 * MAX_WORKLOAD_CONFIGS).all(|number| cache_len_after_call(&caller, number) <= MAX_WORKLOAD_CONFIGS));
+        assert!(
+            (0..2 * MAX_WORKLOAD_CONFIGS).all(|number| cache_len_after_call(&caller, number) <= MAX_WORKLOAD_CONFIGS)
+        );
         drop(caller);
         assert_eq!(cache_len_after_call(&endpoint("b", "10.0.0.2", 4), 0), 1);
     }

@@ -1,5 +1,7 @@
-//! What a connection waits for before it is served. A limit delays before it refuses: a connection that finds no place
-//! waits until one comes free, and sources take turns.
+//! Admission control for an endpoint's connections.
+//!
+//! Limits delay before they deny: a connection over the limit is queued until capacity frees up,
+//! round-robin across sources.
 
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError};
@@ -8,24 +10,26 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::quota::SpareDescriptor;
-use super::{Admission, Endpoint, AdmissionError};
+use super::{Admission, AdmissionError, Endpoint};
 use crate::limits::eviction::EvictionHandle;
 use crate::limits::fair_queue::Source;
 use crate::limits::flow::Flow;
 use crate::limits::handshakes::HandshakePermit;
 use crate::limits::links::LinkPermit;
 
-/// How long a connection waits for a place.
+/// Maximum time a connection waits for admission.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a waiting connection looks for a place that another endpoint gave back.
+/// How often a waiter polls for capacity released by other endpoints.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Endpoint {
-    /// Takes a place for a caller at `source` or the guest. Without one it waits, and idle connections are asked to
-    /// end. A waiting connection holds one of the endpoint's spares; if none is left, one of each source may wait.
+    /// Admits a connection from `source`, or from the guest if it is `None`.
+    ///
+    /// At the limit, this waits and evicts idle connections. Each waiter holds one of the
+    /// endpoint's spare descriptors. When those run out, only one connection per source may wait.
     ///
     /// # Errors
-    /// When no place comes free in time, or too many connections wait already.
+    /// Fails if the wait times out or too many connections are already waiting.
     pub async fn admit(self: &Arc<Self>, source: Option<IpAddr>) -> Result<Admission, AdmissionError> {
         let source = source.map_or(Source::GUEST, Source::from);
         self.wait_for_memory(source).await?;
@@ -35,7 +39,7 @@ impl Endpoint {
         };
         let descriptor = SpareDescriptor::try_acquire(self);
         let mut granted = {
-            // Nothing in the critical section can panic half-way.
+            // The critical section cannot panic, so poisoning is harmless.
             let mut queue = self.admission_queue.lock().unwrap_or_else(PoisonError::into_inner);
             if descriptor.is_none() && queue.contains(source) {
                 return Err(error);
@@ -44,7 +48,7 @@ impl Endpoint {
         };
         let wait = async {
             loop {
-                // A place may have come free before this connection was in line.
+                // Capacity may have been released before this connection joined the queue.
                 if let Ok(admission) = self.try_admit() {
                     return admission;
                 }
@@ -57,8 +61,9 @@ impl Endpoint {
         timeout(ADMISSION_TIMEOUT, wait).await.map_err(|_| error)
     }
 
-    /// Waits while the connections of `source` hold all the memory that it may have. Those over which nothing goes on are
-    /// asked to end; nobody else's are, who has not used it up.
+    /// Waits until `source` is below its memory limit.
+    ///
+    /// Only that source's own idle connections are evicted, so other sources are not penalized.
     async fn wait_for_memory(self: &Arc<Self>, source: Source) -> Result<(), AdmissionError> {
         if self.memory.has_capacity(source) {
             return Ok(());
@@ -73,19 +78,22 @@ impl Endpoint {
         timeout(ADMISSION_TIMEOUT, wait).await.map_err(|_| AdmissionError::Memory)
     }
 
-    /// Marks the connection of a caller at `source`, or of the guest, as one that may have to make room for another.
+    /// Registers a connection from `source`, or from the guest, as a candidate for eviction.
     #[must_use]
     pub fn register_evictable(&self, source: Option<IpAddr>) -> EvictionHandle {
         self.evictable.register(source.map_or(Source::GUEST, Source::from))
     }
 
-    /// Waits for a place for a TLS handshake with somebody at `source`. The caller sets a deadline.
+    /// Acquires a permit for a TLS handshake with `source`. The caller must apply a timeout.
     pub async fn acquire_handshake(&self, source: IpAddr) -> HandshakePermit {
         self.handshakes.acquire(source.into(), self.max_handshakes()).await
     }
 
-    /// Waits for a place for a handshake in which the app's own TLS is answered. These have a count of their own, so
-    /// that an app that opens many keeps none of its callers out. The caller sets a deadline.
+    /// Acquires a permit for a handshake that intercepts the app's outbound TLS. The caller must
+    /// apply a timeout.
+    ///
+    /// These are counted separately so that an app's outbound connections cannot starve its inbound
+    /// callers.
     pub async fn acquire_interception(&self) -> HandshakePermit {
         self.interceptions.acquire(Source::GUEST, self.max_handshakes()).await
     }
@@ -94,25 +102,26 @@ impl Endpoint {
         self.instance_share(self.spec().limits.max_handshakes)
     }
 
-    /// Waits until one more connection may lead to the app, for a caller at `source`. The caller sets a deadline.
+    /// Reserves a connection to the app on behalf of `source`. The caller must apply a timeout.
     pub async fn link_to_guest(&self, source: Option<IpAddr>) -> LinkPermit {
         self.links.acquire_to_guest(source.map_or(Source::GUEST, Source::from)).await
     }
 
-    /// Counts a connection that the guest has opened.
+    /// Counts a connection opened by the guest.
     #[must_use]
     pub fn link_from_guest(&self) -> LinkPermit {
         self.links.count_from_guest()
     }
 
-    /// Whether calls wait for a connection to the app while idle connections take up the places.
+    /// Returns whether callers are waiting for a connection to the app, so that idle ones should be
+    /// closed.
     #[must_use]
     pub fn has_link_waiters(&self) -> bool {
         self.links.has_waiters()
     }
 
-    /// Whether places are so scarce that a connection whose requests go in this direction should end with its answer
-    /// instead of waiting for another request.
+    /// Returns whether capacity is scarce enough that connections in direction `flow` should close
+    /// after their response instead of being kept alive.
     #[must_use]
     pub fn is_crowded(&self, flow: Flow) -> bool {
         let is_full = self.open_connections() >= self.max_connections().div_ceil(4) * 3;

@@ -1,6 +1,8 @@
-//! Holds an endpoint's payload to its rate. Each piece is charged before it is sent on, and then waits as long as the
-//! bucket says. So a connection at the limit is slowed and never cut, and all connections of the endpoint take turns,
-//! on whichever thread they are.
+//! Per-endpoint bandwidth limiting with a token bucket.
+//!
+//! Each chunk is charged before it is forwarded and then delayed as needed. A connection at the
+//! limit is slowed but never aborted, and the endpoint's connections share the rate fairly across
+//! threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,25 +10,27 @@ use std::time::Duration;
 use super::Endpoint;
 use crate::limits::flow::Flow;
 
-/// A piece is at most what the rate gives in this fraction of a second, so that turns come often.
+/// Chunks are sized to this fraction of a second at the configured rate, so that connections
+/// interleave finely.
 const CHUNKS_PER_SECOND: u64 = 32;
-/// Smallest and largest piece: turns for less cost more than they even out, and a read gives no more.
+/// Bounds on the chunk size. Smaller chunks cost more than they gain in fairness, and a read
+/// returns no more than the maximum.
 const CHUNK_SIZE_RANGE: std::ops::RangeInclusive<u64> = 1024..=64 * 1024;
 
-/// An endpoint's rate for one direction. Each direction has the whole rate.
+/// An endpoint's bandwidth limit in one direction. Each direction gets the full rate.
 pub struct BandwidthLimiter {
     endpoint: Arc<Endpoint>,
     flow: Flow,
 }
 
 impl BandwidthLimiter {
-    /// The endpoint's pace for the direction `flow`.
     #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>, flow: Flow) -> Self {
         Self { endpoint: Arc::clone(endpoint), flow }
     }
 
-    /// Most bytes to charge at a time; `None`: there is no rate now.
+    /// Returns the maximum bytes to charge at a time, or `None` if bandwidth is currently
+    /// unlimited.
     #[must_use]
     pub fn chunk_size(&self) -> Option<usize> {
         let rate = self.endpoint.bytes_per_second();
@@ -34,7 +38,7 @@ impl BandwidthLimiter {
         (rate > 0).then(|| usize::try_from(chunk_size).unwrap_or(usize::MAX))
     }
 
-    /// Charges `bytes`, and says how long to wait before they are sent on.
+    /// Charges `bytes` and returns how long to wait before forwarding them.
     #[must_use]
     pub fn charge(&self, bytes: usize) -> Duration {
         self.endpoint.charge_bytes(self.flow, bytes as u64)

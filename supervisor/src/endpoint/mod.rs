@@ -1,4 +1,4 @@
-//! An endpoint: what novalet says of one pod of a workload, and its live state in this process.
+//! The live state of an endpoint, which is one pod of a workload.
 
 mod admission;
 pub mod bandwidth;
@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use nova_daemon::bucket::TokenBucket;
-/// What its source (novalet or a file) says of an endpoint; [`Endpoint`] is its live state in this process.
+/// An endpoint's configuration, from the node agent or a file. [`Endpoint`] is its live state.
 pub use nova_model::Endpoint as EndpointSpec;
 use tokio::sync::{Semaphore, watch};
 
 use crate::identity::PodCaCell;
 use crate::limits::arrival::AcceptLimiter;
 pub use crate::limits::arrival::AcceptPermit;
-use crate::limits::budget::{ConnectionBudget, BudgetPool, EndpointShare};
+use crate::limits::budget::{BudgetPool, ConnectionBudget, EndpointShare};
 use crate::limits::circuit_breaker::CircuitBreakers;
 use crate::limits::echoes::PingLimiter;
 pub use crate::limits::echoes::{MAX_OUTSTANDING_PINGS, PingPermit};
@@ -37,25 +37,26 @@ use crate::limits::silence::FirstContact;
 use crate::reason::Reason;
 use crate::tls::SvidCell;
 
-/// Request bodies of one endpoint that are buffered at a time. Their bytes are charged to the connection's memory account.
+/// Maximum request bodies buffered at once per endpoint. Their bytes are charged to the
+/// connection's memory account.
 const MAX_BUFFERED_BODIES: usize = 16;
 
-/// How far an endpoint may serve. Only the control service moves it.
+/// The traffic that an endpoint may serve. Only the control service changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndpointStage {
-    /// Known, no SVID yet: nothing is served.
+    /// No SVID yet. Nothing is served.
     Waiting,
-    /// The app may call out; nobody may call in.
+    /// Outbound traffic only.
     EgressOnly,
-    /// Both directions.
+    /// Inbound and outbound traffic.
     Serving,
-    /// No new connections; open ones finish.
+    /// New connections are not accepted, and open ones may finish.
     Draining,
-    /// Everything that is still open is cut.
+    /// All remaining connections are aborted.
     Closed,
 }
 
-/// An endpoint in this process: its spec and its live parts. One value per generation.
+/// An endpoint's spec and runtime state. Each generation has its own value.
 pub struct Endpoint {
     weak: Weak<Endpoint>,
     spec: ArcSwap<EndpointSpec>,
@@ -63,7 +64,7 @@ pub struct Endpoint {
     open: AtomicUsize,
     pub(super) share: EndpointShare,
     acceptors: AtomicUsize,
-    /// Connections that wait for a place.
+    /// Connections queued for admission.
     pub(super) admission_queue: Mutex<FairQueue<Admission>>,
     pub(super) evictable: Arc<EvictionSet>,
     pub(super) handshakes: Arc<HandshakeLimiter>,
@@ -73,53 +74,54 @@ pub struct Endpoint {
     accept_limiter: AcceptLimiter,
     to_guest: TokenBucket,
     from_guest: TokenBucket,
-    /// What its connections hold in memory.
+    /// Memory held by the endpoint's connections, by source.
     pub memory: Arc<EndpointMemory>,
-    /// The names that it has resolved.
+    /// The endpoint's DNS cache.
     pub dns_cache: DnsCache,
-    /// What it knows of the destinations that it dials.
+    /// Circuit breakers for the destinations that the endpoint dials.
     pub circuit_breakers: CircuitBreakers,
-    /// Places for request bodies that are read whole before they are sent, because a credential goes into them.
+    /// Permits for request bodies that must be fully buffered for credential injection.
     pub buffered_bodies: Arc<Semaphore>,
-    /// The SVID that handshakes of this endpoint use; empty until one is issued.
+    /// The SVID used in the endpoint's handshakes. Empty until one is issued.
     pub svid: Arc<SvidCell>,
-    /// The CA that signs what the app sees where a rule intercepts its TLS; empty until the guest asks for it.
+    /// The CA that signs certificates for intercepted TLS. Empty until the guest requests it.
     pub pod_ca: PodCaCell,
-    /// The guest is lost, and is taken back once its relay shows that it is of the same boot.
+    /// Whether a lost guest may resume once its relay proves that it belongs to the same boot.
     awaits_guest: AtomicBool,
-    /// It has never been in another stage than `Waiting`.
+    /// Whether the endpoint has never left the `Waiting` stage.
     is_new: AtomicBool,
-    /// New callers are left to the other instance, which serves them.
+    /// Whether new inbound connections are left to the peer instance.
     pub defers_to_peer: watch::Sender<bool>,
-    /// The other instance has values of its credentials that this one could not get.
+    /// Whether the peer instance has credentials for this endpoint that this instance could not
+    /// fetch.
     pub peer_has_credentials: watch::Sender<bool>,
-    /// Until its guest calls for the first time.
+    /// Tracks the wait for the guest's first connection.
     pub first_contact: FirstContact,
-    /// Last reason and message acknowledged, for the admin surface.
+    /// The last acknowledged status, for the admin socket.
     pub status: ArcSwapOption<EndpointStatus>,
 }
 
-/// What was last told to novalet.
+/// The status most recently reported to the node agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointStatus {
-    /// Name of the phase in `control.proto`.
+    /// The phase name, as in `control.proto`.
     pub phase: &'static str,
-    /// Closed set.
+    /// A reason code from a closed set.
     pub reason: &'static str,
-    /// For people.
+    /// A human-readable explanation.
     pub message: String,
-    /// An operator should look at it.
+    /// Whether the status needs an operator's attention.
     pub needs_attention: bool,
 }
 
 impl Endpoint {
-    /// A new endpoint that serves nothing yet, and shares its process with no other.
+    /// Creates a standalone endpoint in the `Waiting` stage, with an unlimited budget.
     #[must_use]
     pub fn new(spec: EndpointSpec) -> Arc<Self> {
         Self::with_budget(&ConnectionBudget::unlimited(), spec)
     }
 
-    /// A new endpoint that serves nothing yet, with a share of `budget`.
+    /// Creates an endpoint in the `Waiting` stage, with a share of `budget`.
     #[must_use]
     pub fn with_budget(budget: &Arc<ConnectionBudget>, spec: EndpointSpec) -> Arc<Self> {
         Arc::new_cyclic(|weak| Self {
@@ -153,30 +155,31 @@ impl Endpoint {
         })
     }
 
-    /// The spec as of now.
+    /// Returns the current spec.
     #[must_use]
     pub fn spec(&self) -> Arc<EndpointSpec> {
         self.spec.load_full()
     }
 
-    /// Replaces the spec in place (same generation).
+    /// Replaces the spec within the same generation.
     pub fn update(&self, spec: EndpointSpec) {
         self.spec.store(Arc::new(spec));
     }
 
-    /// The stage as of now.
+    /// Returns the current stage.
     #[must_use]
     pub fn stage(&self) -> EndpointStage {
         *self.stage.borrow()
     }
 
-    /// Whether it serves, and its app is in a guest: that one should call.
+    /// Returns whether the endpoint is serving and has a guest, which is then expected to connect.
     #[must_use]
     pub fn serves_guest(&self) -> bool {
         self.stage() == EndpointStage::Serving && self.spec().guest.backend.has_guest()
     }
 
-    /// Moves to `stage`; a stage never goes back, except to suspend a lost guest (`Waiting`).
+    /// Advances to `stage`. The only backward transition is to `Waiting`, which suspends a lost
+    /// guest.
     pub fn advance(&self, stage: EndpointStage) {
         self.is_new.fetch_and(stage == EndpointStage::Waiting, Ordering::Relaxed);
         self.stage.send_if_modified(|current| {
@@ -188,63 +191,65 @@ impl Endpoint {
         });
     }
 
-    /// Whether it has done nothing but wait so far.
+    /// Returns whether the endpoint has never left the `Waiting` stage.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.is_new.load(Ordering::Relaxed)
     }
 
-    /// A view of the stage that can be awaited.
+    /// Subscribes to stage changes.
     #[must_use]
     pub fn watch_stage(&self) -> watch::Receiver<EndpointStage> {
         self.stage.subscribe()
     }
 
-    /// Says whether a lost guest may come back.
+    /// Sets whether a lost guest may resume.
     pub fn set_awaits_guest(&self, awaits: bool) {
         self.awaits_guest.store(awaits, Ordering::Relaxed);
     }
 
-    /// Whether a lost guest may come back.
+    /// Returns whether a lost guest may resume.
     #[must_use]
     pub fn awaits_guest(&self) -> bool {
         self.awaits_guest.load(Ordering::Relaxed)
     }
 
-    /// A reference that does not keep the endpoint alive.
     #[must_use]
     pub fn weak(&self) -> Weak<Self> {
         Weak::clone(&self.weak)
     }
 
-    /// Connections open now, both directions.
+    /// Returns the number of open connections in both directions.
     #[must_use]
     pub fn open_connections(&self) -> usize {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Marks that an acceptor may hold connections that are not counted yet, until the guard is dropped.
+    /// Registers an acceptor that may hold connections that have not been counted yet.
     #[must_use]
     pub fn register_acceptor(self: &Arc<Self>) -> AcceptorGuard {
         self.acceptors.fetch_add(1, Ordering::Relaxed);
         AcceptorGuard(Arc::clone(self))
     }
 
-    /// Whether no connection is open, and no acceptor may hold connections that are not counted yet.
+    /// Returns whether there are no open connections and no active acceptors.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        // In this order: an acceptor is gone only after its connections are counted.
+        // Order matters: an acceptor deregisters only after its connections have been counted.
         self.acceptors.load(Ordering::Acquire) == 0 && self.open_connections() == 0
     }
 
-    /// Takes a place for one more connection.
+    /// Admits one connection without waiting.
     ///
     /// # Errors
-    /// At the endpoint's cap, and when its share of the process is used up.
+    /// Fails if the endpoint is at its connection limit or has exhausted its share of the process
+    /// budget.
     pub fn try_admit(self: &Arc<Self>) -> Result<Admission, AdmissionError> {
         let max = self.max_connections();
         let increment = |open: usize| (open < max).then_some(open + 1);
-        self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).map_err(|_| AdmissionError::Endpoint)?;
+        self.open
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
+            .map_err(|_| AdmissionError::Endpoint)?;
         match self.share.try_acquire() {
             Some(pool) => Ok(Admission { endpoint: Arc::clone(self), pool: Some(pool) }),
             None => {
@@ -258,36 +263,37 @@ impl Endpoint {
         self.instance_share(self.spec.load().limits.max_connections)
     }
 
-    /// Counts a new connection against the rate, and says how long it must wait for its turn.
+    /// Charges a new connection against the rate limit and returns how long it must wait.
     #[must_use]
     pub fn charge_connection(&self) -> Duration {
         self.charge_connection_within(Duration::MAX).unwrap_or_default()
     }
 
-    /// As [`Endpoint::arrive`]; `None` if the connection would have to wait longer than `longest`.
+    /// Like [`Endpoint::charge_connection`], but returns `None` if the wait would exceed
+    /// `max_wait`.
     #[must_use]
     pub fn charge_connection_within(&self, max_wait: Duration) -> Option<Duration> {
         self.accept_limiter.charge_rate(self.connections_per_second(), max_wait)
     }
 
-    /// Takes back the count of a connection that turned out to be of a kind without a rate.
+    /// Refunds the charge for a connection that turned out to be exempt from the rate limit.
     pub fn refund_connection(&self) {
         self.accept_limiter.refund_rate(self.connections_per_second());
     }
 
-    /// Waits until another connection may be handed to the task that serves it.
+    /// Waits until another connection may be accepted and handed to its task.
     pub async fn acquire_accept_permit(&self) -> AcceptPermit {
         self.accept_limiter.acquire().await
     }
 
-    /// Counts one more question to DNS servers against the endpoint's rate, and says how long it must wait for its
-    /// turn. `None`: too long.
+    /// Charges a DNS lookup against the rate limit and returns how long it must wait, or `None` if
+    /// that is too long.
     #[must_use]
     pub fn charge_lookup(&self) -> Option<Duration> {
         self.dns_cache.charge_lookup(self.lookups_per_second())
     }
 
-    /// Takes back the count of a question that is not asked.
+    /// Refunds the charge for a DNS lookup that was not sent.
     pub fn refund_lookup(&self) {
         self.dns_cache.refund_lookup(self.lookups_per_second());
     }
@@ -319,14 +325,15 @@ impl Endpoint {
         usize::try_from(self.share.instance_share(limit as u64)).unwrap_or(usize::MAX)
     }
 
-    /// A place for a ping that `rule` allows `rate` times a second; none when there are too many or they come too fast.
+    /// Acquires a permit for a ping under `rule`, which allows `rate` per second. Returns `None` if
+    /// a limit is exceeded.
     #[must_use]
     pub fn try_acquire_ping(&self, rule: &str, rate: u32) -> Option<PingPermit> {
         self.pings.try_acquire(rule, self.share.instance_share(rate.into()))
     }
 }
 
-/// An acceptor that may hold connections that are not counted yet.
+/// Guard for an acceptor that may hold uncounted connections.
 pub struct AcceptorGuard(Arc<Endpoint>);
 
 impl Drop for AcceptorGuard {
@@ -335,14 +342,14 @@ impl Drop for AcceptorGuard {
     }
 }
 
-/// Why there is no room for another connection.
+/// The limit that prevented a connection from being admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdmissionError {
-    /// The endpoint is at its cap.
+    /// The endpoint is at its connection limit.
     Endpoint,
-    /// The endpoint's share of the process is used up, and so is what all endpoints share.
+    /// Both the endpoint's share of the process budget and the shared pool are exhausted.
     Process,
-    /// The caller's other connections hold all the memory that it may have.
+    /// The caller's other connections have exhausted its memory limit.
     Memory,
 }
 
@@ -356,28 +363,29 @@ impl From<AdmissionError> for Reason {
     }
 }
 
-/// An admitted connection's place under the cap and in the budget. When it is dropped, the next waiter has it.
+/// A connection's reservation against the endpoint limit and the process budget.
+///
+/// Dropping it hands the reservation to the next waiter.
 pub struct Admission {
     endpoint: Arc<Endpoint>,
-    /// `None` once the place was passed on.
+    /// `None` once the reservation has been handed over.
     pool: Option<BudgetPool>,
 }
 
 impl Admission {
-    /// The endpoint that the connection belongs to.
     #[must_use]
     pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint
     }
 
-    /// Gives the place to the next waiter. Returns it when nobody wants it.
+    /// Hands the reservation to the next waiter, or returns it if there is none.
     fn hand_over(mut self) -> Option<BudgetPool> {
-        // Above a cap that was lowered, the place is not passed on.
+        // If the limit has been lowered, release the reservation instead.
         if self.endpoint.open_connections() > self.endpoint.max_connections() {
             return self.pool.take();
         }
         let endpoint = Arc::clone(&self.endpoint);
-        // Nothing in the critical section can panic half-way.
+        // The critical section cannot panic, so poisoning is harmless.
         let result = endpoint.admission_queue.lock().unwrap_or_else(PoisonError::into_inner).grant(self);
         result.err().and_then(|mut unclaimed| unclaimed.pool.take())
     }

@@ -1,36 +1,38 @@
-//! Limits how many connections to the other side (the app, or destinations) one caller may cause.
+//! Limits the upstream connections (to the app or to destinations) that one client can cause.
 //!
-//! A caller's connection takes one place in the budget, which pays for two descriptors: its own, and that of one
-//! connection to the other side. An HTTP/2 caller may need more connections, and one that waits in a pool belongs to no
-//! caller. So each connection to the other side has a [`Lease`], which says what pays for its descriptor:
+//! Admitting a client connection pays for two file descriptors: its own and one upstream
+//! connection's. An HTTP/2 client may need more, and a pooled connection belongs to no client. Each
+//! upstream connection therefore holds a [`Lease`] that records where its descriptor is charged:
 //!
-//! ```text
-//! a caller's first connection ------> the caller's own place; when it waits in a pool: one of the endpoint's spares
-//! all others, and shared (HTTP/2) --> one of the endpoint's spares, or else a place of the budget, or else refused
-//! ```
+//! | Upstream connection | Charged to |
+//! |---|---|
+//! | A client's first | The client's admission, or a spare descriptor once pooled |
+//! | Any other, or shared (HTTP/2) | A spare descriptor, else the connection budget, else denied |
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::{Endpoint, AdmissionError};
+use super::{AdmissionError, Endpoint};
 use crate::limits::budget::BudgetPool;
 
-/// What one caller's connection may open to the other side.
+/// Issues upstream connection leases for one client connection.
 pub struct UpstreamQuota {
     endpoint: Arc<Endpoint>,
     admission_in_use: Cell<bool>,
 }
 
-/// The right to one connection to the other side; given back when dropped.
+/// A reservation for one upstream connection, released on drop.
 pub struct Lease(ChargedTo);
 
-/// One lease with two holders: the user of the connection, and the task that runs it. It is given back when both are
-/// gone, since only then is the descriptor closed. What pays for it may change before that ([`SharedLease::idle`]).
+/// A lease held jointly by a connection's user and the task that drives it.
+///
+/// It is released when both are gone, since only then is the descriptor closed. It may be charged
+/// elsewhere in the meantime ([`SharedLease::mark_idle`]).
 #[derive(Clone)]
 pub struct SharedLease(Rc<RefCell<Option<Lease>>>);
 
-/// One of an endpoint's spare descriptors; given back when dropped.
+/// One of an endpoint's spare descriptors, released on drop.
 pub(super) struct SpareDescriptor(Arc<Endpoint>);
 
 enum ChargedTo {
@@ -40,16 +42,16 @@ enum ChargedTo {
 }
 
 impl UpstreamQuota {
-    /// For a caller's connection that has its place in the budget.
+    /// Creates the quota for an admitted client connection.
     #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>) -> Rc<Self> {
         Rc::new(Self { endpoint: Arc::clone(endpoint), admission_in_use: Cell::new(false) })
     }
 
-    /// Takes a lease for a connection that ends with its exchange, unless a pool takes it.
+    /// Acquires a lease for a connection that closes with its exchange unless it is pooled.
     ///
     /// # Errors
-    /// When both the endpoint's part of the budget and the part that all endpoints share are used up.
+    /// Fails if both the endpoint's share of the budget and the shared pool are exhausted.
     pub fn acquire(self: &Rc<Self>) -> Result<Lease, AdmissionError> {
         if self.admission_in_use.replace(true) {
             return self.acquire_shared();
@@ -57,10 +59,7 @@ impl UpstreamQuota {
         Ok(Lease(ChargedTo::Client(Rc::clone(self))))
     }
 
-    /// Takes a lease for a connection that may outlast the caller's connection.
-    ///
-    /// # Errors
-    /// As [`Quota::take`].
+    /// Like [`UpstreamQuota::acquire`], for a connection that may outlive the client's.
     pub fn acquire_shared(&self) -> Result<Lease, AdmissionError> {
         if let Some(spare) = SpareDescriptor::try_acquire(&self.endpoint) {
             return Ok(Lease(ChargedTo::Spare(spare)));
@@ -71,10 +70,10 @@ impl UpstreamQuota {
 }
 
 impl Lease {
-    /// Charges the lease to the endpoint's spares: the connection is idle from now on.
+    /// Moves the charge to a spare descriptor because the connection has become idle.
     ///
     /// # Errors
-    /// The unchanged lease, when no spare is left: the connection must be closed.
+    /// Returns the lease unchanged if no spare is left. The connection must then be closed.
     pub fn into_idle(self) -> Result<Self, Self> {
         let spare = match &self.0 {
             ChargedTo::Spare(_) => return Ok(self),
@@ -84,10 +83,10 @@ impl Lease {
         spare.map(|spare| Self(ChargedTo::Spare(spare))).ok_or(self)
     }
 
-    /// Charges the lease to the endpoint: the connection turned out to be shared, and may outlast the caller's.
+    /// Moves the charge from the client to the endpoint, because the connection is multiplexed and
+    /// may outlive the client's.
     ///
-    /// # Errors
-    /// As [`Quota::take`].
+    /// Fails under the same conditions as [`UpstreamQuota::acquire`].
     pub fn into_shared(self) -> Result<Self, AdmissionError> {
         match &self.0 {
             ChargedTo::Client(quota) => quota.acquire_shared(),
@@ -97,19 +96,19 @@ impl Lease {
 }
 
 impl SharedLease {
-    /// Shares a lease; each clone is one more holder.
+    /// Wraps a lease. Each clone is an additional holder.
     #[must_use]
     pub fn new(lease: Lease) -> Self {
         Self(Rc::new(RefCell::new(Some(lease))))
     }
 
-    /// Whether the caller's own place pays for the lease.
+    /// Returns whether the lease is charged to the client's admission.
     #[must_use]
     pub fn is_charged_to_client(&self) -> bool {
         matches!(&*self.0.borrow(), Some(Lease(ChargedTo::Client(_))))
     }
 
-    /// As [`Lease::idle`]; false when the connection must be closed.
+    /// Applies [`Lease::into_idle`] in place. Returns `false` if the connection must be closed.
     #[must_use]
     pub fn mark_idle(&self) -> bool {
         let result = self.0.take().map(Lease::into_idle);
@@ -120,7 +119,7 @@ impl SharedLease {
 }
 
 impl SpareDescriptor {
-    /// A spare descriptor, if the endpoint has any left.
+    /// Acquires a spare descriptor, if the endpoint has one left.
     pub(super) fn try_acquire(endpoint: &Arc<Endpoint>) -> Option<Self> {
         endpoint.share.try_acquire_spare().then(|| Self(Arc::clone(endpoint)))
     }
@@ -149,7 +148,7 @@ mod tests {
     use crate::endpoint::table::tests::endpoint;
     use crate::limits::budget::ConnectionBudget;
 
-    /// An endpoint with 12 places and 4 spares.
+    /// Returns an endpoint with a budget of 12 connections and 4 spare descriptors.
     fn small_endpoint() -> Arc<Endpoint> {
         let budget = ConnectionBudget::from_limits(32, usize::MAX);
         Endpoint::with_budget(&budget, EndpointSpec::clone(&endpoint("a", "10.0.0.1", 3).spec()))
@@ -165,8 +164,8 @@ mod tests {
         let quota = UpstreamQuota::new(&endpoint);
         let held = acquire_all(&quota);
         assert_eq!(held.len(), 1 + 4 + 12);
-        assert!(endpoint.try_admit().is_err(), "the places are used up");
-        assert_eq!(acquire_all(&UpstreamQuota::new(&endpoint)).len(), 1, "what comes with a caller's own place");
+        assert!(endpoint.try_admit().is_err(), "the budget should be exhausted");
+        assert_eq!(acquire_all(&UpstreamQuota::new(&endpoint)).len(), 1, "each client's admission covers one lease");
         drop(held);
         assert!(endpoint.try_admit().is_ok());
         assert_eq!(acquire_all(&quota).len(), 17);
@@ -177,16 +176,19 @@ mod tests {
         let endpoint = small_endpoint();
         let quota = UpstreamQuota::new(&endpoint);
         let (user, connection) = {
-            let lease = SharedLease::new(quota.acquire().expect("its own"));
+            let lease = SharedLease::new(quota.acquire().unwrap());
             (lease.clone(), lease)
         };
         drop(user);
         assert!(quota.admission_in_use.get(), "the connection is not closed yet");
-        assert!(connection.mark_idle() && !quota.admission_in_use.get(), "a spare now");
-        let others: Vec<_> = (0..3).map(|_| SpareDescriptor::try_acquire(&endpoint).expect("a spare")).collect();
+        assert!(connection.mark_idle() && !quota.admission_in_use.get(), "the charge should move to a spare");
+        let others: Vec<_> = (0..3).map(|_| SpareDescriptor::try_acquire(&endpoint).unwrap()).collect();
         assert!(SpareDescriptor::try_acquire(&endpoint).is_none());
-        let second = SharedLease::new(quota.acquire().expect("its own"));
-        assert!(!second.mark_idle() && quota.admission_in_use.get(), "no spare is left: closed, and counted until then");
+        let second = SharedLease::new(quota.acquire().unwrap());
+        assert!(
+            !second.mark_idle() && quota.admission_in_use.get(),
+            "without a spare, the lease stays charged to the client"
+        );
         drop((others, connection, second));
         assert!(SpareDescriptor::try_acquire(&endpoint).is_some() && !quota.admission_in_use.get());
     }
@@ -194,8 +196,11 @@ mod tests {
     #[test]
     fn idle_leases_leave_budget_for_clients() {
         let endpoint = small_endpoint();
-        let idle: Vec<_> = acquire_all(&UpstreamQuota::new(&endpoint)).into_iter().filter_map(|lease| lease.into_idle().ok()).collect();
-        assert_eq!(idle.len(), 4, "the spares");
+        let idle: Vec<_> = acquire_all(&UpstreamQuota::new(&endpoint))
+            .into_iter()
+            .filter_map(|lease| lease.into_idle().ok())
+            .collect();
+        assert_eq!(idle.len(), 4, "one idle lease per spare descriptor");
         let clients: Vec<_> = std::iter::from_fn(|| endpoint.try_admit().ok()).collect();
         assert_eq!(clients.len(), 12);
         assert!(UpstreamQuota::new(&endpoint).acquire().is_ok_and(|lease| lease.into_shared().is_err()));

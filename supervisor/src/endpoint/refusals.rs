@@ -1,32 +1,34 @@
-//! Endpoints that a source asked for and did not get. Operators can see them, since a file cannot be told.
+//! Endpoints that the source requested but the supervisor did not apply.
+//!
+//! They are shown on the admin socket, because a file source cannot receive a status.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Most rows that are kept: a source with more of them invents pods.
+/// Maximum stored rejections, as protection against a source that sends bogus pods.
 const MAX_REJECTIONS: usize = 4096;
 
-/// A row that was refused. What was served of the pod before stays.
+/// A rejected endpoint update. Any previous configuration of the pod stays in effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointRejection {
-    /// Pod uid as sent.
+    /// The pod UID, as received.
     pub pod: String,
-    /// Generation as sent.
+    /// The generation, as received.
     pub generation: u64,
-    /// Phase that the source was told.
+    /// The phase reported to the source.
     pub phase: &'static str,
-    /// Reason that the source was told.
+    /// The reason code reported to the source.
     pub reason: &'static str,
-    /// For people.
+    /// A human-readable explanation.
     pub message: String,
 }
 
 impl EndpointRejection {
-    /// Phase of a row that is refused for good; others wait for something.
+    /// The phase of a permanent rejection. Other phases are waiting on a condition.
     pub const REJECTED: &str = "REJECTED";
 }
 
-/// All rows that are refused now.
+/// The currently rejected endpoint updates.
 #[derive(Default)]
 pub struct EndpointRejections(Mutex<Inner>);
 
@@ -37,24 +39,23 @@ struct Inner {
 }
 
 impl EndpointRejections {
-    /// Every refused row, by pod.
+    /// Returns all rejections, ordered by pod UID.
     #[must_use]
     pub fn list(&self) -> Vec<EndpointRejection> {
         self.lock().by_pod.values().cloned().collect()
     }
 
-    /// Why the source as a whole is not followed.
+    /// Returns the error that prevents the source as a whole from being applied, if any.
     #[must_use]
     pub fn source_error(&self) -> Option<String> {
         self.lock().source_error.clone()
     }
 
-    /// Notes why the source as a whole is not followed; `None`: it is followed.
+    /// Sets or clears the error for the source as a whole.
     pub fn set_source_error(&self, error: Option<String>) {
         self.lock().source_error = error;
     }
 
-    /// Notes a refused row.
     pub fn insert(&self, rejection: EndpointRejection) {
         let mut inner = self.lock();
         if inner.by_pod.len() < MAX_REJECTIONS || inner.by_pod.contains_key(&rejection.pod) {
@@ -62,18 +63,18 @@ impl EndpointRejections {
         }
     }
 
-    /// Forgets the refused row of a pod, which has another row now, or none.
+    /// Clears a pod's rejection, after its entry was replaced or removed.
     pub fn remove(&self, pod: &str) {
         self.lock().by_pod.remove(pod);
     }
 
-    /// Forgets all refused rows: every pod has another row now, or none.
+    /// Clears all per-pod rejections.
     pub fn clear(&self) {
         self.lock().by_pod.clear();
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Every critical section is one change: a panic elsewhere leaves it whole.
+        // Each critical section is a single update, so poisoning is harmless.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,14 +1,14 @@
-//! A map that is cheap to copy with a few changes: copies share the parts that are equal in both.
+//! A copy-on-write hash map whose clones share their unmodified shards.
 
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 
-/// Parts of a map. With thousands of entries, a change copies as many pointers to parts as entries of one part.
+/// With a few thousand entries, this balances the cost of cloning the shard pointers against that
+/// of cloning one shard.
 const SHARD_COUNT: usize = 64;
 
-/// A map in parts.
 #[derive(Clone)]
 pub(super) struct ShardedMap<K, V> {
     shards: Vec<Arc<HashMap<K, V>>>,

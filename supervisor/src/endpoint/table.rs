@@ -1,4 +1,4 @@
-//! The endpoint table: which endpoints there are, keyed by pod. Only the control service writes it.
+//! The endpoint table, keyed by pod UID. Only the control service writes to it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,45 +13,43 @@ use super::refusals::EndpointRejections;
 use super::shards::ShardedMap;
 use crate::limits::budget::ConnectionBudget;
 
-/// A snapshot of all endpoints, replaced as a whole.
+/// An immutable snapshot of all endpoints.
 #[derive(Default, Clone)]
 pub struct Endpoints {
     by_pod: ShardedMap<PodUid, Arc<Endpoint>>,
-    /// An address never changes within a generation, so this needs no update in place.
+    /// Addresses are fixed within a generation, so spec updates never invalidate this index.
     by_ip: ShardedMap<IpAddr, Arc<Endpoint>>,
 }
 
 impl Endpoints {
-    /// The endpoint of a pod.
     #[must_use]
     pub fn get(&self, pod: &PodUid) -> Option<&Arc<Endpoint>> {
         self.by_pod.get(pod)
     }
 
-    /// The endpoint that owns an address.
+    /// Returns the endpoint that owns `ip`.
     #[must_use]
     pub fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Endpoint>> {
         self.by_ip.get(&ip)
     }
 
-    /// The endpoint behind an AF_VSOCK peer. A CID may change within a generation, so this searches all endpoints.
+    /// Returns the endpoint with the given `AF_VSOCK` CID. This is a linear search, because a CID
+    /// may change within a generation.
     #[must_use]
     pub fn by_cid(&self, cid: u32) -> Option<&Arc<Endpoint>> {
         self.iter().find(|endpoint| endpoint.spec().guest.backend == Backend::Vsock { cid })
     }
 
-    /// All endpoints, in no order.
+    /// Iterates over all endpoints in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.by_pod.values()
     }
 
-    /// How many endpoints there are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.by_pod.values().count()
     }
 
-    /// Whether there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_pod.values().next().is_none()
@@ -69,7 +67,7 @@ impl Endpoints {
     fn remove(&mut self, pod: &PodUid) {
         let Some(removed) = self.by_pod.remove(pod) else { return };
         for ip in removed.spec().ips() {
-            // Another pod may own the address by now.
+            // The address may since have been reassigned to another pod.
             if self.by_ip.get(&ip).is_some_and(|owner| Arc::ptr_eq(owner, &removed)) {
                 self.by_ip.remove(&ip);
             }
@@ -77,7 +75,7 @@ impl Endpoints {
     }
 }
 
-/// The table itself, and what its endpoints share.
+/// The current endpoints and the state they share.
 pub struct EndpointTable {
     current: ArcSwap<Endpoints>,
     budget: Arc<ConnectionBudget>,
@@ -92,48 +90,51 @@ impl Default for EndpointTable {
 }
 
 impl EndpointTable {
-    /// An empty table whose endpoints share `budget`.
+    /// Creates an empty table whose endpoints share `budget`.
     #[must_use]
     pub fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
-        Self { current: ArcSwap::default(), budget, rejections: EndpointRejections::default(), is_synced: watch::Sender::new(false) }
+        Self {
+            current: ArcSwap::default(),
+            budget,
+            rejections: EndpointRejections::default(),
+            is_synced: watch::Sender::new(false),
+        }
     }
 
-    /// The budget that the endpoints share.
     #[must_use]
     pub fn budget(&self) -> &Arc<ConnectionBudget> {
         &self.budget
     }
 
-    /// Endpoints that were asked for and refused.
     #[must_use]
     pub fn rejections(&self) -> &EndpointRejections {
         &self.rejections
     }
 
-    /// Notes that the table has all endpoints of a snapshot.
+    /// Marks the table as containing a complete snapshot from the source.
     pub fn mark_synced(&self) {
         self.is_synced.send_replace(true);
     }
 
-    /// Resolves when the table has had a snapshot; at once if it had one before.
+    /// Resolves once the table has received its first complete snapshot.
     pub async fn until_synced(&self) {
         let mut is_synced = self.is_synced.subscribe();
         // The sender lives as long as this table.
         let _ = is_synced.wait_for(|is_synced| *is_synced).await;
     }
 
-    /// The endpoints as of now.
+    /// Returns the current snapshot.
     #[must_use]
     pub fn load(&self) -> Arc<Endpoints> {
         self.current.load_full()
     }
 
-    /// Adds or replaces the endpoint of its pod.
+    /// Adds an endpoint, replacing any with the same pod UID.
     pub fn insert(&self, endpoint: &Arc<Endpoint>) {
         self.insert_all([endpoint]);
     }
 
-    /// Adds or replaces several endpoints; the table is replaced once.
+    /// Adds or replaces several endpoints in one atomic update.
     pub fn insert_all<'a>(&self, endpoints: impl IntoIterator<Item = &'a Arc<Endpoint>> + Clone) {
         self.current.rcu(|current| {
             let mut next = Endpoints::clone(current);
@@ -142,7 +143,7 @@ impl EndpointTable {
         });
     }
 
-    /// Removes the endpoint of a pod.
+    /// Removes a pod's endpoint.
     pub fn remove(&self, pod: &PodUid) {
         self.current.rcu(|current| {
             let mut next = Endpoints::clone(current);
@@ -165,15 +166,15 @@ pub(crate) mod tests {
     pub(crate) fn endpoint(pod: &str, ip: &str, cid: u32) -> Arc<Endpoint> {
         Endpoint::new(EndpointSpec {
             workload: Workload {
-                id: WorkloadId::new("x").expect("valid"),
-                tenant: TenantId::new("t").expect("valid"),
+                id: WorkloadId::new("x").unwrap(),
+                tenant: TenantId::new("t").unwrap(),
                 labels: Default::default(),
-                spiffe_id: SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("valid"),
+                spiffe_id: SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap(),
                 ports: Vec::new(),
             },
-            pod_uid: PodUid::new(pod).expect("valid"),
+            pod_uid: PodUid::new(pod).unwrap(),
             generation: 1,
-            ip: ip.parse().expect("valid"),
+            ip: ip.parse().unwrap(),
             other_ip: None,
             guest: Guest { backend: Backend::Vsock { cid }, boot_token: BootToken([0; 16]) },
             state: State::Ready,
@@ -194,7 +195,7 @@ pub(crate) mod tests {
         table.insert(&a);
         table.remove(&a.spec().pod_uid);
         let current = table.load();
-        assert!(current.by_ip("10.0.0.1".parse().expect("valid")).is_none());
+        assert!(current.by_ip("10.0.0.1".parse().unwrap()).is_none());
         assert!(current.by_cid(3).is_none() && current.is_empty());
     }
 
@@ -202,7 +203,7 @@ pub(crate) mod tests {
     fn indexes_both_addresses() {
         let table = EndpointTable::default();
         let spec = endpoint("a", "10.0.0.1", 3).spec();
-        let other = "fd00::1".parse().expect("valid");
+        let other = "fd00::1".parse().unwrap();
         let dual_stack = Endpoint::new(EndpointSpec { other_ip: Some(other), ..EndpointSpec::clone(&spec) });
         table.insert(&dual_stack);
         assert!(table.load().by_ip(spec.ip).is_some() && table.load().by_ip(other).is_some());
@@ -218,7 +219,7 @@ pub(crate) mod tests {
         table.insert(&new);
         table.remove(&old.spec().pod_uid);
         let current = table.load();
-        let owner = current.by_ip("10.0.0.1".parse().expect("valid")).expect("b owns it");
+        let owner = current.by_ip("10.0.0.1".parse().unwrap()).unwrap();
         assert!(Arc::ptr_eq(owner, &new));
     }
 
@@ -230,7 +231,7 @@ pub(crate) mod tests {
         table.insert(&next);
         let current = table.load();
         assert_eq!(current.len(), 1);
-        assert!(current.by_ip("10.0.0.1".parse().expect("valid")).is_none());
+        assert!(current.by_ip("10.0.0.1".parse().unwrap()).is_none());
         assert!(current.by_cid(3).is_some_and(|found| Arc::ptr_eq(found, &next)));
     }
 }

@@ -1,4 +1,4 @@
-//! What an operator should know of the endpoints: who lacks something, what was refused, and what each holds.
+//! Operator warnings and metrics for the endpoint table.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::Endpoint;
 use super::refusals::EndpointRejection;
 use super::table::EndpointTable;
 
-/// Most endpoints with a problem that are named; the others are only counted.
+/// Maximum endpoints listed individually in warnings. The rest are only counted.
 const MAX_LISTED_ENDPOINTS: usize = 20;
 
 impl Component for EndpointTable {
@@ -25,12 +25,13 @@ impl Component for EndpointTable {
         let omitted = warnings.len().saturating_sub(MAX_LISTED_ENDPOINTS);
         warnings.truncate(MAX_LISTED_ENDPOINTS);
         if omitted > 0 {
-            warnings.push(format!("so many more endpoints lack something: {omitted}; `endpoints` has them all"));
+            warnings.push(format!("{omitted} more endpoints have warnings; run `endpoints` to list them all"));
         }
         warnings.extend(self.rejections().source_error());
-        let rejected = self.rejections().list().iter().filter(|rejection| rejection.phase == EndpointRejection::REJECTED).count();
+        let rejected =
+            self.rejections().list().iter().filter(|rejection| rejection.phase == EndpointRejection::REJECTED).count();
         if rejected > 0 {
-            warnings.push(format!("endpoints that are refused as they are asked for: {rejected}; `endpoints` says why"));
+            warnings.push(format!("rejected endpoints: {rejected}; run `endpoints` for the reasons"));
         }
         warnings
     }
@@ -40,10 +41,10 @@ impl Component for EndpointTable {
             let spec = endpoint.spec();
             let labels: [(&str, &dyn Display); 2] = [("workload", &spec.workload.id), ("pod", &spec.pod_uid)];
             let (open, memory) = (endpoint.open_connections() as u64, endpoint.memory.used() as u64);
-            metrics.gauge("nova_open_connections", "Connections that are open, both directions.", &labels, open);
-            metrics.gauge("nova_connection_memory_bytes", "Memory that connections hold.", &labels, memory);
+            metrics.gauge("nova_open_connections", "Open connections in both directions.", &labels, open);
+            metrics.gauge("nova_connection_memory_bytes", "Memory held by connections.", &labels, memory);
             if let Some(ttl) = endpoint.svid.ttl_secs(SystemTime::now()) {
-                metrics.gauge("nova_svid_seconds_left", "Time until the SVID ends.", &labels, ttl);
+                metrics.gauge("nova_svid_seconds_left", "Seconds until the SVID expires.", &labels, ttl);
             }
         }
     }
@@ -58,8 +59,9 @@ fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<String> {
     let is_overdue = endpoint.serves_guest() && endpoint.first_contact.is_overdue(Instant::now());
     is_overdue.then(|| {
         format!(
-            "{prefix}: its guest has never called this instance, so its app cannot call out through it: \
-             host_ports of the guest must have [guests] host_port, and the muxer of its VMM must have opened that"
+            "{prefix}: the guest has never connected to this instance, so its app cannot make outbound calls \
+             through it; the guest's host_ports must include [guests] host_port, and its VMM's muxer must \
+             have opened that port"
         )
     })
 }

@@ -1,5 +1,7 @@
-//! The limits that a CA certificate puts on the certificates below it. Trusted roots and intermediates are checked
-//! alike, as OpenSSL and Go do: an operator who trusts a constrained CA expects its constraints to hold.
+//! The restrictions that a CA certificate places on the certificates below it.
+//!
+//! As in OpenSSL and Go, trusted roots are checked like intermediates: an operator that trusts a
+//! constrained CA expects its constraints to be enforced.
 
 use std::time::Duration;
 
@@ -10,10 +12,10 @@ use x509_parser::time::ASN1Time;
 
 use super::constraints::NameConstraints;
 
-/// A CA that may issue certificates for one purpose at one time.
+/// A CA that has been validated for a given purpose and time.
 pub(super) struct ValidatedCa<'a> {
     pub(super) constraints: NameConstraints<'a>,
-    /// How many intermediates may follow, not counting self-issued ones.
+    /// Maximum number of subordinate intermediates, not counting self-issued ones.
     pub(super) path_length: Option<u32>,
     pub(super) signs_crls: bool,
 }
@@ -49,7 +51,8 @@ impl<'a> ValidatedCa<'a> {
 }
 
 fn check_validity(certificate: &X509Certificate<'_>, time: UnixTime) -> Result<(), Error> {
-    let unix = |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)));
+    let unix =
+        |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)));
     let (not_before, not_after) = (unix(certificate.validity().not_before), unix(certificate.validity().not_after));
     if time < not_before {
         return Err(Error::CertNotValidYet { time, not_before });
@@ -81,7 +84,8 @@ fn check_critical_extensions(certificate: &X509Certificate<'_>) -> Result<(), Er
 
 fn check_purpose(certificate: &X509Certificate<'_>, required: KeyUsage) -> Result<(), Error> {
     let Some(extension) = certificate.extended_key_usage().map_err(|_| Error::BadDer)? else { return Ok(()) };
-    let is_listed = if required == KeyUsage::client_auth() { extension.value.client_auth } else { extension.value.server_auth };
+    let is_listed =
+        if required == KeyUsage::client_auth() { extension.value.client_auth } else { extension.value.server_auth };
     if is_listed || extension.value.any {
         return Ok(());
     }

@@ -1,4 +1,5 @@
-//! A server certificate from files instead of an SVID: for ports that callers outside of the mesh call by another name.
+//! Server certificates loaded from files, for ports that clients outside the mesh reach under a
+//! name that the SVID lacks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,22 +13,24 @@ use super::leaf::{parse_certificate, system_time};
 use super::locked_key::LockedKey;
 use super::{IdentityError, pem};
 
-/// A chain with its key, from two files.
+/// A certificate chain and its private key.
 pub struct ServerCertificate {
-    /// What TLS presents and signs with.
+    /// The chain and signing key used by rustls.
     pub certified_key: Arc<CertifiedKey>,
-    /// Start of the leaf's validity.
+    /// Start of the leaf's validity period.
     pub not_before: SystemTime,
-    /// End of the leaf's validity.
+    /// End of the leaf's validity period.
     pub not_after: SystemTime,
 }
 
 impl ServerCertificate {
-    /// Reads the pair, also an expired one: clients say more clearly what is wrong with that than the supervisor could.
+    /// Loads a chain and its key. An expired certificate is accepted, since clients report that
+    /// more clearly than the supervisor could.
     ///
     /// # Errors
-    /// When a file cannot be read or others may read the key, the two do not belong together, or the leaf is not one that a
-    /// server may have.
+    ///
+    /// Fails if a file is unreadable, the key file is readable by others, the key does not match,
+    /// or the leaf is not a server certificate.
     pub fn read(chain: &Path, key: &Path) -> Result<Self, IdentityError> {
         let certificates = pem::certificates(&display_path(chain), &read(chain, FileAccess::Public)?)?;
         let (not_before, not_after) = check_leaf(&display_path(chain), &certificates)?;
@@ -38,7 +41,7 @@ impl ServerCertificate {
         Ok(Self { certified_key: Arc::new(certified_key), not_before, not_after })
     }
 
-    /// Whether clients accept it at `now`.
+    /// Returns whether `now` is within the leaf's validity period.
     #[must_use]
     pub fn is_valid_at(&self, now: SystemTime) -> bool {
         self.not_before <= now && now < self.not_after
@@ -51,11 +54,11 @@ fn check_leaf(origin: &str, chain: &[CertificateDer<'static>]) -> Result<(System
     let leaf = parse_certificate(leaf).map_err(|error| reject(&error.to_string()))?;
     let constraints = leaf.basic_constraints().map_err(|_| reject("two BasicConstraints extensions"))?;
     if constraints.is_some_and(|extension| extension.value.ca) {
-        return Err(reject("its first certificate is a CA's"));
+        return Err(reject("the first certificate is a CA certificate"));
     }
     let usage = leaf.extended_key_usage().map_err(|_| reject("extendedKeyUsage is repeated or malformed"))?;
     if usage.is_some_and(|usage| !usage.value.server_auth && !usage.value.any) {
-        return Err(reject("its extendedKeyUsage excludes servers"));
+        return Err(reject("extendedKeyUsage does not allow server authentication"));
     }
     let validity = leaf.validity();
     Ok((system_time(validity.not_before), system_time(validity.not_after)))

@@ -10,7 +10,7 @@ use x509_parser::asn1_rs::{Any, Class, FromDer};
 use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
 use x509_parser::prelude::X509Certificate;
 
-// The tags of GeneralName.
+// GeneralName tags.
 const DNS: u32 = 2;
 const DIRECTORY: u32 = 4;
 const URI: u32 = 6;
@@ -34,7 +34,8 @@ struct GeneralName<'a> {
 }
 
 impl<'a> NameConstraints<'a> {
-    /// Parses the contents of the extension's SEQUENCE. The parser of x509-parser would skip a malformed list.
+    /// Parses the contents of the extension's SEQUENCE. x509-parser is not used because it skips a
+    /// malformed list.
     pub(super) fn parse(der: &'a [u8]) -> Result<Self, Error> {
         let lists = elements(der)?;
         let tags: Vec<_> = lists.iter().map(context_tag).collect::<Result<_, _>>()?;
@@ -54,7 +55,9 @@ impl<'a> NameConstraints<'a> {
             return Ok(());
         }
         let mut names = vec![GeneralName { form: DIRECTORY, value: certificate.subject().as_raw() }];
-        for extension in certificate.extensions().iter().filter(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME) {
+        for extension in
+            certificate.extensions().iter().filter(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME)
+        {
             for name in elements(only_element(extension.value)?.data)? {
                 names.push(GeneralName { form: context_tag(&name)?, value: name.data });
             }
@@ -188,17 +191,17 @@ mod tests {
     use super::*;
 
     fn tlv(tag: u8, value: &[u8]) -> Vec<u8> {
-        [&[tag, u8::try_from(value.len()).expect("short")], value].concat()
+        [&[tag, u8::try_from(value.len()).unwrap()], value].concat()
     }
 
     /// Encodes one subtree in the permitted (0) or excluded (1) list.
     fn encode(list: u8, form: u32, base: &[u8]) -> Vec<u8> {
-        tlv(0xa0 | list, &tlv(0x30, &tlv(0x80 | u8::try_from(form).expect("a tag"), base)))
+        tlv(0xa0 | list, &tlv(0x30, &tlv(0x80 | u8::try_from(form).unwrap(), base)))
     }
 
     #[test]
     fn matches_subtrees() {
-        // Whether the name passes if the base is permitted, and if it is excluded.
+        // Expected results when the base is a permitted subtree and when it is an excluded one.
         let (inside, outside, neither) = ((true, false), (false, true), (false, false));
         let cases: &[(u32, &[u8], &[u8], _)] = &[
             (DNS, b"example.com", b"EXAMPLE.com", inside),
@@ -229,9 +232,8 @@ mod tests {
             (DIRECTORY, b"", b"", neither),
         ];
         for &(form, base, value, expected) in cases {
-            let permits = |list| {
-                NameConstraints::parse(&encode(list, form, base)).expect("well-formed").permits(GeneralName { form, value })
-            };
+            let permits =
+                |list| NameConstraints::parse(&encode(list, form, base)).unwrap().permits(GeneralName { form, value });
             assert_eq!((permits(0), permits(1)), expected, "{} in {}", value.escape_ascii(), base.escape_ascii());
         }
     }

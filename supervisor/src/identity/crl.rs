@@ -1,4 +1,4 @@
-//! Certificate revocation lists. A list is about a certificate if the same key has signed both.
+//! Certificate revocation lists. A CRL applies to a certificate if the same key signed both.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,29 +17,30 @@ use super::disk::{FileAccess, display_path, read};
 use super::leaf::system_time;
 use super::signature::is_signed_by;
 
-/// authorityKeyIdentifier: which key of its CA's name has signed a list.
+/// OID of authorityKeyIdentifier, which tells apart the keys of CAs that share a name.
 const AUTHORITY_KEY_ID_OID: Oid<'static> = oid!(2.5.29.35);
 
-/// All lists that were found. Immutable: a change makes a new value.
+/// An immutable set of loaded CRLs. Reloading produces a new set.
 #[derive(Default)]
 pub struct CrlSet {
     lists: Vec<Arc<Crl>>,
-    /// For each of them, whether it counts no longer than until its end: a later one replaces it, or its file is gone.
+    /// Per CRL, whether it applies only until its `nextUpdate` because it was superseded or its
+    /// file was removed.
     superseded: Vec<bool>,
     grace: Duration,
 }
 
-/// Issuer, its key, and the distribution point.
+/// Issuer name, authority key identifier and issuing distribution point.
 type CrlScope<'a> = (&'a [u8], &'a [u8], Option<&'a [u8]>);
-/// When a list was issued, and when the next one is due.
+/// `thisUpdate` and `nextUpdate`.
 type CrlDates = (SystemTime, SystemTime);
 
 struct Crl {
     list: CertRevocationList<'static>,
     der: Vec<u8>,
-    /// The key that has signed it, once a CA was seen whose key has.
+    /// The signing key, cached once a CA's key has verified the signature.
     signer: OnceLock<Vec<u8>>,
-    /// What it says itself of that key.
+    /// The unverified authorityKeyIdentifier from the CRL.
     authority_key_id: Vec<u8>,
     this_update: SystemTime,
     next_update: SystemTime,
@@ -48,18 +49,23 @@ struct Crl {
 }
 
 impl CrlSet {
-    /// Reads lists, PEM or DER, from files, and from all `.crl` and `.pem` files of folders. An expired list is used
-    /// for another `grace`; then all peers that it may be about are refused.
+    /// Loads PEM or DER CRLs from files, and from the `.crl` and `.pem` files in directories.
+    ///
+    /// An expired CRL remains usable for `grace`. After that, all peers that it may cover are
+    /// rejected.
     ///
     /// # Errors
-    /// The first file that is no list.
+    ///
+    /// Returns the error for the first file that is not a valid CRL.
     pub fn read(paths: &[impl AsRef<Path>], grace: Duration) -> Result<Self, IdentityError> {
         let (crls, errors) = Self::default().reload(paths, grace);
         errors.into_iter().next().map_or(Ok(crls), Err)
     }
 
-    /// Reads the lists again. While a file cannot be used, its old lists stay in force, and the error is returned. A list that is there no
-    /// more counts until it ends: who loses a file, or a whole folder, gives nobody his certificate back.
+    /// Reloads the CRLs, returning the new set and any errors.
+    ///
+    /// An unusable file keeps its previous CRLs in force. A removed CRL applies until it expires,
+    /// so that losing a file or directory does not reinstate revoked certificates.
     #[must_use]
     pub fn reload(&self, paths: &[impl AsRef<Path>], grace: Duration) -> (Self, Vec<IdentityError>) {
         let (mut crls, mut errors) = (Self { grace, ..Self::default() }, Vec::new());
@@ -88,7 +94,7 @@ impl CrlSet {
         (crls, errors)
     }
 
-    /// The lists that have not ended and are newer than all of `lists` that are about the same.
+    /// Returns our unexpired CRLs for which `lists` has no equally recent CRL of the same scope.
     fn missing_from(&self, lists: &[Arc<Crl>]) -> Vec<Arc<Crl>> {
         let newest = newest_by_scope(lists);
         let now = SystemTime::now();
@@ -96,21 +102,23 @@ impl CrlSet {
         self.lists.iter().filter(|crl| now < crl.next_update).filter(is_missing).cloned().collect()
     }
 
-    /// Takes over what `old` has of a file, or of the files of a folder.
+    /// Carries over the CRLs that `old` loaded from the file or directory `path`.
     fn carry_over(&mut self, old: &Self, path: &Path) {
         self.lists.extend(old.lists.iter().filter(|crl| Path::new(&crl.origin).starts_with(path)).cloned());
     }
 
-    /// All lists but those past their end that a later one replaces: many leave the old ones in the folder.
+    /// Iterates over all CRLs except those that are both expired and superseded, which operators
+    /// often leave in the directory.
     fn in_force(&self, now: SystemTime) -> impl Iterator<Item = &Arc<Crl>> {
         let all = self.lists.iter().zip(&self.superseded);
         all.filter(move |(crl, superseded)| now < crl.next_update || !**superseded).map(|(crl, _)| crl)
     }
 
-    /// Refuses a certificate that its CA has taken back. `signer` is the key of that CA, if it may sign lists.
+    /// Rejects a revoked certificate. `signer` is the issuing CA's key, if that CA may sign CRLs.
     ///
-    /// CAs may share a name, and one may have several lists. All count that this key has signed; if there are only lists of others by that
-    /// name, nobody knows.
+    /// CAs may share a name, and a CA may have several CRLs. All CRLs signed by `signer` apply. If
+    /// the only CRLs for this issuer name have other signers, the status is unknown and the
+    /// certificate is rejected.
     pub(super) fn check(
         &self,
         certificate: &Cert<'_>,
@@ -118,7 +126,8 @@ impl CrlSet {
         now: SystemTime,
     ) -> Result<(), webpki::Error> {
         let same_issuer: Vec<_> = self.in_force(now).filter(|crl| crl.list.issuer() == certificate.issuer()).collect();
-        let applicable: Vec<_> = same_issuer.iter().filter(|crl| signer.is_some_and(|key| crl.is_signed_by(key))).collect();
+        let applicable: Vec<_> =
+            same_issuer.iter().filter(|crl| signer.is_some_and(|key| crl.is_signed_by(key))).collect();
         for crl in &applicable {
             if crl.list.find_serial(certificate.serial())?.is_some() {
                 return Err(webpki::Error::CertRevoked);
@@ -131,19 +140,24 @@ impl CrlSet {
         if is_stale { Err(webpki::Error::UnknownRevocationStatus) } else { Ok(()) }
     }
 
-    /// What an operator should know of them.
+    /// Returns an operator warning for each expired CRL.
     #[must_use]
     pub fn warnings(&self, now: SystemTime) -> Vec<String> {
         let expired = self.in_force(now).filter(|crl| crl.next_update <= now);
-        expired.map(|crl| {
-            let is_past_grace = crl.next_update + self.grace <= now;
-            let effect = if is_past_grace { "peers of its CA are refused" } else { "it is still used, and not for long" };
-            format!("{}: the revocation list has expired, {effect}; publish a fresh one", crl.origin)
-        })
-        .collect()
+        expired
+            .map(|crl| {
+                let is_past_grace = crl.next_update + self.grace <= now;
+                let effect = if is_past_grace {
+                    "so peers issued by its CA are rejected"
+                } else {
+                    "but is still used during the grace period"
+                };
+                format!("{}: the revocation list has expired, {effect}; publish a fresh one", crl.origin)
+            })
+            .collect()
     }
 
-    /// Whether both hold the same lists.
+    /// Returns whether both sets have the same CRLs and grace period.
     #[must_use]
     pub fn same_as(&self, other: &Self) -> bool {
         let digests = |crls: &Self| crls.lists.iter().map(|crl| crl.digest.clone()).collect::<Vec<_>>();
@@ -169,12 +183,14 @@ impl Crl {
         is_signer
     }
 
-    /// Which CA's list it is, and about which certificates: of all that have this in common, the last one replaces the others.
+    /// Returns the CA and certificate range that this CRL covers. The newest CRL of a scope
+    /// supersedes the others.
     fn scope(&self) -> CrlScope<'_> {
         (self.list.issuer(), &self.authority_key_id, self.list.issuing_distribution_point())
     }
 
-    /// By when it was issued first: an older list may be good for longer.
+    /// Returns the ordering key. `thisUpdate` comes first because an older CRL may have a later
+    /// `nextUpdate`.
     fn dates(&self) -> CrlDates {
         (self.this_update, self.next_update)
     }
@@ -185,7 +201,7 @@ fn superseded_flags(lists: &[Arc<Crl>]) -> Vec<bool> {
     lists.iter().map(|crl| newest.get(&crl.scope()).is_some_and(|newest| crl.dates() < *newest)).collect()
 }
 
-/// The age of the newest list for each scope.
+/// Returns the dates of the newest CRL in each scope.
 fn newest_by_scope(lists: &[Arc<Crl>]) -> HashMap<CrlScope<'_>, CrlDates> {
     let mut newest = HashMap::new();
     for crl in lists {
@@ -195,10 +211,11 @@ fn newest_by_scope(lists: &[Arc<Crl>]) -> HashMap<CrlScope<'_>, CrlDates> {
     newest
 }
 
-/// The files that `path` stands for: itself, or what a folder holds.
+/// Lists the CRL files in `path` if it is a directory, or returns `path` itself.
 ///
 /// # Errors
-/// When the folder cannot be read.
+///
+/// Fails if the directory cannot be read.
 pub fn files(path: &Path) -> Result<Vec<PathBuf>, IdentityError> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -219,7 +236,7 @@ fn parse(origin: &str, bytes: &[u8]) -> Result<Vec<Crl>, IdentityError> {
         CertificateRevocationListDer::pem_slice_iter(bytes)
             .map(|der| der.map(|der| der.to_vec()))
             .collect::<Result<_, _>>()
-            .map_err(|_| crl_error("it is neither PEM ('BEGIN X509 CRL') nor DER"))?
+            .map_err(|_| crl_error("neither PEM ('BEGIN X509 CRL') nor DER"))?
     };
     if ders.is_empty() {
         return Err(crl_error("no 'BEGIN X509 CRL' section"));
@@ -229,9 +246,9 @@ fn parse(origin: &str, bytes: &[u8]) -> Result<Vec<Crl>, IdentityError> {
 
 fn parse_der(origin: &str, der: &[u8]) -> Result<Crl, String> {
     let list = OwnedCertRevocationList::from_der(der).map_err(|error| error.to_string())?;
-    let (_, parsed) = CertificateRevocationList::from_der(der).map_err(|_| "it is not well-formed".to_owned())?;
+    let (_, parsed) = CertificateRevocationList::from_der(der).map_err(|_| "malformed DER".to_owned())?;
     let authority_key_id = parsed.extensions().iter().find(|extension| extension.oid == AUTHORITY_KEY_ID_OID);
-    let next_update = parsed.next_update().ok_or("it says no nextUpdate")?;
+    let next_update = parsed.next_update().ok_or("nextUpdate is missing")?;
     Ok(Crl {
         list: list.into(),
         der: der.to_vec(),

@@ -1,5 +1,7 @@
-//! Files with certificates, keys and other secrets. Every file is opened once and judged by its descriptor, so that nothing can be swapped
-//! between check and use. Paths are followed as they are: a Kubernetes secret's `..data` link may point elsewhere next time.
+//! Reads certificates, keys and other secrets from disk.
+//!
+//! Each file is opened once and checked through its descriptor, which avoids TOCTOU races. Paths
+//! are resolved on every read, since a Kubernetes secret's `..data` symlink may change.
 
 use std::fs::File;
 use std::io::Read;
@@ -11,24 +13,25 @@ use zeroize::Zeroizing;
 
 use super::IdentityError;
 
-/// Far above any chain or bundle; keeps a wrong path (a log, a disk) from filling memory.
+/// Far larger than any chain or bundle. Keeps a wrong path, such as a log or a disk, from
+/// exhausting memory.
 const MAX_FILE_SIZE: u64 = 1024 * 1024;
 
-/// What a file holds.
+/// The permissions required of a file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FileAccess {
-    /// Certificates.
+    /// No restrictions, as for certificates.
     Public,
-    /// A key: nobody but its owner, root or we ourselves, may have access to the file.
+    /// Owned by root or the current user, and inaccessible to group and others.
     Secret,
 }
 
-/// The whole of a file with a secret.
+/// Reads a file that contains a secret, checking its permissions.
 pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
     read(path, FileAccess::Secret)
 }
 
-/// The whole file.
+/// Reads a whole file into a buffer that is zeroized on drop.
 pub(super) fn read(path: &Path, access: FileAccess) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
     let read_error = |source| IdentityError::Read { path: path.to_owned(), source };
     let file = files::open(path).map_err(|error| match error {
@@ -36,7 +39,7 @@ pub(super) fn read(path: &Path, access: FileAccess) -> Result<Zeroizing<Vec<u8>>
         _ => IdentityError::NotAFile { path: path.to_owned(), max: MAX_FILE_SIZE },
     })?;
     check_file(path, &file, access)?;
-    // One allocation: a growing buffer would leave copies of a key behind.
+    // Allocate once, because reallocation would leave copies of a key in memory.
     let mut text = Zeroizing::new(Vec::with_capacity(MAX_FILE_SIZE as usize + 1));
     file.take(MAX_FILE_SIZE + 1).read_to_end(&mut text).map_err(read_error)?;
     if text.len() as u64 > MAX_FILE_SIZE {
@@ -58,7 +61,7 @@ fn check_file(path: &Path, file: &File, access: FileAccess) -> Result<(), Identi
     Ok(())
 }
 
-/// The path, for messages.
+/// Formats `path` for error messages.
 pub(super) fn display_path(path: &Path) -> String {
     path.display().to_string()
 }

@@ -1,4 +1,4 @@
-//! What can go wrong with our own identities. Every text ends with what to do.
+//! Errors from loading or issuing this node's identities. Each message ends with a remedy.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,205 +8,206 @@ use nova_proto::ids::{InvalidIdError, SpiffeId};
 
 use super::{IdentifyError, LeafError};
 
-/// Why there is no SVID, no source or no trust bundle.
+/// A failure to obtain an SVID, an identity source or a trust bundle.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The embedded CA outside dev mode.
+    /// The dev source was configured on a node that is not in dev mode.
     #[error(
         "the dev identity source is for development only; set [identity] to files, or node.mode to \"dev\" on a lab node"
     )]
     DevOutsideDevMode,
     /// The dev source was asked for an identity that it does not issue.
     #[error(
-        "the dev identity source issues {issued} and not {requested}; remove trust_domain from the endpoint, or use another source"
+        "the dev identity source issues {issued}, not {requested}; remove trust_domain from the endpoint, or \
+         use another source"
     )]
     NotDevIdentity {
-        /// What the endpoint declares.
+        /// The SPIFFE ID that the endpoint declares.
         requested: SpiffeId,
-        /// What this source issues for that workload.
+        /// The SPIFFE ID that the source issues for this workload.
         issued: SpiffeId,
     },
-    /// `dev.invalid` in a source that is not `dev`.
+    /// A source other than `dev` uses the trust domain `dev.invalid`.
     #[error(
-        "trust domain dev.invalid belongs to the dev identity source; give this node's own trust domain in [identity]"
+        "trust domain dev.invalid is reserved for the dev identity source; set this node's own trust domain \
+         in [identity]"
     )]
     DevDomain,
-    /// The endpoint is of another trust domain.
-    #[error(
-        "{requested} is not in this node's trust domain {local}; whoever places the endpoint must name this one, as in `trust_domain: {local}` above the placements"
-    )]
+    /// The endpoint belongs to another trust domain.
+    #[error("{requested} is not in this node's trust domain {local}; set `trust_domain: {local}` above the placements")]
     ForeignDomain {
-        /// What the endpoint declares.
+        /// The SPIFFE ID that the endpoint declares.
         requested: SpiffeId,
         /// The node's trust domain.
         local: String,
     },
-    /// Not a trust domain name.
-    #[error("{0}; a trust domain is lower-case letters, digits, '.', '-' and '_', without spiffe://")]
+    /// An invalid trust domain name.
+    #[error("{0}; a trust domain consists of lower-case letters, digits, '.', '-' and '_', without spiffe://")]
     TrustDomain(#[source] InvalidIdError),
-    /// The handed-over CA cannot be used.
-    #[error(
-        "the CA of the dev source cannot be used: {reason}; hand over a P-256 CA certificate and its PKCS#8 key, both PEM"
-    )]
+    /// The CA supplied to the dev source is unusable.
+    #[error("invalid dev CA: {reason}; provide a P-256 CA certificate and its PKCS#8 key, both as PEM")]
     DevCa {
-        /// What is wrong with it.
+        /// The defect in the CA.
         reason: String,
     },
-    /// The intermediate of the CAs of pods cannot be used.
+    /// The intermediate that signs pod CAs is unusable.
     #[error(
-        "{origin} cannot sign the CAs of pods: {reason}; give the intermediate (P-256, pathlen 1 or none) first and its \
-         self-signed root last, and its PKCS#8 key"
+        "{origin} cannot sign pod CAs: {reason}; list the intermediate (P-256, pathlen 1 or unset) first and \
+         its self-signed root last, and provide its PKCS#8 key"
     )]
     Intermediate {
-        /// Which file.
+        /// The file that was loaded.
         origin: String,
-        /// What is wrong.
+        /// The defect in the certificate or key.
         reason: String,
     },
-    /// A name that a pod's CA may not vouch for.
-    #[error(
-        "the CA of the pod does not cover {host}, or its time is over; restart the pod, so that it gets another CA"
-    )]
+    /// The pod's CA cannot issue a certificate for this name.
+    #[error("the pod's CA does not cover {host} or has expired; restart the pod to get a new CA")]
     NotCovered {
-        /// The name.
+        /// The requested host name.
         host: String,
     },
-    /// A file cannot be read.
+    /// A file could not be read.
     #[error("cannot read {}; check that it exists and that the supervisor's user may read it", path.display())]
     Read {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// Something that is not a plain file of a sensible size.
-    #[error("{} is not a regular file of at most {max} bytes; put one there", path.display())]
+    /// The path is not a regular file, or the file is too large.
+    #[error("{} is not a regular file of at most {max} bytes; check the path", path.display())]
     NotAFile {
-        /// The path.
+        /// The offending path.
         path: PathBuf,
-        /// The largest size that is read.
+        /// The size limit in bytes.
         max: u64,
     },
-    /// Others may read the key.
-    #[error("{} has mode {mode:04o} and uid {uid}; only its owner (root or the supervisor's user) may have access: chmod 0400", path.display())]
+    /// A key file is accessible to other users.
+    #[error("{} has mode {mode:04o} and uid {uid}; it must be accessible only to its owner (root or the \
+         supervisor's user): chmod 0400", path.display())]
     KeyExposed {
         /// The key file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The file's permission bits.
         mode: u32,
-        /// Its owner.
+        /// The file's owner.
         uid: u32,
     },
-    /// A text that should be PEM.
-    #[error("{origin} holds no usable {section}: {reason}; write it as PEM (the key as PKCS#8, 'BEGIN PRIVATE KEY')")]
+    /// PEM input is invalid or lacks the expected section.
+    #[error("{origin} contains no usable {section}: {reason}; use PEM (PKCS#8 for keys, 'BEGIN PRIVATE KEY')")]
     Pem {
-        /// Which text.
+        /// The file or input being parsed.
         origin: String,
-        /// The section that was wanted.
+        /// The expected kind of section.
         section: &'static str,
-        /// What is wrong with it.
+        /// The parse failure.
         reason: String,
     },
-    /// A certificate that cannot be a root.
+    /// A certificate is not usable as a trust root.
     #[error("{origin}: certificate {index} cannot be a trusted root: {reason}; list CA certificates only")]
     Root {
-        /// Where the roots come from.
+        /// The file or bundle that contains the roots.
         origin: String,
-        /// Which one, from 1.
+        /// The certificate's 1-based position.
         index: usize,
-        /// What is wrong.
+        /// The defect in the certificate.
         reason: String,
     },
-    /// One CA under two names.
+    /// Two external CAs share a certificate.
     #[error(
         "external CAs {first} and {second} share a CA certificate, so a peer's CA would be ambiguous; keep one of them"
     )]
     AmbiguousCa {
-        /// The first name.
+        /// The name of the first external CA.
         first: String,
-        /// The second name.
+        /// The name of the second external CA.
         second: String,
     },
     /// The certificate is not an SVID.
-    #[error("{origin} is not a usable SVID; issue it again with one URI SAN, keyUsage digitalSignature and CA:FALSE")]
+    #[error("{origin} is not a usable SVID; reissue it with one URI SAN, keyUsage digitalSignature and CA:FALSE")]
     NotAnSvid {
-        /// Which certificate.
+        /// The certificate's file or source.
         origin: String,
-        /// The rule it breaks.
+        /// The violated rule.
         #[source]
         source: LeafError,
     },
-    /// The certificate is for somebody else.
-    #[error("{origin} is for {found} and not for {expected}; put the certificate of {expected} there")]
+    /// The certificate has the wrong SPIFFE ID.
+    #[error("{origin} is for {found}, not {expected}; replace it with the certificate for {expected}")]
     WrongIdentity {
-        /// Which certificate.
+        /// The certificate's file or source.
         origin: String,
-        /// Its SPIFFE ID.
+        /// The certificate's SPIFFE ID.
         found: SpiffeId,
         /// The endpoint's SPIFFE ID.
         expected: SpiffeId,
     },
-    /// Certificate and key do not belong together, or the key cannot be used.
+    /// The key is unusable or does not match the certificate.
     #[error("{origin}: key and certificate do not match ({reason}); replace both files together")]
     KeyMismatch {
-        /// Which pair.
+        /// The certificate's file or source.
         origin: String,
-        /// What the crypto library said.
+        /// The underlying error message.
         reason: String,
     },
-    /// The certificate is not one that a server may present.
-    #[error("{origin} is not a server's certificate: {reason}; put the server's own certificate first, then its CAs")]
+    /// The leaf is not valid for TLS server authentication.
+    #[error("{origin} is not a server certificate: {reason}; put the server's own certificate first, then its CAs")]
     NotAServer {
-        /// Which file.
+        /// The chain file.
         origin: String,
-        /// What is wrong with it.
+        /// The defect in the leaf.
         reason: String,
     },
-    /// A new certificate that would be worse than the old one.
-    #[error("{} holds a certificate that is not valid yet or has expired; it is taken when its time comes, or renew it", path.display())]
+    /// A replacement certificate is outside its validity period.
+    #[error("{} contains a certificate that is not valid yet or has expired; wait for it to become valid, or renew it", path.display())]
     NotValidNow {
-        /// The file.
+        /// The certificate file.
         path: PathBuf,
     },
-    /// Not a revocation list.
-    #[error("{origin} is not a usable revocation list: {reason}; put the CA's current list there, PEM or DER")]
+    /// A file is not a valid CRL.
+    #[error("{origin} is not a usable revocation list: {reason}; replace it with the CA's current list, as PEM or DER")]
     Crl {
-        /// Which file.
+        /// The CRL file.
         origin: String,
-        /// What is wrong with it.
+        /// The parse failure.
         reason: String,
     },
-    /// The file of a revocation list is there no more.
+    /// A CRL was removed before it expired.
     #[error(
-        "{origin}: its revocation list was removed and counts until it ends; put the CA's current list there, or restart to forget it"
+        "{origin}: the revocation list was removed and stays in force until it expires; restore the CA's \
+         current list, or restart to discard it"
     )]
     CrlRemoved {
-        /// Which file.
+        /// The file that contained the CRL.
         origin: String,
     },
-    /// Peers would refuse the certificate.
+    /// The certificate does not verify against the node's trust bundle, so peers would reject it.
     #[error("{origin} does not verify against this node's own bundle; renew it, or add its CA to bundle.pem")]
     Unverifiable {
-        /// Which certificate.
+        /// The certificate's file or source.
         origin: String,
-        /// Why a peer would refuse it.
+        /// The verification failure.
         #[source]
         source: IdentifyError,
     },
     /// Key generation or signing failed.
-    #[error("the crypto library could not {operation}; this does not depend on the configuration: restart, and report it")]
+    #[error(
+        "failed to {operation}; this is an internal cryptography error, not a configuration problem: restart \
+         and report it"
+    )]
     Crypto {
-        /// What was tried.
+        /// The operation that failed, as a verb phrase.
         operation: &'static str,
     },
-    /// Some files of a source could not be used.
-    #[error("kept the old value of {} of the identity files: {}", .0.len(), join(.0))]
+    /// Some of a source's files could not be reloaded.
+    #[error("failed to reload {} of the identity files, keeping their previous contents: {}", .0.len(), join(.0))]
     Reload(Vec<IdentityError>),
 }
 
 fn join(errors: &[IdentityError]) -> String {
-    // The list has no single source.
+    // There is no single `source`, so include each error's full chain.
     let messages: Vec<String> = errors.iter().map(|error| causes::format_error_chain(error)).collect();
     messages.join(" | ")
 }

@@ -1,5 +1,7 @@
-//! The rules that an end-entity certificate must keep before any signature is looked at: those of an X.509-SVID (SPIFFE
-//! X.509-SVID, sections 2 to 4), and for certificates of external CAs that name their holder otherwise, those of RFC 5280.
+//! Structural checks on end-entity certificates, applied before any signature is verified.
+//!
+//! SVIDs must follow the SPIFFE X.509-SVID specification (sections 2 to 4). Certificates from
+//! external CAs that identify their holder by other names must follow RFC 5280.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,32 +13,33 @@ use x509_parser::time::ASN1Time;
 
 use super::subject;
 
-/// Names that one certificate may have beside its SPIFFE ID; each becomes a part of every decision's input.
+/// Maximum number of DNS names per certificate. Each one becomes part of every decision's input.
 const MAX_NAMES: usize = 64;
 
-/// Which rule a leaf breaks.
+/// The rule that a leaf certificate violates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeafError {
-    /// Not one well-formed certificate.
+    /// The input is not exactly one well-formed certificate.
     #[error("not a well-formed certificate: {0}")]
     Malformed(&'static str),
-    /// A CA as the end of a chain.
-    #[error("a CA certificate was presented as the peer's own")]
+    /// The leaf is a CA certificate.
+    #[error("a CA certificate was presented as the leaf")]
     IsCa,
-    /// The key may not sign handshakes, or may sign certificates.
-    #[error("keyUsage is not fit for a leaf: {0}")]
+    /// The key cannot sign handshakes, or can sign certificates or CRLs.
+    #[error("invalid keyUsage for a leaf: {0}")]
     KeyUsage(&'static str),
-    /// Not exactly one URI SAN.
-    #[error("{0} URI names where exactly one is required")]
+    /// The number of URI SANs is not exactly one.
+    #[error("found {0} URI SANs, expected exactly one")]
     UriNames(usize),
     /// The URI is not a canonical SPIFFE ID.
-    #[error("the URI name is not a SPIFFE ID")]
+    #[error("the URI SAN is not a SPIFFE ID")]
     NotSpiffe(#[source] InvalidIdError),
 }
 
-/// The content of a leaf whose form is right. Not verified yet.
+/// The fields of a well-formed but unverified leaf.
 pub(super) struct Leaf {
-    /// The one URI name. `None`: the certificate is no SVID, and its other names may count under an external CA.
+    /// The single URI SAN. If `None`, the certificate is not an SVID, though an external CA may
+    /// vouch for its other names.
     pub(super) spiffe_id: Option<SpiffeId>,
     pub(super) names: CertificateNames,
     pub(super) serial: String,
@@ -44,14 +47,14 @@ pub(super) struct Leaf {
     pub(super) not_after: SystemTime,
 }
 
-/// The names of a certificate beside a SPIFFE ID.
+/// A certificate's names other than its SPIFFE ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CertificateNames {
-    /// DNS names. One with a wildcard names nobody and is left out.
+    /// DNS SANs. Wildcards do not identify a peer and are omitted.
     pub dns: Vec<Host>,
     /// The common name, if the subject has exactly one.
     pub cn: Option<String>,
-    /// The subject as RFC 4514 writes it, in ASCII; `None` when it is too long.
+    /// The subject as an ASCII RFC 4514 string, or `None` if it is too long.
     pub subject: Option<String>,
 }
 
@@ -71,17 +74,18 @@ impl Leaf {
     }
 }
 
-/// Parses exactly one certificate: bytes after it are refused, since another parser may look at them.
+/// Parses exactly one certificate. Trailing bytes are rejected because another parser might
+/// interpret them.
 pub(super) fn parse_certificate<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, LeafError> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),
-        Ok(_) => Err(LeafError::Malformed("bytes after the end")),
+        Ok(_) => Err(LeafError::Malformed("trailing bytes")),
         Err(_) => Err(LeafError::Malformed("not DER")),
     }
 }
 
-/// The common name in a certificate's subject; the last one, as Go reads it, if there are several. It is for people and logs:
-/// nothing is decided by it here.
+/// Returns the subject's common name, or the last one if there are several, as Go does. For display
+/// only, never for authorization.
 #[must_use]
 pub fn common_name(der: &CertificateDer<'_>) -> Option<String> {
     let certificate = parse_certificate(der).ok()?;
@@ -89,13 +93,13 @@ pub fn common_name(der: &CertificateDer<'_>) -> Option<String> {
     name.as_str().ok().map(str::to_owned)
 }
 
-/// End of a certificate's validity, if it can be read.
+/// Returns the certificate's expiry time, or `None` if it cannot be parsed.
 #[must_use]
 pub fn not_after(der: &CertificateDer<'_>) -> Option<SystemTime> {
     parse_certificate(der).ok().map(|certificate| system_time(certificate.validity().not_after))
 }
 
-/// Times before 1970 count as 1970: expired either way.
+/// Converts an ASN.1 time, clamping dates before 1970 to the epoch.
 pub(super) fn system_time(time: ASN1Time) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
 }
@@ -106,7 +110,7 @@ fn reject_ca(certificate: &X509Certificate<'_>) -> Result<(), LeafError> {
     if constraints.is_some_and(|extension| extension.value.ca) { Err(LeafError::IsCa) } else { Ok(()) }
 }
 
-/// An SVID must have the extension; any other certificate may leave it out.
+/// Checks keyUsage, which is required for SVIDs and optional otherwise.
 fn check_key_usage(certificate: &X509Certificate<'_>, is_svid: bool) -> Result<(), LeafError> {
     let usage = certificate.key_usage().map_err(|_| LeafError::Malformed("keyUsage is repeated or malformed"))?;
     let usage = match usage {
@@ -123,7 +127,7 @@ fn check_key_usage(certificate: &X509Certificate<'_>, is_svid: bool) -> Result<(
     Ok(())
 }
 
-/// The names of one kind in subjectAltName.
+/// Collects the subjectAltName entries that `pick` selects.
 fn alternative_names<'a, T>(
     certificate: &'a X509Certificate<'_>,
     pick: impl Fn(&'a GeneralName<'a>) -> Option<T>,

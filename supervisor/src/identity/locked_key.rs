@@ -1,5 +1,8 @@
-//! A private key at rest: in pages of its own that are no part of a core file and stay out of swap where the limit of locked memory
-//! allows it. It is made ready for the TLS library for one handshake at a time, and that copy is wiped by the library.
+//! Private keys stored in dedicated pages that are excluded from core dumps and, if
+//! `RLIMIT_MEMLOCK` allows, from swap.
+//!
+//! The key is parsed into a rustls signing key for one handshake at a time, and aws-lc wipes that
+//! copy afterwards.
 
 use std::fmt;
 
@@ -11,7 +14,7 @@ use rustls::pki_types::{
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 
-/// A private key that TLS can sign with.
+/// A rustls signing key backed by locked memory.
 pub(super) struct LockedKey {
     bytes: SecretBytes,
     encoding: KeyEncoding,
@@ -19,7 +22,7 @@ pub(super) struct LockedKey {
     public_key: Option<SubjectPublicKeyInfoDer<'static>>,
 }
 
-/// How the bytes are to be read.
+/// The DER encoding of the key.
 enum KeyEncoding {
     Pkcs8,
     Pkcs1,
@@ -27,25 +30,24 @@ enum KeyEncoding {
 }
 
 impl LockedKey {
-    /// Takes a copy; wiping the original is the caller's part.
+    /// Copies `key` into locked memory. The caller is responsible for zeroizing the original.
     ///
-    /// # Errors
-    /// When no TLS can use the key, or there is no memory.
+    /// Fails if the key type is unsupported or the allocation fails.
     pub(super) fn new(key: &PrivateKeyDer<'_>) -> Result<Self, String> {
-        let signing_key = any_supported_type(key).map_err(|_| "the key is of no supported kind".to_owned())?;
+        let signing_key = any_supported_type(key).map_err(|_| "unsupported key type".to_owned())?;
         let encoding = match key {
             PrivateKeyDer::Pkcs8(_) => KeyEncoding::Pkcs8,
             PrivateKeyDer::Pkcs1(_) => KeyEncoding::Pkcs1,
             PrivateKeyDer::Sec1(_) => KeyEncoding::Sec1,
-            _ => return Err("the key is in no known form".to_owned()),
+            _ => return Err("unsupported key encoding".to_owned()),
         };
-        let bytes =
-            SecretBytes::new(key.secret_der()).map_err(|error| format!("there is no memory for it: {error}"))?;
+        let bytes = SecretBytes::new(key.secret_der())
+            .map_err(|error| format!("failed to allocate memory for the key: {error}"))?;
         let public_key = signing_key.public_key().map(SubjectPublicKeyInfoDer::into_owned);
         Ok(Self { bytes, encoding, algorithm: signing_key.algorithm(), public_key })
     }
 
-    /// Whether it stays out of swap.
+    /// Returns whether the key's pages are locked against swapping.
     pub(super) fn is_locked(&self) -> bool {
         self.bytes.is_locked()
     }
@@ -61,7 +63,7 @@ impl LockedKey {
 
 impl SigningKey for LockedKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        // It was good in `new`, and nobody has written it since.
+        // Parsing succeeded in `new`, and the bytes are immutable.
         any_supported_type(&self.der()).ok()?.choose_scheme(offered)
     }
 

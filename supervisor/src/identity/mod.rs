@@ -1,14 +1,16 @@
-//! Identities of our workloads, and trust in others: SVIDs, sources, trust bundles, the one check of a peer's chain.
+//! Workload identity and peer authentication: SVIDs, their sources, trust bundles and certificate
+//! chain validation.
 //!
-//! [`identify`] is the only function that turns a certificate chain into an identity. The TLS verifier calls it during
-//! the handshake, and code that needs the peer afterwards calls it again, so that the two can never differ. While the peer is connected,
-//! [`identify_again`] asks the same of changed bundles.
+//! [`identify`] is the only function that turns a certificate chain into an identity. Both the TLS
+//! verifier and code that needs the peer's identity after the handshake call it, so the two cannot
+//! disagree. [`reidentify`] repeats the check for a connected peer when the trust bundles change.
 //!
-//! [`PodCas`] makes the CAs of pods whose rules let the supervisor look into their TLS.
+//! [`PodCaIssuer`] creates per-pod CAs for TLS interception.
 //!
-//! Sources: [`SpireSource`] (SPIRE's agent), [`FilesSource`] (certificates on disk) and [`DevSource`] (an embedded CA, development
-//! only). Each follows its own input and pushes new SVIDs to those who follow them. Private keys live in this process alone: they
-//! are never logged, never written and never sent to a guest.
+//! SVIDs come from [`SpireSource`] (the SPIRE agent), [`FilesSource`] (certificates on disk) or
+//! [`DevSource`] (an embedded CA, for development only). Each source watches its input and pushes
+//! new SVIDs to subscribers. Private keys stay in this process: they are never logged, written to
+//! disk or sent to a guest.
 
 mod authority;
 mod certificate;
@@ -37,8 +39,8 @@ pub use self::crl::{CrlSet, files as crl_files};
 pub use self::dev_ca::{DEV_TRUST_DOMAIN, DevCa, IssuedCertificate};
 pub(crate) use self::disk::read_secret;
 pub use self::error::IdentityError;
-pub use self::leaf::{LeafError, CertificateNames, common_name, not_after};
-pub use self::peer::{HostRoots, PeerIdentity, CertUsage, identify, reidentify, verify_host};
+pub use self::leaf::{CertificateNames, LeafError, common_name, not_after};
+pub use self::peer::{CertUsage, HostRoots, PeerIdentity, identify, reidentify, verify_host};
 pub use self::pod_ca::{CaExpiry, PodCa, PodCaCell, PodCaIssuer, PodLeaf, TrustSnapshot};
 pub use self::refusal::IdentifyError;
 pub use self::source::{

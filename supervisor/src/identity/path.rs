@@ -1,12 +1,12 @@
 //! Certification path building and validation (RFC 5280, Section 6).
 //!
-//! The search starts at a trusted root and moves down, so a key verifies signatures only after a trusted key has signed
-//! it. Names and key identifiers select the candidates. Anybody can copy those, so the search also gives up after a few
-//! bad signatures.
+//! The search starts at a trusted root and moves down, so a key verifies signatures only after a
+//! trusted key has signed it. Names and key identifiers select the candidates. An attacker can copy
+//! those, so the search also gives up after a few bad signatures.
 //!
-//! webpki parses every certificate and checks the leaf against its issuer. Its own path builder is not used: it starts
-//! at the leaf, tries every order of CAs that share a name, ignores most constraints of a root, and rejects every SVID
-//! below a URI name constraint.
+//! webpki parses every certificate and checks the leaf against its issuer. Its own path builder is
+//! not used: it starts at the leaf, tries every order of CAs that share a name, ignores most
+//! constraints of a root, and rejects every SVID below a URI name constraint.
 
 use std::cell::Cell;
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,9 +21,11 @@ use super::leaf::parse_certificate;
 use super::signature::is_signed_by;
 use super::subject;
 
-/// Signature checks for one peer. A chain needs one per certificate, and more if some are expired or cross-signed.
+/// Maximum signature checks per peer. A chain needs one per certificate, and more if some are
+/// expired or cross-signed.
 const MAX_SIGNATURES: usize = 16;
-/// Failed checks for one peer. A valid chain causes some only if CAs share a name and it has no key identifiers.
+/// Maximum failed signature checks per peer. A valid chain has failures only if its CAs share a
+/// name and lack key identifiers.
 const MAX_BAD_SIGNATURES: usize = 6;
 
 /// A trusted root.
@@ -34,7 +36,7 @@ pub(super) struct Root<'a> {
     pub(super) certificate: Option<&'a CertificateDer<'static>>,
 }
 
-/// When a chain must have been valid, and the current time, which applies to revocation lists.
+/// The time at which a chain must have been valid, and the current time, which applies to CRLs.
 #[derive(Clone, Copy)]
 pub(super) struct ValidationTime {
     pub(super) accepted: UnixTime,
@@ -51,7 +53,7 @@ pub(super) struct VerifiedPath {
 pub(super) struct PeerChain<'a> {
     /// The leaf, then the certificates that are linked to it by name, nearest first.
     certificates: Vec<PresentedCert<'a>>,
-    /// The error of a certificate that could not be parsed: it may be the missing link.
+    /// The error from an unparsable certificate, which may be the missing link.
     parse_error: Option<Error>,
     usage: KeyUsage,
     time: ValidationTime,
@@ -105,8 +107,9 @@ impl<'a> PeerChain<'a> {
     /// Finds a valid path from one of `roots` to the leaf. All calls share one budget.
     pub(super) fn verify<'r>(&self, roots: impl Iterator<Item = Root<'r>>) -> Result<VerifiedPath, Error> {
         let mut error = Error::UnknownIssuer;
-        let is_candidate =
-            |root: &Root<'_>| self.certificates.iter().any(|presented| *presented.certificate.issuer() == *root.anchor.subject);
+        let is_candidate = |root: &Root<'_>| {
+            self.certificates.iter().any(|presented| *presented.certificate.issuer() == *root.anchor.subject)
+        };
         for Root { anchor, certificate } in roots.filter(is_candidate) {
             let fields = certificate.map(parse_certificate).transpose().map_err(|_| Error::BadDer)?;
             match self.descend(&Issuer { anchor, fields: fields.as_ref(), parent: None }) {
@@ -162,7 +165,8 @@ impl<'a> PeerChain<'a> {
         checked.inspect_err(|_| self.bad_signatures.update(|count| count + 1))
     }
 
-    /// Applies the limits of every CA on the path to `child`, which `issuer` has signed, and continues below it.
+    /// Applies the constraints of every CA on the path to `child`, which `issuer` has signed, and
+    /// continues below it.
     fn extend_path(
         &self,
         issuer: &Issuer<'_>,
@@ -219,7 +223,10 @@ impl Issuer<'_> {
             let ParsedExtension::AuthorityKeyIdentifier(id) = extension.parsed_extension() else { return None };
             Some(id.key_identifier.as_ref()?.0)
         });
-        *child.certificate.issuer() == *self.anchor.subject && subject_key_id.zip(authority_key_id).is_none_or(|(subject_key_id, authority_key_id)| subject_key_id == authority_key_id)
+        *child.certificate.issuer() == *self.anchor.subject
+            && subject_key_id
+                .zip(authority_key_id)
+                .is_none_or(|(subject_key_id, authority_key_id)| subject_key_id == authority_key_id)
     }
 
     /// Detects a loop (RFC 4158, Section 5.2).
@@ -231,7 +238,7 @@ impl Issuer<'_> {
     }
 }
 
-/// Picks the error that says more about the peer, so that extra certificates cannot hide a revocation.
+/// Picks the more specific error, so that extra certificates cannot hide a revocation.
 pub(super) fn most_specific(first: Error, second: Error) -> Error {
     let rank = |error: &Error| match error {
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => 0,

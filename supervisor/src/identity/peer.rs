@@ -1,13 +1,15 @@
-//! From a certificate chain to an identity: the only place where a peer gets one.
+//! Derives a peer's identity from its certificate chain. No other code path does so.
 //!
 //! ```text
-//! leaf's form (one canonical SPIFFE ID, no CA, keyUsage)
-//!   own trust domain?        must verify against OUR bundle, no other CA counts      -> ca = None
-//!   a federated domain?      must verify against THAT domain's bundle                -> ca = Some(the name rules use)
-//!   another, or no SPIFFE ID must verify against one of the external CAs; without an -> ca = Some(its name)
-//!                            ID only against one that rules let name people otherwise
+//! check the leaf (one canonical SPIFFE ID, not a CA, keyUsage)
+//!   local trust domain      must verify against the local bundle only      -> ca = None
+//!   federated domain        must verify against that domain's bundle       -> ca = Some(its name in rules)
+//!   other domain            must verify against an external CA             -> ca = Some(its name)
+//!   no SPIFFE ID            likewise, but only a CA with name-based rules  -> ca = Some(its name)
 //! ```
-//! So a partner's CA that signs one of our IDs is refused, whatever the policy says about that partner.
+//!
+//! A local ID signed by a partner's CA is therefore rejected, whatever the policy grants that
+//! partner.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -17,34 +19,36 @@ use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::KeyUsage;
 
 use super::crl::CrlSet;
-use super::leaf::{Leaf, LeafError, CertificateNames};
-use super::path::{PeerChain, ValidationTime, Root, VerifiedPath, most_specific};
+use super::leaf::{CertificateNames, Leaf, LeafError};
+use super::path::{PeerChain, Root, ValidationTime, VerifiedPath, most_specific};
 use super::refusal::{IdentifyError, MAX_INTERMEDIATES};
 use super::trust::{RootSet, TrustBundles};
 
-/// Who the peer is, as its verified certificate says.
+/// A peer's identity, taken from its verified certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// The one URI SAN of its leaf. `None` only under an external CA that names people otherwise.
+    /// The leaf's URI SAN. `None` only for an external CA that identifies peers by other names.
     pub spiffe_id: Option<SpiffeId>,
-    /// Its other names, under an external CA whose rules look at them.
+    /// The leaf's other names, if its external CA has rules that match on them.
     pub names: Option<Arc<CertificateNames>>,
-    /// `None`: verified by our own bundle. `Some`: by the external CA of this name.
+    /// The name of the external or federated CA that verified the chain, or `None` for the local
+    /// bundle.
     pub ca: Option<String>,
     /// SHA-256 of the leaf's DER, lower-case hex.
     pub cert_sha256: String,
-    /// Start of the leaf's validity.
+    /// Start of the leaf's validity period.
     pub not_before: SystemTime,
-    /// End of the leaf's validity.
+    /// End of the leaf's validity period.
     pub not_after: SystemTime,
-    /// The chain that it presented, leaf first: it may have to be checked again while the peer is connected.
+    /// The presented chain, leaf first. Retained for revalidation while the peer is connected.
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// When it was found valid. As long as the peer is connected, the chain is looked at as of then.
+    /// The time of the initial validation. Revalidation checks validity periods as of this time.
     pub accepted: UnixTime,
 }
 
 impl PeerIdentity {
-    /// What records call it: its SPIFFE ID, or one of its other names with its kind in front.
+    /// Returns the peer's name for audit records: its SPIFFE ID, or a name prefixed with `dns:` or
+    /// `cn:`.
     #[must_use]
     pub fn label(&self) -> String {
         let name = |names: &CertificateNames| match (names.dns.first(), &names.cn) {
@@ -57,21 +61,23 @@ impl PeerIdentity {
     }
 }
 
-/// Which side of the handshake the certificate is for.
+/// The peer's role in the handshake, which determines the required extended key usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertUsage {
-    /// The peer calls us: `clientAuth`, if the certificate limits its usage.
+    /// Requires `clientAuth` if the certificate has an extendedKeyUsage extension.
     Client,
-    /// We call the peer: `serverAuth`, if the certificate limits its usage.
+    /// Requires `serverAuth` if the certificate has an extendedKeyUsage extension.
     Server,
 }
 
-/// The identity in `leaf`, or why it has none. Pure: the same input gives the same answer.
+/// Validates a certificate chain and returns the identity in `leaf`. This is a pure function.
 ///
-/// The handshake must prove that the peer holds the leaf's key.
+/// The TLS handshake must separately prove that the peer holds the leaf's key.
 ///
 /// # Errors
-/// Whatever keeps the chain from being exactly one identity vouched for by the CA in charge of it.
+///
+/// Fails unless the chain yields exactly one identity and verifies against the CA responsible for
+/// it.
 pub fn identify(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -82,10 +88,15 @@ pub fn identify(
     identify_at(leaf, intermediates, bundles, usage, ValidationTime { accepted: now, now })
 }
 
-/// The identity that a connected peer has by these bundles, although certificates of its chain may have ended since it came.
+/// Revalidates a connected peer against `bundles`.
+///
+/// Validity periods are checked as of the original handshake, so certificates that have expired
+/// since then are still accepted.
 ///
 /// # Errors
-/// As [`identify`]. The chain was valid, so one that has ended now is none that vouches for the peer.
+///
+/// Same as [`identify`]. An expiry error here means that the certificate was not part of the
+/// originally valid path.
 pub fn reidentify(
     peer: &PeerIdentity,
     bundles: &TrustBundles,
@@ -116,7 +127,8 @@ fn identify_at(
             return Err(IdentifyError::Chain(webpki::Error::NameConstraintViolation));
         }
     }
-    // A federated domain vouches for its IDs alone, also where an external CA has the same name and rules for other names.
+    // A federated domain vouches only for its SPIFFE IDs, even if an external CA of the same name
+    // has name-based rules.
     let is_federated = parsed.spiffe_id.as_ref().is_some_and(|id| bundles.federated(id.trust_domain()).is_some());
     let uses_names = !is_federated && ca.as_deref().is_some_and(|ca| bundles.has_named_peers(ca));
     let owned = std::iter::once(leaf).chain(intermediates).map(|der| der.clone().into_owned());
@@ -132,7 +144,7 @@ fn identify_at(
     })
 }
 
-/// Whether `roots` vouch for the chain: what a peer will ask of our own certificates.
+/// Verifies one of our own chains against `roots`, as a peer would.
 pub(super) fn verify_against(
     roots: &RootSet,
     certificates: &[CertificateDer<'_>],
@@ -147,19 +159,20 @@ pub(super) fn verify_against(
     chain.verify(roots.roots()).map(drop).map_err(|error| to_identify_error(error, id.as_str()))
 }
 
-/// The roots that may vouch for an external host.
+/// The trust roots for an external host.
 #[derive(Debug, Clone, Copy)]
 pub enum HostRoots<'a> {
     /// The roots of the web PKI.
     Web(&'a [TrustAnchor<'static>]),
-    /// The CAs that a rule or the configuration names.
+    /// CAs specified by a rule or the configuration.
     Custom(&'a RootSet),
 }
 
-/// Verifies the chain of an external host. The caller checks the host name.
+/// Verifies the chain of an external host. The caller must check the host name.
 ///
 /// # Errors
-/// When none of `roots` vouches for the chain, or it is not valid now.
+///
+/// Fails if the chain does not lead to one of `roots` or is not currently valid.
 pub fn verify_host(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -176,7 +189,9 @@ pub fn verify_host(
     verified.map(drop).map_err(|error| to_identify_error(error, "this host"))
 }
 
-fn split_chain<'a>(chain: &'a [CertificateDer<'a>]) -> Result<(&'a CertificateDer<'a>, &'a [CertificateDer<'a>]), LeafError> {
+fn split_chain<'a>(
+    chain: &'a [CertificateDer<'a>],
+) -> Result<(&'a CertificateDer<'a>, &'a [CertificateDer<'a>]), LeafError> {
     chain.split_first().ok_or(LeafError::Malformed("the chain is empty"))
 }
 
@@ -197,7 +212,8 @@ fn build_chain<'a>(
     PeerChain::new(leaf, intermediates, usage, time, crls).map_err(IdentifyError::Chain)
 }
 
-/// The CA that vouches for an ID: that of its own domain if we know one, else any external one.
+/// Verifies a chain against the bundle of the ID's trust domain if that is known, or else against
+/// any external CA.
 fn verify_spiffe_id(
     chain: &PeerChain<'_>,
     bundles: &TrustBundles,
@@ -219,15 +235,19 @@ fn verify_domain(
     roots: &RootSet,
     id: &SpiffeId,
 ) -> Result<VerifiedPath, IdentifyError> {
-    // The chain is refused in any case. The second search only finds the better error.
+    // The chain is rejected either way. The second search only produces a more helpful error.
     chain.verify(roots.roots()).map_err(|error| match verify_external(chain, bundles.external(), id.as_str()) {
         Ok((ca, _)) => IdentifyError::OwnDomainFromForeignCa { ca, spiffe_id: id.clone() },
         Err(_) => to_identify_error(error, id.as_str()),
     })
 }
 
-/// The CA that vouches for a certificate without a SPIFFE ID. It must be one whose peers some rule names otherwise.
-fn verify_by_name(chain: &PeerChain<'_>, bundles: &TrustBundles, names: &CertificateNames) -> Result<(String, VerifiedPath), IdentifyError> {
+/// Verifies a chain without a SPIFFE ID against the external CAs that have name-based rules.
+fn verify_by_name(
+    chain: &PeerChain<'_>,
+    bundles: &TrustBundles,
+    names: &CertificateNames,
+) -> Result<(String, VerifiedPath), IdentifyError> {
     let mut candidates = bundles.external().filter(|(ca, _)| bundles.has_named_peers(ca)).peekable();
     let peer_name = match (names.dns.first(), &names.cn) {
         (Some(dns), _) => dns.to_string(),
@@ -240,7 +260,7 @@ fn verify_by_name(chain: &PeerChain<'_>, bundles: &TrustBundles, names: &Certifi
     verify_external(chain, candidates, &peer_name)
 }
 
-/// Returns the first of `cas` that vouches for the chain, even if another one is nearer to the peer.
+/// Returns the first of `cas` that verifies the chain, even if another is closer to the leaf.
 fn verify_external<'b>(
     chain: &PeerChain<'_>,
     cas: impl Iterator<Item = (&'b str, &'b RootSet)>,
@@ -258,7 +278,7 @@ fn verify_external<'b>(
 
 fn to_identify_error(error: webpki::Error, peer_name: &str) -> IdentifyError {
     match error {
-        // A CA of the right name and another key is just another CA.
+        // A CA with the right name but a different key is simply an unknown CA.
         webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => {
             IdentifyError::UnknownIssuer(peer_name.to_owned())
         }
@@ -266,10 +286,10 @@ fn to_identify_error(error: webpki::Error, peer_name: &str) -> IdentifyError {
         webpki::Error::CertNotValidYet { .. } => IdentifyError::NotYetValid,
         webpki::Error::CertRevoked => IdentifyError::Revoked,
         webpki::Error::UnknownRevocationStatus => {
-            IdentifyError::RevocationUnknown("it has expired and its grace is over".to_owned())
+            IdentifyError::RevocationUnknown("it has expired and its grace period is over".to_owned())
         }
         webpki::Error::InvalidCrlSignatureForPublicKey => {
-            IdentifyError::RevocationUnknown("another key than its CA's has signed it".to_owned())
+            IdentifyError::RevocationUnknown("it was not signed by its CA's key".to_owned())
         }
         webpki::Error::CaUsedAsEndEntity => IdentifyError::Leaf(LeafError::IsCa),
         webpki::Error::RequiredEkuNotFoundContext(_) | webpki::Error::EmptyEkuExtension => IdentifyError::Purpose,

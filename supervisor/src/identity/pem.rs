@@ -1,4 +1,5 @@
-//! PEM in and out. Key material stays in buffers that are overwritten when they are dropped, the parser's own among them.
+//! PEM parsing and encoding. All buffers that hold key material are zeroized on drop, including the
+//! parser's own.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,22 +10,24 @@ use zeroize::{Zeroize, Zeroizing};
 
 use super::IdentityError;
 
-/// All certificates of a PEM text, in order; at least one. Their key may stand beside them.
+/// Parses all certificates in `text`, in order, and fails if there are none. The text may also
+/// contain their key.
 pub(super) fn certificates(origin: &str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let pem_error = |reason: &str| IdentityError::Pem {
         origin: origin.to_owned(),
         section: "certificate",
         reason: reason.to_owned(),
     };
-    // The parser's error may quote a line of the text: where line ends were lost, the key is in it.
+    // Discard the parser's error. It may quote a line, which includes the key if the line breaks
+    // were lost.
     let parsed: Vec<_> = with_wipe_on_free(|| CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>())
-        .map_err(|_| pem_error("a section is not well-formed"))?;
+        .map_err(|_| pem_error("malformed PEM section"))?;
     if parsed.is_empty() { Err(pem_error("no 'BEGIN CERTIFICATE' section")) } else { Ok(parsed) }
 }
 
-/// The one PKCS#8 key of a PEM text.
+/// Parses a PKCS#8 private key.
 pub(super) fn private_key(origin: &str, text: &[u8]) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
-    // The parser's error may quote a line of the text, which is a secret here.
+    // Discard the parser's error, which may quote part of the key.
     let pem_error = || IdentityError::Pem {
         origin: origin.to_owned(),
         section: "private key",
@@ -36,7 +39,7 @@ pub(super) fn private_key(origin: &str, text: &[u8]) -> Result<Zeroizing<Vec<u8>
     Ok(bytes)
 }
 
-/// A key that is overwritten when it is dropped.
+/// A private key that is zeroized on drop.
 pub(super) struct ZeroizingKey(pub(super) PrivateKeyDer<'static>);
 
 impl Drop for ZeroizingKey {
@@ -45,7 +48,7 @@ impl Drop for ZeroizingKey {
     }
 }
 
-/// The one key of a PEM text, in any of the forms in which CAs hand them out: PKCS#8, PKCS#1 or SEC 1.
+/// Parses a private key in any common encoding: PKCS#8, PKCS#1 or SEC 1.
 pub(super) fn any_private_key(origin: &str, text: &[u8]) -> Result<ZeroizingKey, IdentityError> {
     with_wipe_on_free(|| PrivateKeyDer::from_pem_slice(text)).map(ZeroizingKey).map_err(|_| IdentityError::Pem {
         origin: origin.to_owned(),
@@ -54,14 +57,14 @@ pub(super) fn any_private_key(origin: &str, text: &[u8]) -> Result<ZeroizingKey,
     })
 }
 
-/// One PEM section. The buffer is sized first, so that no growth leaves a copy behind.
+/// Encodes one PEM section. The buffer is preallocated so that reallocation leaves no copy behind.
 pub(super) fn encode(label: &str, der: &[u8]) -> Zeroizing<String> {
     const LINE_BYTES: usize = 48;
     let mut text = Zeroizing::new(String::with_capacity(der.len() * 3 / 2 + 2 * label.len() + 64));
     text.push_str(&format!("-----BEGIN {label}-----\n"));
     for line in der.chunks(LINE_BYTES) {
         let mut encoded = Zeroizing::new([0u8; LINE_BYTES / 3 * 4]);
-        // A chunk always fits its line, and base64 is ASCII: neither branch can fail.
+        // Cannot fail: a chunk always fits its line, and base64 is ASCII.
         if let Ok(length) = STANDARD.encode_slice(line, encoded.as_mut_slice()) {
             text.push_str(std::str::from_utf8(encoded.get(..length).unwrap_or_default()).unwrap_or_default());
         }
@@ -83,34 +86,36 @@ mod tests {
         for length in [1usize, 47, 48, 49, 200] {
             let der: Vec<u8> = (0..length).map(|i| i as u8).collect();
             let text = encode("CERTIFICATE", &der);
-            assert_eq!(certificates("t", text.as_bytes()).expect("own output"), vec![CertificateDer::from(der)]);
+            assert_eq!(certificates("t", text.as_bytes()).unwrap(), vec![CertificateDer::from(der)]);
         }
     }
 
     #[test]
     fn errors_do_not_leak_key() {
         let text = b"-----BEGIN PRIVATE KEY-----\nc2VjcmV0!!!\n-----END PRIVATE KEY-----\n";
-        let error = private_key("x.key", text).expect_err("not base64");
+        let error = private_key("x.key", text).expect_err("invalid base64 should be rejected");
         assert!(!format!("{error} {error:?}").contains("c2Vj"));
         let in_one_line = b"-----BEGIN CERTIFICATE-----\\n-----BEGIN PRIVATE KEY-----\\nc2VjcmV0";
-        let error = certificates("x.crt", in_one_line).expect_err("no line ends").to_string();
+        let error =
+            certificates("x.crt", in_one_line).expect_err("PEM without line breaks should be rejected").to_string();
         assert!(!error.contains("c2Vj") && !error.contains("99, 50, 86"), "{error}");
     }
 
-    /// Whether the parser's last buffer for base64 still holds a text: the next block of its size is the same one.
+    /// Returns whether the parser's freed base64 buffer still contains `text`. Relies on the
+    /// allocator reusing that block for the next allocation of the same size.
     fn remains_in_heap(text: &str) -> bool {
         let (block, mut contents) = (Vec::<u8>::with_capacity(1024), [0; 1024]);
-        let memory = File::open("/proc/self/mem").expect("our own");
-        memory.read_exact_at(&mut contents, block.as_ptr().addr() as u64).expect("a block of ours");
+        let memory = File::open("/proc/self/mem").unwrap();
+        memory.read_exact_at(&mut contents, block.as_ptr().addr() as u64).unwrap();
         contents.windows(text.len()).any(|part| part == text.as_bytes())
     }
 
     #[test]
     fn wipes_parser_buffers() {
-        // Bytes whose base64 is one word again and again.
+        // Repeated bytes encode to a repeating base64 pattern.
         let [control, key] = [0xa7, 0xb6].map(|byte| encode("PRIVATE KEY", &[byte; 500]));
         drop(PrivatePkcs8KeyDer::from_pem_slice(control.as_bytes()));
-        assert!(remains_in_heap("p6enp6en"), "the control: the parser leaves it");
+        assert!(remains_in_heap("p6enp6en"), "control: the bare parser should leave the key in memory");
         let readers: [fn(&[u8]); 3] = [
             |text| drop(private_key("t", text)),
             |text| drop(any_private_key("t", text)),

@@ -1,49 +1,49 @@
-//! Why a certificate chain gives no identity.
+//! Errors from validating a peer's certificate chain.
 
 use nova_proto::ids::SpiffeId;
 
 use super::leaf::LeafError;
 
-/// Intermediates a peer may send. Real chains have one to three, some peers send their whole store along; all are kept while it is
-/// connected.
+/// Maximum intermediates that a peer may send. Real chains have one to three, but some peers send
+/// their whole store. All are retained while the peer is connected.
 pub(super) const MAX_INTERMEDIATES: usize = 16;
 
-/// Why a chain gives no identity.
+/// The reason a certificate chain was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentifyError {
-    /// The leaf's form is wrong.
+    /// The leaf is malformed or violates the certificate profile.
     #[error(transparent)]
     Leaf(#[from] LeafError),
-    /// More certificates than anybody needs.
-    #[error("{0} intermediate certificates where at most {MAX_INTERMEDIATES} are looked at")]
+    /// The peer sent too many intermediates.
+    #[error("the chain has {0} intermediate certificates, but at most {MAX_INTERMEDIATES} are allowed")]
     TooManyIntermediates(usize),
-    /// The chain leads to no root that may vouch for this identity.
-    #[error("the certificate is not signed by a CA that may vouch for {0}")]
+    /// The chain does not lead to a root that is trusted for this identity.
+    #[error("the certificate is not signed by a CA trusted for {0}")]
     UnknownIssuer(String),
-    /// A partner's CA signed one of our IDs, or one of another domain whose bundle we have.
-    #[error("external CA {ca} signed {spiffe_id}, which only the bundle of its own trust domain may vouch for")]
+    /// An external CA signed an ID in the local trust domain or a federated one.
+    #[error("external CA {ca} signed {spiffe_id}, which must be verified by its own trust domain's bundle")]
     OwnDomainFromForeignCa {
-        /// The external CA.
+        /// The name of the external CA.
         ca: String,
-        /// The ID it signed.
+        /// The SPIFFE ID in the leaf.
         spiffe_id: SpiffeId,
     },
-    /// The certificate, or a CA above it, has expired.
-    #[error("a certificate of the chain has expired")]
+    /// A certificate in the chain has expired.
+    #[error("a certificate in the chain has expired")]
     Expired,
-    /// The certificate, or a CA above it, is not valid yet.
-    #[error("a certificate of the chain is not valid yet")]
+    /// A certificate in the chain is not valid yet.
+    #[error("a certificate in the chain is not valid yet")]
     NotYetValid,
-    /// A certificate of the chain was revoked.
-    #[error("a certificate of the chain was revoked")]
+    /// A certificate in the chain was revoked.
+    #[error("a certificate in the chain was revoked")]
     Revoked,
-    /// Whether a certificate of the chain was revoked cannot be found out.
-    #[error("the revocation list about it cannot be used: {0}")]
+    /// The revocation status of a certificate in the chain cannot be determined.
+    #[error("the certificate's revocation list cannot be used: {0}")]
     RevocationUnknown(String),
-    /// extendedKeyUsage excludes this use.
+    /// extendedKeyUsage does not allow this role.
     #[error("extendedKeyUsage does not allow this use")]
     Purpose,
-    /// The chain breaks another rule of RFC 5280.
+    /// The chain violates another rule of RFC 5280.
     #[error("the chain does not verify: {0}")]
     Chain(webpki::Error),
 }

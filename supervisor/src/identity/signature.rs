@@ -1,31 +1,33 @@
-//! Which key has signed a certificate or a revocation list: CAs may have one name, and only their keys tell them apart.
+//! Signature verification for certificates and CRLs. CAs may share a name, so only the key
+//! identifies the signer.
 
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use webpki::{ALL_VERIFICATION_ALGS, RawPublicKeyEntity};
 use x509_parser::asn1_rs::{Any, Error, FromDer};
 
-/// Whether `key` has signed this certificate or revocation list.
+/// Returns whether `key` signed the certificate or CRL in `der`.
 pub(super) fn is_signed_by(der: &[u8], key: &SubjectPublicKeyInfoDer<'_>) -> bool {
-    let (Some((message, algorithm, signature)), Ok(key)) = (split_signed(der), RawPublicKeyEntity::try_from(key)) else {
+    let (Some((message, algorithm, signature)), Ok(key)) = (split_signed(der), RawPublicKeyEntity::try_from(key))
+    else {
         return false;
     };
     let mut candidates = ALL_VERIFICATION_ALGS.iter().filter(|candidate| *candidate.signature_alg_id() == *algorithm);
     candidates.any(|candidate| key.verify_signature(*candidate, message, signature).is_ok())
 }
 
-/// What is signed, how, and the signature: both kinds are a sequence of these three.
+/// Splits a certificate or CRL into its signed data, signature algorithm and signature.
 fn split_signed(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let (sequence, _) = split_value(der)?;
     let (_, rest) = split_value(sequence)?;
     let message = sequence.strip_suffix(rest)?;
     let (algorithm, rest) = split_value(rest)?;
     let (signature, _) = split_value(rest)?;
-    // A bit string begins with how many bits at its end do not count: none, in a signature.
+    // Skip the BIT STRING's count of unused bits, which is zero for a signature.
     let (_, signature) = signature.split_first()?;
     Some((message, algorithm, signature))
 }
 
-/// The content of the next value, and what stands behind it.
+/// Returns the contents of the next DER value and the bytes after it.
 fn split_value(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let (rest, value) = <Any<'_> as FromDer<'_, Error>>::from_der(der).ok()?;
     Some((value.data, rest))

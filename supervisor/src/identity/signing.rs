@@ -1,4 +1,5 @@
-//! What signs certificates: a P-256 key in memory, and the CA that a certificate and its key make.
+//! Certificate signing helpers: an in-memory P-256 key, and rcgen issuers built from an existing
+//! certificate.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -16,14 +17,14 @@ use zeroize::Zeroizing;
 use super::IdentityError;
 use super::leaf::{parse_certificate, system_time};
 
-/// A P-256 key of the crypto library, which overwrites it when it is freed; rcgen's own type keeps a copy that it does not.
+/// An aws-lc P-256 key, which is wiped when freed. rcgen's own key type keeps a copy that is not.
 pub(super) struct EcKey(EcdsaKeyPair);
 
 impl EcKey {
     pub(super) fn generate() -> Result<Self, IdentityError> {
         EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING)
             .map(Self)
-            .map_err(|_| IdentityError::Crypto { operation: "make a key" })
+            .map_err(|_| IdentityError::Crypto { operation: "generate a key" })
     }
 
     pub(super) fn from_pkcs8(der: &[u8]) -> Result<Self, String> {
@@ -55,14 +56,15 @@ impl SigningKey for EcKey {
     }
 }
 
-/// The CA of this certificate and key, and when it ends; or what is wrong with it.
+/// Builds an issuer from a CA certificate and its key, and returns it with the certificate's expiry
+/// time.
 pub(super) fn load_issuer(
     certificate: &CertificateDer<'_>,
     key: EcKey,
 ) -> Result<(Issuer<'static, EcKey>, SystemTime), String> {
     let parsed = parse_certificate(certificate).map_err(|error| error.to_string())?;
     if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
-        return Err("the key is not the certificate's".to_owned());
+        return Err("the key does not match the certificate".to_owned());
     }
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(&parsed)?;
@@ -78,10 +80,10 @@ pub(super) fn set_validity(params: &mut CertificateParams, not_before: SystemTim
     params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(not_after);
 }
 
-/// The subject in rcgen's form. Whatever this cannot express makes the proof of the CA fail, since issuer
-/// names are compared as bytes.
+/// Converts the subject to rcgen's representation. Issuer names are compared bytewise, so a lossy
+/// conversion fails the CA's self-test.
 fn subject(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, String> {
-    let unsupported = || "its subject has parts other than plain UTF-8 or printable text".to_owned();
+    let unsupported = || "its subject has attributes that are not UTF8String or PrintableString".to_owned();
     let mut name = DistinguishedName::new();
     for attribute in certificate.subject().iter_attributes() {
         let oid: Vec<u64> = attribute.attr_type().iter().ok_or_else(unsupported)?.collect();
@@ -96,7 +98,7 @@ fn subject(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, Strin
     Ok(name)
 }
 
-/// How the CA itself names its key, whichever tool made it.
+/// Returns the CA's own subject key identifier, since tools derive it in different ways.
 fn key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(key_id) => Some(key_id.0.to_vec()),
@@ -106,6 +108,6 @@ fn key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
 
 pub(super) fn random_hex() -> Result<String, IdentityError> {
     let mut bytes = [0u8; 4];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| IdentityError::Crypto { operation: "draw random bytes" })?;
+    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| IdentityError::Crypto { operation: "generate random bytes" })?;
     Ok(hex::encode(bytes))
 }

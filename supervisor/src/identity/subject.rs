@@ -1,15 +1,15 @@
-//! The subject of a certificate as text.
+//! Formats certificate subjects as text.
 
 use x509_parser::asn1_rs::{Tag, ToDer};
 use x509_parser::objects::{oid_registry, oid2abbrev};
 use x509_parser::x509::{AttributeTypeAndValue, RelativeDistinguishedName, X509Name};
 
-/// Longest common name that counts, in bytes.
+/// Longer common names are ignored. In bytes.
 const MAX_COMMON_NAME_LEN: usize = 256;
-/// Longest text of a subject in bytes: it is a part of every request's head.
+/// Maximum length of a formatted subject in bytes, since it is sent in a header of every request.
 const MAX_SUBJECT_LEN: usize = 2048;
 
-/// The common name, if there is exactly one and it is plain text.
+/// Returns the common name if there is exactly one and it is plain text.
 pub(super) fn common_name(name: &X509Name<'_>) -> Option<String> {
     let mut common_names = name.iter_common_name();
     let text = common_names.next()?.as_str().ok()?;
@@ -17,7 +17,7 @@ pub(super) fn common_name(name: &X509Name<'_>) -> Option<String> {
     (plain && common_names.next().is_none()).then(|| text.to_owned())
 }
 
-/// As RFC 4514 writes it, in ASCII, the last part first; `None` when that is longer than apps should have to read.
+/// Formats `name` as an ASCII RFC 4514 string, last RDN first. Returns `None` if it is too long.
 pub(super) fn to_rfc4514(name: &X509Name<'_>) -> Option<String> {
     let rdn = |rdn: &RelativeDistinguishedName<'_>| {
         rdn.iter().map(attribute).collect::<Option<Vec<_>>>().map(|attributes| attributes.join("+"))
@@ -27,7 +27,8 @@ pub(super) fn to_rfc4514(name: &X509Name<'_>) -> Option<String> {
     Some(parts.join(",")).filter(|text| text.len() <= MAX_SUBJECT_LEN)
 }
 
-/// A value that is no text, or that is of a type without a short name, is written as its DER. `None`: it has none.
+/// Formats one attribute, using hex DER if the value is not text or the type has no short name.
+/// Returns `None` if DER encoding fails.
 fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let value = attribute.attr_value();
     let der = || value.to_der_vec().ok().map(|der| format!("#{}", hex::encode(der)));
@@ -47,7 +48,7 @@ fn decode_utf16(bytes: &[u8]) -> Option<String> {
     String::from_utf16(&units).ok().filter(|_| rest.is_empty())
 }
 
-/// Puts a backslash before special characters, and writes what is not printable ASCII as the bytes of its UTF-8.
+/// Backslash-escapes special characters, and hex-escapes UTF-8 bytes that are not printable ASCII.
 fn escape(value: &str) -> String {
     let mut text = String::with_capacity(value.len());
     for (index, byte) in value.bytes().enumerate() {
@@ -69,14 +70,14 @@ mod tests {
 
     use super::*;
 
-    /// One part: the type's OID in DER without its head, the tag of the value, its bytes.
+    /// An attribute: the contents of its type OID, the value's tag, and the value's bytes.
     type Attribute<'a> = (&'a [u8], u8, &'a [u8]);
 
     const CN: &[u8] = &[0x55, 4, 3];
     const O: &[u8] = &[0x55, 4, 10];
 
     fn tlv(tag: u8, inner: &[u8]) -> Vec<u8> {
-        let length = u16::try_from(inner.len()).expect("short").to_be_bytes();
+        let length = u16::try_from(inner.len()).unwrap().to_be_bytes();
         let head: &[u8] = if inner.len() < 128 { &[tag, length[1]] } else { &[tag, 0x82, length[0], length[1]] };
         [head, inner].concat()
     }
@@ -85,11 +86,11 @@ mod tests {
         let encode_attribute = |(oid, tag, value): &Attribute<'_>| tlv(0x30, &[tlv(6, oid), tlv(*tag, value)].concat());
         let rdn = |parts: &&[Attribute<'_>]| tlv(0x31, &parts.iter().flat_map(encode_attribute).collect::<Vec<_>>());
         let der = tlv(0x30, &rdns.iter().flat_map(rdn).collect::<Vec<_>>());
-        to_rfc4514(&X509Name::from_der(&der).expect("a name").1)
+        to_rfc4514(&X509Name::from_der(&der).unwrap().1)
     }
 
     fn cn(tag: u8, value: &[u8]) -> String {
-        subject(&[&[(CN, tag, value)]]).expect("a subject")
+        subject(&[&[(CN, tag, value)]]).unwrap()
     }
 
     #[test]
@@ -100,7 +101,7 @@ mod tests {
         assert_eq!(cn(0x0c, b"#"), r"CN=\#");
         assert_eq!(cn(0x0c, b" "), r"CN=\ ");
         assert_eq!(cn(0x13, b"plain"), "CN=plain");
-        // UTF-16, and Latin letters that nobody can be sure of.
+        // UTF-16, then values whose character set is unknown.
         assert_eq!(cn(0x1e, &[0, b'Z', 0, 0xeb]), r"CN=Z\C3\AB");
         assert_eq!(cn(0x1e, &[0xd8, 0]), "CN=#1e02d800");
         assert_eq!(cn(0x14, &[b'Z', 0xeb]), "CN=#14025aeb");

@@ -1,4 +1,4 @@
-//! What a source of SVIDs offers, and what it knows of one workload's SVID from moment to moment.
+//! The [`IdentitySource`] trait, and subscriptions to a workload's SVID.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,66 +13,68 @@ use zeroize::Zeroizing;
 
 use super::{Svid, TrustBundles};
 
-/// For whom an SVID is wanted.
+/// The workload that an SVID is requested for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdentityRequest {
-    /// The identity that the endpoint declares.
+    /// The SPIFFE ID that the endpoint declares.
     pub spiffe_id: SpiffeId,
-    /// The workload.
+    /// The workload's ID within its tenant.
     pub workload: WorkloadId,
-    /// Its tenant.
+    /// The tenant that owns the workload.
     pub tenant: TenantId,
-    /// Its pod.
+    /// The pod that runs the endpoint.
     pub pod_uid: PodUid,
 }
 
 impl IdentityRequest {
-    /// For an endpoint.
+    /// Creates the request for an endpoint's workload.
     #[must_use]
     pub fn for_endpoint<G>(endpoint: &Endpoint<G>) -> Self {
         let Workload { id, tenant, spiffe_id, .. } = endpoint.workload.clone();
         Self { spiffe_id, workload: id, tenant, pod_uid: endpoint.pod_uid.clone() }
     }
 
-    /// The workload's DNS name, `<workload>.<tenant>.nova`.
+    /// Returns the workload's DNS name, `<workload>.<tenant>.nova`.
     #[must_use]
     pub fn dns_name(&self) -> String {
         format!("{}.{}.nova", self.workload, self.tenant)
     }
 }
 
-/// Where SVIDs and the own trust domain's roots come from.
+/// A source of SVIDs and of the local trust domain's roots.
 pub trait IdentitySource: Send + Sync + 'static {
-    /// Follows the SVID of one workload. May block briefly, so it is called from the control runtime.
+    /// Subscribes to a workload's SVID. May block briefly, so call it from the control runtime.
     fn subscribe(&self, request: IdentityRequest) -> Subscription;
 
-    /// Follows the roots of the own trust domain. External CAs come from the policy: see [`TrustBundles::with_external`].
+    /// Subscribes to the source's trust bundles. External CAs come from the policy instead: see
+    /// [`TrustBundles::with_external`].
     fn trust_bundles(&self) -> watch::Receiver<Arc<TrustBundles>>;
 
-    /// Follows the source's own input for ever, and updates all SVIDs and roots.
+    /// Watches the source's input and keeps all SVIDs and roots up to date. Runs until dropped.
     fn run(self: Arc<Self>) -> BoxFuture<'static, ()>;
 
-    /// What an operator should know of the source and its roots.
+    /// Returns operator warnings about the source and its roots.
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// What keeps the source from having any roots, and what to do about it.
+    /// Returns the cause and a remedy if the source has no roots at all.
     fn readiness_error(&self) -> Option<String> {
         None
     }
 
-    /// How long ago the source last said that the roots are what they are, or began, if it never has.
+    /// Returns the time since the source last confirmed its roots, or since it started if it never
+    /// has.
     fn roots_age(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Where the keys are that JWT-SVIDs of the own trust domain are signed with, if the source knows any.
+    /// Returns the local trust domain's JWT-SVID verification keys, if the source provides them.
     fn token_keys(&self) -> Option<TokenKeys> {
         None
     }
 
-    /// A JWT-SVID of this program itself, for the service `audience`. An error says what to do.
+    /// Fetches the supervisor's own JWT-SVID for `audience`. Error messages include a remedy.
     fn fetch_own_token(&self, _audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
         let remedy =
             "the identity source has no JWT-SVIDs; set [identity] source to \"spire\", or use a token from a file";
@@ -80,34 +82,35 @@ pub trait IdentitySource: Send + Sync + 'static {
     }
 }
 
-/// Keys that JWT-SVIDs are signed with.
+/// The location of JWT-SVID verification keys.
 pub enum TokenKeys {
-    /// A SPIFFE bundle on disk, which need not be there.
+    /// A SPIFFE bundle file, which may not exist.
     File(PathBuf),
-    /// A set of JWKs that the source pushes whenever it hears of it, also if it is the same; empty while there is none.
+    /// A JWK set that the source sends on every update, even if unchanged. Empty until keys are
+    /// available.
     Pushed(watch::Receiver<Arc<[u8]>>),
 }
 
-/// The state of an SVID at its source. Each text says why, and what to do.
+/// The state of a workload's SVID. Each message gives a cause and a remedy.
 #[derive(Debug, Clone)]
 pub enum SvidState {
-    /// The source was asked and has not answered yet.
+    /// The source has not responded yet.
     Requested,
-    /// There is none yet.
+    /// No SVID is available yet.
     Pending(String),
-    /// There is a good SVID.
+    /// A valid SVID is available.
     Ready {
-        /// The SVID.
+        /// The SVID in use.
         svid: Svid,
-        /// Why a newer one is not in force.
+        /// The reason a newer SVID could not be loaded, if any.
         update_error: Option<String>,
     },
-    /// There was one, and the workload has no right to it any more.
+    /// The workload had an SVID, but the source has withdrawn it.
     Revoked(String),
 }
 
 impl SvidState {
-    /// Whether those who follow the SVID have to be told of this state after `before`.
+    /// Returns whether subscribers must be notified of a transition from `previous` to this state.
     pub(super) fn differs_from(&self, previous: &Self) -> bool {
         match (previous, self) {
             (Self::Ready { svid: old, update_error: left }, Self::Ready { svid: new, update_error: right }) => {
@@ -119,10 +122,10 @@ impl SvidState {
     }
 }
 
-/// Follows the SVID of one workload. The source forgets the workload when this is dropped.
+/// A subscription to one workload's SVID. Dropping it unsubscribes.
 pub type Subscription = watch::Receiver<SvidState>;
 
-/// Everybody who follows an SVID of a source.
+/// The SVID subscribers of a source.
 #[derive(Default)]
 pub(super) struct Subscribers(Mutex<Vec<(IdentityRequest, watch::Sender<SvidState>)>>);
 
@@ -130,7 +133,8 @@ impl Subscribers {
     pub(super) fn add(&self, request: IdentityRequest, state: SvidState) -> Subscription {
         let (sender, subscription) = watch::channel(state);
         let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Closed subscriptions go when the list is full, so that it grows with the endpoints and not with time.
+        // Prune closed subscriptions before the list reallocates, so that its size tracks the
+        // number of endpoints.
         if subscribers.len() == subscribers.capacity() {
             subscribers.retain(|(_, sender)| !sender.is_closed());
         }
@@ -138,7 +142,8 @@ impl Subscribers {
         subscription
     }
 
-    /// Tells each subscriber the state that `now` gives for its SVID; `None`: the state is unchanged.
+    /// Sends each subscriber the state that `next_state` returns, skipping those for which it
+    /// returns `None`.
     pub(super) fn update_all(&self, mut next_state: impl FnMut(&IdentityRequest, &SvidState) -> Option<SvidState>) {
         let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         subscribers.retain(|(_, sender)| !sender.is_closed());

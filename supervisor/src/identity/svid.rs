@@ -1,4 +1,4 @@
-//! One workload's identity document: certificate chain, signing key, and when to ask for the next.
+//! X.509-SVIDs: a workload's certificate chain, signing key and renewal time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,32 +13,34 @@ use super::locked_key::LockedKey;
 use super::peer::{CertUsage, verify_against};
 use super::{IdentityError, RootSet};
 
-/// An X.509-SVID with its key. `Debug` shows nothing of the key.
+/// An X.509-SVID and its private key. The `Debug` output omits the key.
 #[derive(Clone)]
 pub struct Svid {
-    /// The identity.
+    /// The SPIFFE ID in the leaf.
     pub spiffe_id: SpiffeId,
-    /// What TLS presents and signs with.
+    /// The chain and signing key used by rustls.
     pub certified_key: Arc<CertifiedKey>,
-    /// End of the leaf's validity.
+    /// End of the leaf's validity period.
     pub not_after: SystemTime,
-    /// From the begin of its validity to the end.
+    /// Length of the leaf's validity period.
     pub lifetime: Duration,
-    /// Whether the key stays out of swap.
+    /// Whether the key's memory is locked against swapping.
     pub is_locked: bool,
-    /// When a source that makes SVIDs makes the next: half of what was left when it was loaded.
+    /// When an issuing source should renew the SVID: halfway between loading and expiry.
     pub renew_after: SystemTime,
-    /// Serial number of the leaf, hex. Part of the key of connection pools.
+    /// The leaf's serial number in hex. Part of the connection pool key.
     pub serial: String,
 }
 
 impl Svid {
-    /// Loads a chain (leaf first) and its PKCS#8 key, and refuses what a peer would refuse.
+    /// Loads a chain (leaf first) and its PKCS#8 key, applying the checks that a peer would.
     ///
-    /// The caller's `key` is only borrowed: it must be overwritten by its owner.
+    /// The caller is responsible for zeroizing `key`.
     ///
     /// # Errors
-    /// When the leaf is not exactly `wanted`'s SVID, does not verify against `own`, or the key is not its key.
+    ///
+    /// Fails if the leaf is not an SVID for `expected`, the chain does not verify against `roots`,
+    /// or the key does not match.
     pub fn load(
         origin: &str,
         chain: Vec<CertificateDer<'static>>,
@@ -63,7 +65,7 @@ impl Svid {
         })
     }
 
-    /// Whether its time is over.
+    /// Returns whether the SVID has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: SystemTime) -> bool {
         now >= self.not_after
@@ -97,7 +99,7 @@ fn check_chain(
     if found != *expected {
         return Err(IdentityError::WrongIdentity { origin: origin.to_owned(), found, expected: expected.clone() });
     }
-    // It is presented to callers and to callees.
+    // The SVID is used as both a server and a client certificate.
     for usage in [CertUsage::Server, CertUsage::Client] {
         verify_against(roots, chain, expected, usage, UnixTime::now())
             .map_err(|source| IdentityError::Unverifiable { origin: origin.to_owned(), source })?;

@@ -1,4 +1,5 @@
-//! What we trust: the roots of our own trust domain, and the external CAs that the policy names.
+//! Trust anchors: the roots of the local and federated trust domains, and the external CAs named by
+//! the policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,29 +16,31 @@ use super::leaf::{parse_certificate, system_time};
 use super::path::Root;
 use super::{IdentityError, pem};
 
-/// A trust domain, without `spiffe://`.
+/// A SPIFFE trust domain name, without `spiffe://`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TrustDomain(String);
 
 impl TrustDomain {
-    /// Validates `name`.
+    /// Validates a trust domain name.
     ///
     /// # Errors
-    /// When no SPIFFE ID can have this trust domain.
+    ///
+    /// Fails if `name` cannot be the trust domain of a SPIFFE ID.
     pub fn new(name: &str) -> Result<Self, IdentityError> {
-        // The rule lives in one place: a name is valid exactly if an ID with it is. `a/b` would be domain `a`, path `b/x`.
+        // Reuse the SPIFFE ID parser. Compare the result, because `a/b` would parse as domain `a`
+        // with path `b/x`.
         match SpiffeId::new(format!("spiffe://{name}/x")) {
             Ok(id) if id.trust_domain() == name => Ok(Self(name.to_owned())),
             Ok(_) => Err(IdentityError::TrustDomain(InvalidIdError {
                 kind: "trust domain",
                 value: name.chars().take(128).collect(),
-                rule: "it has no path",
+                rule: "it must not contain a path",
             })),
             Err(error) => Err(IdentityError::TrustDomain(error)),
         }
     }
 
-    /// The name.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -50,43 +53,47 @@ impl std::fmt::Display for TrustDomain {
     }
 }
 
-/// CA certificates that are trusted together. Without any, nobody is.
+/// A set of trusted CA certificates. The empty set trusts nothing.
 #[derive(Debug, Clone, Default)]
 pub struct RootSet {
     anchors: Vec<TrustAnchor<'static>>,
-    /// First and last moment of each anchor: an anchor itself has none, so an expired CA would be trusted for ever.
+    /// Each anchor's validity period in Unix seconds. `TrustAnchor` has none, so an expired CA
+    /// would otherwise be trusted forever.
     validity: Vec<(u64, u64)>,
     certificates: Vec<CertificateDer<'static>>,
-    /// Self-signed server certificates that are not CAs. Each vouches only for itself.
+    /// Pinned self-signed server certificates that are not CAs. Each is trusted only as itself.
     servers: Vec<CertificateDer<'static>>,
     fingerprint: String,
 }
 
 impl RootSet {
-    /// Reads a PEM text with one or more CA certificates. `what` names it in errors.
+    /// Parses one or more CA certificates from PEM. `origin` names the input in errors.
     ///
     /// # Errors
-    /// When the text holds no certificate, or one that is not a CA.
+    ///
+    /// Fails if there is no certificate, or one is not a CA.
     pub fn from_pem(origin: &str, text: &[u8]) -> Result<Self, IdentityError> {
         Self::from_der(origin, pem::certificates(origin, text)?)
     }
 
-    /// Reads a PEM file with one or more CA certificates.
+    /// Loads one or more CA certificates from a PEM file.
     ///
     /// # Errors
-    /// When it cannot be read, or as [`RootSet::from_pem`].
+    ///
+    /// Fails if the file cannot be read, or as [`RootSet::from_pem`] does.
     pub fn read(path: &Path) -> Result<Self, IdentityError> {
         Self::from_pem(&display_path(path), &read(path, FileAccess::Public)?)
     }
 
-    /// Takes CA certificates as DER. `what` names them in errors.
+    /// Builds a set from DER CA certificates. `origin` names the input in errors.
     ///
     /// # Errors
-    /// When there is none, or one is not a CA.
+    ///
+    /// Fails if `certificates` is empty, or one is not a CA.
     pub fn from_der(origin: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
         let root_error = |index, reason| IdentityError::Root { origin: origin.to_owned(), index, reason };
         if certificates.is_empty() {
-            return Err(root_error(0, "there is none".to_owned()));
+            return Err(root_error(0, "the list is empty".to_owned()));
         }
         let mut set = Self { fingerprint: fingerprint(&certificates), certificates, ..Self::default() };
         for (index, der) in set.certificates.iter().enumerate() {
@@ -116,19 +123,19 @@ impl RootSet {
         self.certificates.iter().chain(&self.servers).any(|member| member == certificate)
     }
 
-    /// Whether there is none.
+    /// Returns whether the set has no CA certificates.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.certificates.is_empty()
     }
 
-    /// SHA-256 over all certificates, hex: the "trust roots" of a connection pool's key.
+    /// Returns a hex SHA-256 over all CA certificates. Part of the connection pool key.
     #[must_use]
     pub fn fingerprint(&self) -> &str {
         &self.fingerprint
     }
 
-    /// The certificates as PEM. Public material.
+    /// Returns the CA certificates as PEM.
     #[must_use]
     pub fn to_pem(&self) -> String {
         self.certificates.iter().map(|der| pem::encode("CERTIFICATE", der).to_string()).collect()
@@ -140,10 +147,11 @@ impl RootSet {
         self.validity.iter().any(|validity| is_within(*validity, now)) || !self.servers.is_empty()
     }
 
-    /// When other anchors will be valid than at `now`; never, when nothing begins or ends after it.
+    /// Returns the next time after `now` at which an anchor becomes valid or expires, if any.
     #[must_use]
     pub fn next_change(&self, now: UnixTime) -> Option<UnixTime> {
-        let changes = self.validity.iter().flat_map(|(not_before, not_after)| [*not_before, not_after.saturating_add(1)]);
+        let changes =
+            self.validity.iter().flat_map(|(not_before, not_after)| [*not_before, not_after.saturating_add(1)]);
         let next = changes.filter(|time| *time > now.as_secs()).min()?;
         Some(UnixTime::since_unix_epoch(Duration::from_secs(next)))
     }
@@ -153,29 +161,29 @@ impl RootSet {
     }
 }
 
-/// Everything a peer can be verified with. Immutable: a change makes a new value.
+/// An immutable snapshot of all roots and CRLs used to verify peers.
 #[derive(Debug, Clone)]
 pub struct TrustBundles {
     trust_domain: TrustDomain,
     local_roots: Arc<RootSet>,
     federated: BTreeMap<String, FederatedBundle>,
     external: BTreeMap<String, Arc<RootSet>>,
-    /// External CAs whose certificates may name their holder otherwise than by a SPIFFE ID.
+    /// External CAs whose peers may be identified by DNS or common name instead of a SPIFFE ID.
     named_peer_cas: BTreeSet<String>,
     crls: Arc<CrlSet>,
 }
 
-/// Another trust domain whose bundle we have.
+/// The bundle of a federated trust domain.
 #[derive(Debug, Clone)]
 pub struct FederatedBundle {
-    /// What rules call it: the name of an external CA.
+    /// The name that rules use for this domain, as for an external CA.
     pub name: String,
-    /// Its roots, the only ones that count for its IDs.
+    /// The only roots trusted for this domain's IDs.
     pub roots: Arc<RootSet>,
 }
 
 impl FederatedBundle {
-    /// What rules call a trust domain that was given no other name.
+    /// Returns the name that rules use for a trust domain without a configured one.
     #[must_use]
     pub fn default_name(trust_domain: &str) -> String {
         trust_domain.replace(['.', '_'], "-")
@@ -183,7 +191,7 @@ impl FederatedBundle {
 }
 
 impl TrustBundles {
-    /// The own trust domain alone.
+    /// Creates bundles that trust only the local domain.
     #[must_use]
     pub fn new(trust_domain: TrustDomain, local_roots: Arc<RootSet>) -> Self {
         Self {
@@ -196,70 +204,72 @@ impl TrustBundles {
         }
     }
 
-    /// The same own trust domain with exactly these external CAs, by the name that rules use.
+    /// Returns a copy with the external CAs replaced. They are keyed by their name in rules.
     ///
     /// # Errors
-    /// When two of them share a CA, so that the name of a peer's CA would depend on their order.
+    ///
+    /// Fails if two entries share a CA, which would make the name of a peer's CA depend on their
+    /// order.
     pub fn with_external(&self, external: BTreeMap<String, Arc<RootSet>>) -> Result<Self, IdentityError> {
         reject_shared_cas(&external)?;
         Ok(Self { external, ..self.clone() })
     }
 
-    /// The same with exactly these other trust domains, by their names.
+    /// Returns a copy with the federated bundles replaced. They are keyed by trust domain.
     #[must_use]
     pub fn with_federated(&self, federated: BTreeMap<String, FederatedBundle>) -> Self {
         Self { federated, ..self.clone() }
     }
 
-    /// All other trust domains, by their names.
+    /// Returns all federated bundles, keyed by trust domain.
     #[must_use]
     pub fn all_federated(&self) -> &BTreeMap<String, FederatedBundle> {
         &self.federated
     }
 
-    /// The same, where these external CAs may name their peers by DNS and common names.
+    /// Returns a copy in which these external CAs may identify peers by DNS or common name.
     #[must_use]
     pub fn with_named_peer_cas(&self, named_peer_cas: BTreeSet<String>) -> Self {
         Self { named_peer_cas, ..self.clone() }
     }
 
-    /// The same with these revocation lists.
+    /// Returns a copy with the CRLs replaced.
     #[must_use]
     pub fn with_crls(&self, crls: Arc<CrlSet>) -> Self {
         Self { crls, ..self.clone() }
     }
 
-    /// Our own trust domain.
+    /// Returns the local trust domain.
     #[must_use]
     pub fn trust_domain(&self) -> &TrustDomain {
         &self.trust_domain
     }
 
-    /// Its roots.
+    /// Returns the local trust domain's roots.
     #[must_use]
     pub fn local_roots(&self) -> &RootSet {
         &self.local_roots
     }
 
-    /// The bundle of another trust domain.
+    /// Returns the bundle of a federated trust domain.
     #[must_use]
     pub fn federated(&self, trust_domain: &str) -> Option<&FederatedBundle> {
         self.federated.get(trust_domain)
     }
 
-    /// Whether rules look at other names than SPIFFE IDs in certificates of the external CA `ca`.
+    /// Returns whether rules match on DNS or common names for peers of the external CA `ca`.
     #[must_use]
     pub fn has_named_peers(&self, ca: &str) -> bool {
         self.named_peer_cas.contains(ca)
     }
 
-    /// The revocation lists.
+    /// Returns the CRLs that apply to peers.
     #[must_use]
     pub fn crls(&self) -> &CrlSet {
         &self.crls
     }
 
-    /// Whether both trust the same.
+    /// Returns whether both snapshots have the same roots, names and CRLs.
     #[must_use]
     pub fn same_as(&self, other: &Self) -> bool {
         let domains = |bundles: &Self| -> Vec<_> {
@@ -279,7 +289,7 @@ impl TrustBundles {
             && self.crls.same_as(&other.crls)
     }
 
-    /// The external CAs by name, in the order of their names.
+    /// Iterates over the external CAs, sorted by name.
     pub fn external(&self) -> impl Iterator<Item = (&str, &RootSet)> {
         self.external.iter().map(|(name, roots)| (name.as_str(), roots.as_ref()))
     }

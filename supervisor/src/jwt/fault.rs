@@ -1,40 +1,41 @@
-//! What can be wrong with a token: one closed set for the audit record. The caller learns only that it is invalid.
+//! Token verification errors, as a closed set for the audit record. The client learns only that its
+//! token is invalid.
 
 use jsonwebtoken::errors::{Error, ErrorKind};
 
-/// Why a token is refused.
+/// The reason a token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenError {
-    /// Two Authorization fields: another reader may take the other one.
+    /// There are multiple `Authorization` headers, and the app might read a different one.
     Repeated,
-    /// Longer than any token.
+    /// The token exceeds the size limit.
     Oversized,
-    /// Not three parts of base64url, or not JSON in them.
+    /// The token is not three base64url parts, or its JSON is invalid.
     Malformed,
-    /// The token demands an extension.
+    /// The header lists critical extensions (`crit`).
     Critical,
-    /// None of the configured issuers issued it.
+    /// The issuer is not configured.
     Issuer,
-    /// The issuer does not sign with this algorithm; `none` and shared keys are never accepted.
+    /// The algorithm is not allowed for this issuer. `none` and HMAC are never accepted.
     Algorithm,
-    /// The issuer has no such key.
+    /// The issuer has no matching key.
     UnknownKey,
-    /// The issuer's keys could not be had, or are too old: nothing can be said of the token.
+    /// The issuer's keys are unavailable or stale, so the token cannot be verified.
     KeysUnavailable,
-    /// Signature and content do not belong together.
+    /// The signature is invalid.
     Signature,
-    /// The token is for another audience, or for none.
+    /// `aud` is missing or does not match.
     Audience,
-    /// Its time is over.
+    /// `exp` is in the past.
     Expired,
-    /// Its time has not come.
+    /// `nbf` is in the future.
     NotYetValid,
-    /// A claim that is needed is missing, or cannot be read.
+    /// A required claim is missing or malformed.
     Claims,
 }
 
 impl TokenError {
-    /// The label for records.
+    /// Returns the label used as the audit record's detail.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

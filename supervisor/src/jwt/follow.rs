@@ -1,10 +1,9 @@
-//! When an issuer's keys are looked at.
+//! Keeps token issuers' keys up to date.
 //!
-//! ```text
-//! file   followed as a part of the daemon
-//! source pushed by the identity source
-//! URL    every `refresh`; after a failure sooner; when a token names an unknown key once per `shortest`, however many do
-//! ```
+//! - File: reloaded by the daemon's file watcher.
+//! - Identity source: pushed by that source.
+//! - URL: fetched every `refresh`, sooner after a failure, and on an unknown key ID at most once
+//!   per `min_interval`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,28 +18,32 @@ use super::keys::{JwksError, KeySet};
 use super::source::{JwksSource, read_jwks};
 use crate::net::http_client::{FetchLimits, RemoteService};
 
-/// Largest set of keys that is read, in bytes. Real ones have a few KiB.
+/// Maximum JWKS size in bytes. Typical sets are a few KiB.
 const MAX_JWKS_BYTES: u64 = 256 * 1024;
 
-/// When keys behind a URL are looked at.
+/// Timing of JWKS fetches.
 #[derive(Debug, Clone, Copy)]
 pub struct RefreshTiming {
-    /// Shortest time between two looks: many tokens with unknown keys cause one look.
+    /// Minimum time between fetches, which coalesces those triggered by unknown key IDs.
     pub min_interval: Duration,
-    /// Wait after the first failure; it doubles with each further one.
+    /// Delay after the first failure. It doubles with each further one.
     pub initial_backoff: Duration,
-    /// Longest time to connect, and again to wait for the answer.
+    /// Timeout for connecting, and separately for the response.
     pub timeout: Duration,
 }
 
 impl Default for RefreshTiming {
     fn default() -> Self {
-        Self { min_interval: Duration::from_secs(10), initial_backoff: Duration::from_secs(10), timeout: Duration::from_secs(10) }
+        Self {
+            min_interval: Duration::from_secs(10),
+            initial_backoff: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
+        }
     }
 }
 
 impl TokenIssuer {
-    /// Keeps keys from a URL or the identity source fresh, for ever.
+    /// Refreshes keys from a URL or the identity source indefinitely.
     pub(super) async fn refresh_keys(&self, timing: RefreshTiming) {
         match &self.source {
             JwksSource::File { .. } => {}
@@ -52,11 +55,11 @@ impl TokenIssuer {
     async fn watch_identity_source(&self, mut bundles: watch::Receiver<Arc<[u8]>>) {
         loop {
             let bundle = Arc::clone(&bundles.borrow_and_update());
-            let keys = KeySet::parse("the JWT bundle of the identity source", &bundle);
+            let keys = KeySet::parse("the identity source's JWT bundle", &bundle);
             let is_empty = bundle.is_empty() || matches!(keys, Err(JwksError::Empty { .. }));
             match keys {
                 _ if is_empty && !self.has_loaded_keys() => {}
-                // Keys that are gone verify nothing from now on.
+                // Keys that were withdrawn must stop verifying tokens.
                 _ if is_empty => self.set_keys(KeySet::default()),
                 keys => self.apply_refresh(keys.map_err(|error| error.to_string())),
             }
@@ -82,12 +85,12 @@ impl TokenIssuer {
         }
     }
 
-    /// Puts new keys in force. If there are none that can be used, the old ones stay.
+    /// Installs new keys, or records the error and keeps the previous ones.
     fn apply_refresh(&self, keys: Result<KeySet, String>) {
         match keys {
             Ok(keys) => self.set_keys(keys),
             Err(problem) => {
-                tracing::error!(issuer = %self.name, %problem, "keys of a token issuer refused");
+                tracing::error!(issuer = %self.name, %problem, "failed to refresh token issuer keys");
                 self.last_error.store(Some(Arc::new(problem)));
             }
         }
@@ -112,24 +115,28 @@ impl Component for TokenIssuer {
 
     fn reload(&self) -> Result<(), String> {
         let JwksSource::File { path, key_use: purpose } = &self.source else { return Ok(()) };
-        // A trust domain need not have keys for tokens.
+        // JWT keys are optional for a trust domain.
         if !path.exists() && !self.has_loaded_keys() {
             return Ok(());
         }
-        self.set_keys(read_jwks(path, *purpose).map_err(|error| format!("the old ones are still used: {error}"))?);
+        self.set_keys(read_jwks(path, *purpose).map_err(|error| format!("keeping the previous keys: {error}"))?);
         Ok(())
     }
 }
 
 async fn fetch(service: &RemoteService, timing: RefreshTiming) -> Result<KeySet, String> {
-    let limits = FetchLimits { connect_timeout: timing.timeout, response_timeout: timing.timeout, max_body_bytes: MAX_JWKS_BYTES };
+    let limits = FetchLimits {
+        connect_timeout: timing.timeout,
+        response_timeout: timing.timeout,
+        max_body_bytes: MAX_JWKS_BYTES,
+    };
     let url = || format!("{}{}", service.origin(), service.url.path);
     let response = service.get(HeaderMap::new(), limits).await.map_err(|error| format!("{}: {error}", url()))?;
     match response.status {
         StatusCode::OK => KeySet::parse(&url(), &response.body).map_err(|error| error.to_string()),
         status if status.is_redirection() => {
-            Err(format!("{} redirects ({status}); redirects are not followed: write the last address", url()))
+            Err(format!("{} redirects ({status}); redirects are not followed, so configure the final URL", url()))
         }
-        status => Err(format!("{} answered {status}", url())),
+        status => Err(format!("{} returned {status}", url())),
     }
 }

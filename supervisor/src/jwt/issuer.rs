@@ -1,4 +1,4 @@
-//! One issuer: what its tokens must be, and its keys of now.
+//! A token issuer: its validation rules and current keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use crate::config::TokenConfig;
 use crate::identity::TokenKeys;
 use crate::net::ssrf_guard::AddressGuard;
 
-/// Values that one claim may have; of more, the first count.
+/// Maximum values taken from one claim. Further values are ignored.
 const MAX_CLAIM_VALUES: usize = 100;
-/// What SPIFFE JWT-SVIDs are signed with (section 2.1).
+/// Signature algorithms for JWT-SVIDs (JWT-SVID specification, section 2.1).
 const SVID_ALGORITHMS: [Algorithm; 8] = [
     Algorithm::RS256,
     Algorithm::RS384,
@@ -32,45 +32,46 @@ const SVID_ALGORITHMS: [Algorithm; 8] = [
     Algorithm::PS384,
     Algorithm::PS512,
 ];
-/// Clocks of one trust domain differ by less.
+/// Allowed clock skew within a trust domain.
 const SVID_LEEWAY: Duration = Duration::from_secs(30);
-/// How long keys of JWT-SVIDs are used while the identity source does not repeat them: as those behind URLs by default.
+/// How long JWT-SVID keys stay usable without an update from the identity source. Matches the
+/// default for JWKS URLs.
 const SVID_MAX_AGE: Duration = Duration::from_hours(24);
 
-/// Keys, and since when.
+/// An issuer's current keys.
 #[derive(Default)]
 pub(super) struct LoadedKeys {
     pub(super) keys: KeySet,
-    /// When the keys were read; `None`: not yet.
+    /// `None` until keys have been loaded for the first time.
     pub(super) loaded_at: Option<SystemTime>,
 }
 
-/// An issuer of tokens.
+/// A trusted token issuer.
 pub struct TokenIssuer {
-    /// What rules call it: `iss` of its tokens.
+    /// The `iss` claim of its tokens, which is also how rules refer to it.
     pub(super) name: Arc<str>,
-    /// Whom its tokens must be for; `None`: the workload itself, since these are SVIDs.
+    /// Accepted audiences. `None` for JWT-SVIDs, whose audience must be the workload's SPIFFE ID.
     audiences: Option<Vec<String>>,
     algorithms: Vec<Algorithm>,
     leeway: Duration,
-    /// How long keys are used without another look at their source; `None`: for ever.
+    /// How long keys stay usable without a successful refresh. `None` means indefinitely.
     max_age: Option<Duration>,
     pub(super) source: JwksSource,
     pub(super) loaded: ArcSwap<LoadedKeys>,
-    /// Why the last look at the source failed.
+    /// The error from the last refresh, if it failed.
     pub(super) last_error: ArcSwapOption<String>,
-    /// A token named a key that is not there.
+    /// Notified when a token names an unknown key.
     pub(super) refresh_requested: Notify,
 }
 
-/// A token whose signature, audience and times were good.
+/// A token whose signature, audience and validity period have been verified.
 pub struct VerifiedToken {
     issuer: Arc<str>,
     subject: Option<Arc<str>>,
     claims: BTreeMap<String, Value>,
-    /// End of its time, leeway included.
+    /// The token's expiry, including leeway.
     pub expires_at: SystemTime,
-    /// The keys that it was verified with.
+    /// The key set that verified it.
     loaded: Arc<LoadedKeys>,
 }
 
@@ -105,25 +106,30 @@ impl TokenIssuer {
             last_error: ArcSwapOption::empty(),
             refresh_requested: Notify::new(),
         };
-        // A trust domain need not have keys for tokens.
+        // JWT keys are optional for a trust domain.
         if matches!(&issuer.source, JwksSource::File { path, .. } if path.exists()) {
             issuer.read_file()?;
         }
         Ok(issuer)
     }
 
-    /// Whether there were keys at any time. A trust domain need not have any for tokens.
+    /// Returns whether keys have ever been loaded. A trust domain may have no JWT keys at all.
     pub(super) fn has_loaded_keys(&self) -> bool {
         self.loaded.load().loaded_at.is_some()
     }
 
-    /// Whether a token about `subject` can be one of our own trust domain.
+    /// Returns whether `subject` is a SPIFFE ID in this issuer's trust domain.
     pub(super) fn is_in_trust_domain(&self, subject: Option<&str>) -> bool {
         let id = subject.and_then(|subject| SpiffeId::new(subject).ok());
         id.is_some_and(|id| self.name.strip_prefix("spiffe://") == Some(id.trust_domain()))
     }
 
-    pub(super) fn verify(&self, token: &str, unverified: &UnverifiedToken, workload: &SpiffeId) -> Result<VerifiedToken, TokenError> {
+    pub(super) fn verify(
+        &self,
+        token: &str,
+        unverified: &UnverifiedToken,
+        workload: &SpiffeId,
+    ) -> Result<VerifiedToken, TokenError> {
         let algorithm = self.allowed_algorithm(&unverified.algorithm)?;
         let loaded = self.loaded.load_full();
         if loaded.keys.is_empty() || self.is_stale(&loaded, SystemTime::now()) {
@@ -135,7 +141,7 @@ impl TokenIssuer {
         };
         let data = decode::<BTreeMap<String, Value>>(token, key, &self.validation(algorithm, workload))?;
         let claims = data.claims;
-        // The library takes a list for `iss`, the standard does not.
+        // jsonwebtoken accepts an array for `iss`, but RFC 7519 requires a string.
         let string_claim = |claim: &str| claims.get(claim).and_then(Value::as_str).map(Arc::<str>::from);
         if self.audiences.is_some() && string_claim("iss").as_ref() != Some(&self.name) {
             return Err(TokenError::Issuer);
@@ -149,33 +155,33 @@ impl TokenIssuer {
         Ok(VerifiedToken { issuer: Arc::clone(&self.name), subject, claims, expires_at, loaded })
     }
 
-    /// Whether a token that was verified before would be so now.
+    /// Returns whether a previously verified token is still valid.
     pub(super) fn is_still_valid(&self, verified: &VerifiedToken) -> bool {
         let loaded = self.loaded.load();
         let now = SystemTime::now();
         Arc::ptr_eq(&loaded, &verified.loaded) && !self.is_stale(&loaded, now) && now < verified.expires_at
     }
 
-    /// What an operator should know.
+    /// Returns a warning for the operator if the keys are missing, stale or failing to refresh.
     pub(super) fn warning(&self, now: SystemTime) -> Option<String> {
         let loaded = self.loaded.load();
         let last_error = self.last_error.load();
-        // A trust domain need not have keys for tokens.
+        // JWT keys are optional for a trust domain.
         if self.audiences.is_none() && loaded.loaded_at.is_none() && last_error.is_none() {
             return None;
         }
         let effect = match loaded.loaded_at {
-            None => "its tokens are refused",
-            Some(_) if self.is_stale(&loaded, now) => "the old ones are too old, and its tokens are refused",
-            Some(_) if last_error.is_some() => "the old ones are still used",
+            None => "its tokens are rejected",
+            Some(_) if self.is_stale(&loaded, now) => "the previous keys are stale, so its tokens are rejected",
+            Some(_) if last_error.is_some() => "using the previous keys",
             Some(_) => return None,
         };
-        let default_cause = if loaded.loaded_at.is_none() { "they were not read yet" } else { "their source is silent" };
+        let default_cause = if loaded.loaded_at.is_none() { "not loaded yet" } else { "no update from the key source" };
         let cause = last_error.as_deref().map_or(default_cause, String::as_str);
         Some(format!("keys of the token issuer {}: {effect}: {cause}", self.name))
     }
 
-    /// The one algorithm that the token says, if this issuer signs with it.
+    /// Parses the token's `alg` and checks that it is allowed for this issuer.
     fn allowed_algorithm(&self, alg: &str) -> Result<Algorithm, TokenError> {
         let algorithm: Algorithm = alg.parse().map_err(|_| TokenError::Algorithm)?;
         if self.algorithms.contains(&algorithm) { Ok(algorithm) } else { Err(TokenError::Algorithm) }
@@ -221,7 +227,7 @@ impl TokenIssuer {
 }
 
 impl VerifiedToken {
-    /// The part that a decision needs: the issuer, the subject, and those of the `wanted` claims that the token has.
+    /// Builds the policy input: the issuer, the subject, and any of `claim_names` that are present.
     #[must_use]
     pub fn to_policy_token<'a>(&self, claim_names: impl Iterator<Item = &'a str>) -> Arc<Token> {
         let claim = |name: &'a str| Some((Arc::from(name), claim_values(name, self.claims.get(name)?)));
@@ -229,20 +235,20 @@ impl VerifiedToken {
         Arc::new(Token { issuer: Arc::clone(&self.issuer), subject: self.subject.clone(), claims })
     }
 
-    /// The token's subject and its issuer, as records name them.
+    /// Returns the subject and issuer, formatted for the audit record.
     #[must_use]
     pub fn audit_labels(&self) -> (String, String) {
         (format!("token:{}", escape_label(self.subject.as_deref().unwrap_or_default())), escape_label(&self.issuer))
     }
 
-    /// The issuer's name.
     #[must_use]
     pub fn issuer(&self) -> &str {
         &self.issuer
     }
 }
 
-/// A claim as a list of texts. `scope` is one text of several words (RFC 8693, section 4.2); objects are no values.
+/// Converts a claim to a list of strings. `scope` is split on spaces (RFC 8693, section 4.2), and
+/// objects are ignored.
 fn claim_values(name: &str, value: &Value) -> Vec<Arc<str>> {
     let scalar = |value: &Value| match value {
         Value::String(text) => Some(Arc::from(text.as_str())),

@@ -1,38 +1,38 @@
-//! The public keys of an issuer, out of a JSON Web Key Set (RFC 7517). Sans-io, fuzzed.
+//! Parses an issuer's public keys from a JSON Web Key Set (RFC 7517). Sans-io and fuzzed.
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::Deserialize;
 use thiserror::Error;
 
-/// Keys of one set; issuers have one or two at a time.
+/// Maximum keys per set. Issuers typically have one or two at a time.
 const MAX_KEYS: usize = 64;
-/// Shortest RSA modulus, in characters of base64url: 2048 bits.
+/// Minimum RSA modulus length in base64url characters (2048 bits).
 const MIN_RSA_MODULUS_LEN: usize = 342;
 
-/// Why a set of keys cannot be used.
+/// An error loading a key set.
 #[derive(Debug, Error)]
 pub enum JwksError {
-    /// The file cannot be read.
     #[error(transparent)]
     Read(#[from] nova_daemon::file_watch::ReadError),
-    /// Not a set of keys.
-    #[error("{origin} is no JSON Web Key Set: {reason}; write {{\"keys\": [...]}} with public keys")]
+    /// The input is not a valid JWKS.
+    #[error("{origin} is not a JSON Web Key Set: {reason}; expected {{\"keys\": [...]}} with public keys")]
     Invalid {
-        /// Where it comes from.
+        /// The file path or URL of the key set.
         origin: String,
-        /// What is wrong.
         reason: String,
     },
-    /// Nothing in it can verify a signature.
-    #[error("{origin} has no key that verifies RS*, PS*, ES* or EdDSA signatures; add the issuer's public signing keys")]
+    /// The set contains no key that can verify a signature.
+    #[error(
+        "{origin} has no key that verifies RS*, PS*, ES* or EdDSA signatures; add the issuer's public signing keys"
+    )]
     Empty {
-        /// Where it comes from.
+        /// The file path or URL of the key set.
         origin: String,
     },
 }
 
-/// Which keys of a set count.
+/// Selects keys by their `use` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyUse {
     /// `use` is absent or `sig`.
@@ -41,7 +41,7 @@ pub(super) enum KeyUse {
     Svids,
 }
 
-/// The keys that were found.
+/// The usable verification keys of a JWKS.
 #[derive(Default)]
 pub struct KeySet(Vec<VerificationKey>);
 
@@ -57,10 +57,10 @@ struct JwksDocument {
 }
 
 impl KeySet {
-    /// Reads the set of an issuer. Keys of other kinds and for other purposes are passed over.
+    /// Parses a JWKS, skipping keys of unsupported types or for other uses.
     ///
     /// # Errors
-    /// When it is none, or no key in it can be used.
+    /// Fails if the input is not a JWKS or contains no usable key.
     pub fn parse(origin: &str, bytes: &[u8]) -> Result<Self, JwksError> {
         Self::parse_for(origin, bytes, KeyUse::Signatures)
     }
@@ -71,11 +71,13 @@ impl KeySet {
         if document.keys.len() > MAX_KEYS {
             return Err(invalid(format!("more than {MAX_KEYS} keys")));
         }
-        let keys: Vec<VerificationKey> = document.keys.into_iter().filter_map(|value| parse_key(value, key_use)).collect();
+        let keys: Vec<VerificationKey> =
+            document.keys.into_iter().filter_map(|value| parse_key(value, key_use)).collect();
         if keys.is_empty() { Err(JwksError::Empty { origin: origin.to_owned() }) } else { Ok(Self(keys)) }
     }
 
-    /// The key for a token: the one of its id, or, for a token without one, the only one that fits.
+    /// Returns the key with the given ID that supports `algorithm`. Without an ID, exactly one key
+    /// must support it.
     pub(super) fn find(&self, id: Option<&str>, algorithm: Algorithm) -> Option<&DecodingKey> {
         let mut candidates = self.0.iter().filter(|key| key.algorithms.contains(&algorithm));
         match id {
@@ -104,7 +106,8 @@ fn parse_key(value: serde_json::Value, key_use: KeyUse) -> Option<VerificationKe
     Some(VerificationKey { id: jwk.common.key_id, algorithms, key })
 }
 
-/// What a key of this kind can verify: the one that it says, or all of its family. A shared key verifies nothing here.
+/// Returns the algorithms that a key can verify: its `alg`, or else its whole family. Symmetric
+/// keys are not supported.
 fn supported_algorithms(jwk: &Jwk) -> Option<&'static [Algorithm]> {
     let family: &[Algorithm] = match &jwk.algorithm {
         AlgorithmParameters::RSA(key) if key.n.len() >= MIN_RSA_MODULUS_LEN => &[
@@ -165,7 +168,7 @@ mod tests {
         }
         let mut all = unusable.to_vec();
         all.push(ec_key(r#","kid":"b""#));
-        let key_set = parse_set(&all).expect("one key");
+        let key_set = parse_set(&all).unwrap();
         assert!(key_set.find(Some("b"), Algorithm::ES256).is_some());
         assert!(key_set.find(Some("a"), Algorithm::ES256).is_none());
     }
@@ -173,7 +176,7 @@ mod tests {
     #[test]
     fn rejects_invalid_jwks() {
         for bad in ["", "[]", "{}", r#"{"keys":{}}"#, r#"{"keys":[]}"#, "\u{0}"] {
-            let error = KeySet::parse("keys.json", bad.as_bytes()).err().expect("refused").to_string();
+            let error = KeySet::parse("keys.json", bad.as_bytes()).err().unwrap().to_string();
             assert!(error.contains("keys.json"), "{error}");
         }
         let many = vec![ec_key(""); MAX_KEYS + 1];
@@ -182,7 +185,7 @@ mod tests {
 
     #[test]
     fn finds_key_by_id_and_algorithm() {
-        let key_set = parse_set(&[ec_key(r#","kid":"a""#), ec_key(r#","kid":"b""#)]).expect("two keys");
+        let key_set = parse_set(&[ec_key(r#","kid":"a""#), ec_key(r#","kid":"b""#)]).unwrap();
         assert!(key_set.find(Some("a"), Algorithm::ES256).is_some());
         for (id, algorithm) in [
             (Some("c"), Algorithm::ES256),
@@ -193,6 +196,6 @@ mod tests {
         ] {
             assert!(key_set.find(id, algorithm).is_none(), "{id:?} {algorithm:?}");
         }
-        assert!(parse_set(&[ec_key("")]).expect("one key").find(None, Algorithm::ES256).is_some());
+        assert!(parse_set(&[ec_key("")]).unwrap().find(None, Algorithm::ES256).is_some());
     }
 }

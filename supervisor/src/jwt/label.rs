@@ -1,10 +1,12 @@
-//! How records write the texts of a token.
+//! Escaping of token claims for audit records.
 
-/// Longest part of a name that is shown, in bytes. The decision's input has all of it.
+/// Maximum displayed length in bytes. The policy input has the full value.
 const MAX_LABEL_LEN: usize = 256;
 
-/// Texts of an issuer are of any length and of any characters. Printable ASCII stands for itself, anything else and the
-/// backslash as `\u{...}`: no two texts look the same, and none does anything to a terminal.
+/// Escapes and truncates an issuer-controlled string.
+///
+/// Backslashes and all characters other than printable ASCII become `\u{...}`. This prevents
+/// lookalike strings and terminal control sequences.
 pub(super) fn escape_label(text: &str) -> String {
     let mut escaped = String::new();
     for ch in text.chars() {

@@ -1,4 +1,4 @@
-//! What an unverified token says of itself: only enough to choose a key. Sans-io, fuzzed.
+//! Parses just enough of an unverified token to select a key. Sans-io and fuzzed.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,23 +7,24 @@ use serde::de::IgnoredAny;
 
 use super::TokenError;
 
-/// Longest token, in bytes; identity providers stop at about the half.
+/// Maximum token length in bytes, about twice the largest that identity providers issue.
 pub const MAX_TOKEN_LEN: usize = 8 * 1024;
 
-/// What chooses the key.
+/// The fields of an unverified token that select its issuer and key.
 #[derive(Debug, PartialEq, Eq)]
 pub struct UnverifiedToken {
-    /// `alg`, as it stands there.
+    /// The `alg` header parameter, verbatim.
     pub algorithm: String,
-    /// `kid`, if any.
+    /// The `kid` header parameter.
     pub key_id: Option<String>,
-    /// `iss`, if any.
+    /// The `iss` claim.
     pub issuer: Option<String>,
-    /// `sub`, if any.
+    /// The `sub` claim.
     pub subject: Option<String>,
 }
 
-/// Other fields of a header (`jku`, `jwk`, `x5u`, `x5c`) would say which key to trust, so they are ignored.
+/// The JOSE header. `jku`, `jwk`, `x5u` and `x5c` are ignored, because they would let the token
+/// choose its own key.
 #[derive(Deserialize)]
 struct Header {
     alg: String,
@@ -39,10 +40,10 @@ struct Claims {
 }
 
 impl UnverifiedToken {
-    /// Reads a compact JWS.
+    /// Parses a JWS in compact serialization, without verifying it.
     ///
     /// # Errors
-    /// When it is none, or demands an extension.
+    /// Fails if the token is oversized or malformed, or requires an extension.
     pub fn parse(token: &[u8]) -> Result<Self, TokenError> {
         if token.len() > MAX_TOKEN_LEN {
             return Err(TokenError::Oversized);
@@ -95,7 +96,7 @@ mod tests {
         ] {
             let result = UnverifiedToken::parse(bad).map(|parsed| parsed.algorithm);
             let text = String::from_utf8_lossy(bad).into_owned();
-            // A last part with padding is the verifier's to refuse.
+            // Padding in the signature part is rejected later, by the verifier.
             assert!(result == Err(TokenError::Malformed) || text.ends_with('='), "{text}: {result:?}");
         }
         for critical in [r#"{"alg":"ES256","crit":["b64"],"b64":false}"#, r#"{"alg":"ES256","crit":[]}"#] {
@@ -108,7 +109,7 @@ mod tests {
     fn ignores_embedded_keys_and_key_urls() {
         let header =
             r#"{"alg":"ES256","kid":"../../etc/passwd","jku":"http://169.254.169.254/","x5u":7,"x5c":{},"jwk":[]}"#;
-        let parsed = UnverifiedToken::parse(&token(header, r#"{"iss":"i","sub":"s"}"#)).expect("readable");
+        let parsed = UnverifiedToken::parse(&token(header, r#"{"iss":"i","sub":"s"}"#)).unwrap();
         assert_eq!((parsed.algorithm.as_str(), parsed.key_id.as_deref()), ("ES256", Some("../../etc/passwd")));
         assert_eq!((parsed.issuer.as_deref(), parsed.subject.as_deref()), (Some("i"), Some("s")));
     }

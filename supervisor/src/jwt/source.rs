@@ -1,4 +1,4 @@
-//! Where an issuer's keys come from.
+//! Sources of a token issuer's keys.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use crate::net::http_client::RemoteService;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
-/// Where keys come from.
 pub(super) enum JwksSource {
     File {
         path: PathBuf,
@@ -24,8 +23,11 @@ pub(super) enum JwksSource {
         service: RemoteService,
         refresh: Duration,
     },
-    /// The identity source. Its sets do not say of each key what it is for: SPIRE's agent sends keys of JWT-SVIDs and, since SPIRE 1.15, of
-    /// WIT-SVIDs, both without `use`. Our own trust domain vouches for either, and a token must have the claims of a JWT-SVID all the same.
+    /// Keys pushed by the identity source, which carry no `use` parameter.
+    ///
+    /// The SPIRE agent sends keys for JWT-SVIDs and, since SPIRE 1.15, for WIT-SVIDs. Accepting
+    /// both is safe: both belong to our own trust domain, and a token must still have the claims of
+    /// a JWT-SVID.
     Identity(watch::Receiver<Arc<[u8]>>),
 }
 
@@ -47,12 +49,13 @@ impl JwksSource {
         }
     }
 
-    /// Whether somebody else has the keys, who may be silent while they change.
+    /// Returns whether the keys are held remotely, so that they can change without an update
+    /// arriving.
     pub(super) fn is_remote(&self) -> bool {
         !matches!(self, Self::File { .. })
     }
 
-    /// The keys of a file; `None` when they are elsewhere.
+    /// Reads the key file, or returns `None` if this is not a file source.
     pub(super) fn read_file(&self) -> Option<Result<KeySet, JwksError>> {
         match self {
             Self::Url { .. } | Self::Identity(_) => None,

@@ -1,8 +1,8 @@
-//! Connections of an endpoint between accept and the task that serves them.
+//! Backpressure between `accept` and the task that serves a connection.
 //!
-//! Connections that are accepted faster than they are served would queue where no limit counts them, and ahead of
-//! everybody else's tasks. So only a few of an endpoint's connections are on their way at a time. The others wait in
-//! the kernel's queue of the socket that they came to.
+//! Connections accepted faster than they are served would pile up in the run queue, uncounted by
+//! any limit and ahead of other endpoints' tasks. Only a few of an endpoint's connections may
+//! therefore be pending at once. The rest stay in the kernel's listen backlog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,13 @@ use std::time::Duration;
 use nova_daemon::bucket::TokenBucket;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Connections of an endpoint that may be on their way at a time, on all threads together: enough that no thread waits for
-/// the acceptor, and few enough that another endpoint's task has its turn after a moment.
+/// Maximum accepted but not yet polled connections per endpoint, across all threads.
+///
+/// Large enough that no thread waits for the acceptor, and small enough that other endpoints' tasks
+/// run promptly.
 const MAX_PENDING_ACCEPTS: usize = 4;
 
-/// How the connections of one endpoint arrive.
+/// Limits the rate and concurrency at which one endpoint accepts connections.
 pub(crate) struct AcceptLimiter {
     rate: TokenBucket,
     pending: Arc<Semaphore>,
@@ -27,32 +29,34 @@ impl Default for AcceptLimiter {
 }
 
 impl AcceptLimiter {
-    /// Counts one more connection against `rate` a second (0: no rate) and says how long it must wait for its turn.
-    /// `None`: longer than `longest`.
+    /// Charges one connection against `rate` per second (0 for unlimited) and returns how long it
+    /// must wait.
+    ///
+    /// Returns `None` if that would exceed `max_wait`.
     pub(crate) fn charge_rate(&self, rate: u64, max_wait: Duration) -> Option<Duration> {
         if rate == 0 { Some(Duration::ZERO) } else { self.rate.acquire_within(1, rate, max_wait) }
     }
 
-    /// Takes back the count of a connection.
+    /// Refunds one connection to the token bucket.
     pub(crate) fn refund_rate(&self, rate: u64) {
         if rate != 0 {
             self.rate.release(1, rate);
         }
     }
 
-    /// Waits until one more connection may be on its way.
+    /// Waits until another connection may be accepted.
     pub(crate) async fn acquire(&self) -> AcceptPermit {
-        // The semaphore is never closed, so a place always comes.
+        // The semaphore is never closed, so this cannot fail.
         AcceptPermit(Arc::clone(&self.pending).acquire_owned().await.ok())
     }
 }
 
-/// The place of a connection that was accepted and whose task has not begun yet.
+/// A permit held from `accept` until the connection's task is first polled.
 #[must_use]
 pub struct AcceptPermit(#[allow(dead_code, reason = "held for its Drop")] Option<OwnedSemaphorePermit>);
 
 impl AcceptPermit {
-    /// Runs the task of the connection, and gives the place back as soon as the task waits for something.
+    /// Runs the connection's task, releasing the permit after the first poll.
     pub async fn run(self, task: impl Future<Output = ()>) {
         let mut task = std::pin::pin!(task);
         let first_poll = futures_util::poll!(task.as_mut());
@@ -78,9 +82,9 @@ mod tests {
         }
         assert_eq!(permits.len(), MAX_PENDING_ACCEPTS);
         let task = permits.remove(0).run(std::future::pending());
-        assert!(limiter.acquire().now_or_never().is_none(), "nothing of it ran yet");
+        assert!(limiter.acquire().now_or_never().is_none(), "the task has not been polled yet");
         let mut task = std::pin::pin!(task);
         assert!(task.as_mut().now_or_never().is_none());
-        assert!(limiter.acquire().now_or_never().is_some(), "it waits for something");
+        assert!(limiter.acquire().now_or_never().is_some(), "the first poll releases the permit");
     }
 }

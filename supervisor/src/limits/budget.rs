@@ -1,27 +1,29 @@
-//! How many connections the process can carry, and each endpoint's share of them.
+//! The process-wide connection budget and each endpoint's share of it.
 //!
 //! ```text
-//! limit of open files
-//! |-- 3/4: two descriptors for each connection of the budget, the caller's and one to the other side
-//! |   |-- half: guaranteed      equal parts, one for each endpoint: nobody else can take them
-//! |   '-- half: shared          whoever comes first
-//! |-- 1/8: spare descriptors    equal parts as well: connections to the other side that wait in pools or are a caller's
-//! |                             second and further ones (see `quota`); more of these take places of the budget
+//! open file limit
+//! |-- 3/4: connections, two descriptors each (client and upstream)
+//! |   |-- half: guaranteed      split equally and reserved for each endpoint
+//! |   '-- half: shared          first come, first served
+//! |-- 1/8: spare descriptors    also split equally: upstream connections that are pooled or beyond a
+//! |                             client's first (see `quota`); any excess counts as connections
 //! '-- 1/8: listeners and everything else
 //! ```
-//! The memory of connections is counted in [`Memory`], where no endpoint has a part of its own.
 //!
-//! Caps and rates of an endpoint hold for all instances of the node together: each live instance has its part.
+//! Connection memory is tracked separately, with no per-endpoint guarantee.
 //!
-//! An endpoint uses its own part first. When another endpoint joins, the parts get smaller; connections that an
-//! endpoint then has above its part stay until they end.
+//! An endpoint's limits and rates apply to the node as a whole, so they are divided among the live
+//! instances.
+//!
+//! An endpoint uses its guaranteed share first. Shares shrink when an endpoint is added, but
+//! existing connections above the new share stay open.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::memory::MemoryCounter;
 
-/// The budget of the process.
+/// The process-wide budget of connections, spare descriptors and memory.
 #[derive(Debug)]
 pub struct ConnectionBudget {
     connections: usize,
@@ -32,28 +34,28 @@ pub struct ConnectionBudget {
     memory: Arc<MemoryCounter>,
 }
 
-/// The budget as an operator sees it.
+/// A point-in-time view of the budget, for the admin socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BudgetSnapshot {
-    /// All connections that the process may carry.
+    /// Maximum connections in the process.
     pub connections: usize,
-    /// Of them, those that belong to each endpoint alone.
+    /// Connections reserved for each endpoint.
     pub guaranteed: usize,
-    /// Those that all endpoints share.
+    /// Size of the pool shared by all endpoints.
     pub shared: usize,
-    /// Shared ones that are in use.
+    /// Connections in use from the shared pool.
     pub shared_used: usize,
 }
 
 impl ConnectionBudget {
-    /// The budget for a limit of `files` open files, and `memory` bytes for all connections together.
+    /// Derives the budget from the open file limit and the total bytes of connection memory.
     #[must_use]
     pub fn from_limits(files: u64, memory: usize) -> Arc<Self> {
         let eighth = usize::try_from(files / 8).unwrap_or(usize::MAX);
         Self::new(eighth.saturating_mul(3), eighth, memory)
     }
 
-    /// Without a limit, for an endpoint that stands alone.
+    /// Creates a budget with no limits, for a standalone endpoint.
     #[must_use]
     pub fn unlimited() -> Arc<Self> {
         Self::new(usize::MAX, usize::MAX, usize::MAX)
@@ -70,7 +72,6 @@ impl ConnectionBudget {
         })
     }
 
-    /// The budget as of now.
     #[must_use]
     pub fn snapshot(&self) -> BudgetSnapshot {
         let guaranteed = self.guaranteed();
@@ -82,19 +83,19 @@ impl ConnectionBudget {
         }
     }
 
-    /// The memory that connections hold, and its limit.
+    /// Returns the process-wide connection memory tracker.
     #[must_use]
     pub fn memory(&self) -> &Arc<MemoryCounter> {
         &self.memory
     }
 
-    /// Says how many instances serve the same endpoints now; 0 (not set) counts as 1.
+    /// Sets how many instances serve the same endpoints. 0 means unset and counts as 1.
     pub fn set_live_slots(&self, live_slots: u32) {
         let live_slots = usize::try_from(live_slots.max(1)).unwrap_or(usize::MAX);
         self.live_slots.store(live_slots, Ordering::Relaxed);
     }
 
-    /// How many instances serve the same endpoints, this one too.
+    /// Returns how many instances serve the same endpoints, including this one.
     pub(super) fn live_slots(&self) -> usize {
         self.live_slots.load(Ordering::Relaxed)
     }
@@ -108,7 +109,7 @@ impl ConnectionBudget {
     }
 }
 
-/// One endpoint's part of the budget.
+/// One endpoint's share of the budget.
 #[derive(Debug)]
 pub(crate) struct EndpointShare {
     budget: Arc<ConnectionBudget>,
@@ -116,7 +117,7 @@ pub(crate) struct EndpointShare {
     spare_used: AtomicUsize,
 }
 
-/// Where a connection's place came from, and goes back to.
+/// The pool that a connection was charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BudgetPool {
     Guaranteed,
@@ -129,7 +130,8 @@ impl EndpointShare {
         Self { budget: Arc::clone(budget), guaranteed_used: AtomicUsize::new(0), spare_used: AtomicUsize::new(0) }
     }
 
-    /// Takes a place for a connection; `None` when both the endpoint's own part and the shared part are used up.
+    /// Reserves one connection, or returns `None` if both the guaranteed share and the shared pool
+    /// are exhausted.
     pub(crate) fn try_acquire(&self) -> Option<BudgetPool> {
         let guaranteed = self.budget.guaranteed();
         if try_increment(&self.guaranteed_used, guaranteed) {
@@ -138,12 +140,12 @@ impl EndpointShare {
         try_increment(&self.budget.shared_used, self.budget.shared(guaranteed)).then_some(BudgetPool::Shared)
     }
 
-    /// Whether no other instance serves the endpoint.
+    /// Returns whether this is the only instance serving the endpoint.
     pub(crate) fn is_sole_instance(&self) -> bool {
         self.budget.live_slots() == 1
     }
 
-    /// One of the endpoint's spare descriptors; false when they are used up.
+    /// Reserves one of the endpoint's spare descriptors, returning `false` if none is left.
     pub(crate) fn try_acquire_spare(&self) -> bool {
         try_increment(&self.spare_used, self.budget.spare / self.budget.endpoints.load(Ordering::Relaxed).max(1))
     }
@@ -152,7 +154,7 @@ impl EndpointShare {
         self.spare_used.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// This instance's part of a cap or rate of the endpoint: at least 1, but 0 stays 0.
+    /// Returns this instance's share of a node-wide limit or rate: at least 1, unless `total` is 0.
     pub(crate) fn instance_share(&self, total: u64) -> u64 {
         let slots = self.budget.live_slots() as u64;
         if total == 0 { 0 } else { (total / slots).max(1) }
@@ -185,7 +187,7 @@ mod tests {
         let budget = ConnectionBudget::new(40, 8, 0);
         let (greedy, quiet) = (EndpointShare::new(&budget), EndpointShare::new(&budget));
         let acquired: Vec<_> = std::iter::from_fn(|| greedy.try_acquire()).collect();
-        assert_eq!(acquired.len(), 30, "its own ten and all that is shared");
+        assert_eq!(acquired.len(), 30, "10 guaranteed plus the whole shared pool");
         for _ in 0..10 {
             assert_eq!(quiet.try_acquire(), Some(BudgetPool::Guaranteed));
         }
@@ -222,7 +224,7 @@ mod tests {
     fn divides_limits_among_instances() {
         let budget = ConnectionBudget::unlimited();
         let share = EndpointShare::new(&budget);
-        assert_eq!(share.instance_share(900), 900, "alone until somebody says otherwise");
+        assert_eq!(share.instance_share(900), 900, "defaults to a single instance");
         for (slots, expected) in [(0, 900), (1, 900), (2, 450), (7, 128), (1000, 1), (u32::MAX, 1)] {
             budget.set_live_slots(slots);
             assert_eq!((share.instance_share(900), share.instance_share(0)), (expected, 0), "{slots}");

@@ -1,14 +1,17 @@
-//! What an endpoint knows of the destinations that it dials: which of them answer, and which are being tried.
+//! Per-destination circuit breakers and connection limits for an endpoint.
 //!
 //! ```text
-//! unknown -- one dial at a time --> alive: everybody dials     for 30 s after the last dial that went well
-//!                              \--> dead: everybody is refused for 1 s, with the reason of the dial that failed
+//! unknown -- one probe at a time --+--> healthy:   dials run concurrently, for 30 s after the last success
+//!                                  +--> unhealthy: dials fail with the probe's reason, for 1 s
 //! ```
-//! A destination is dead only if no connection to it can be made. It is alive once it accepts one, even if the
-//! handshake after that fails: the next may succeed. A dial that fails while others succeed does not make it dead.
 //!
-//! So many dials to a host that is gone cause one connection attempt at a time, and a slow host delays no dial to
-//! another one. All threads share this; its locks are the endpoint's own and held only to read or set a state.
+//! A destination is unhealthy only if no connection can be established. It is healthy once it
+//! accepts one, even if the handshake then fails, since the next may succeed. A dial that fails
+//! while others succeed does not trip the breaker.
+//!
+//! Many dials to a dead host therefore cause one connection attempt at a time, and a slow host does
+//! not delay dials to others. The state is shared by all threads. Its locks are per endpoint and
+//! held only briefly.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -20,26 +23,27 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::reason::Reason;
 
-/// How long a failed dial counts for others too: long enough to break a storm, short enough for a server that restarts.
+/// How long a failure applies to other dials: long enough to break a retry storm, short enough for
+/// a restarting server.
 const UNHEALTHY_TTL: Duration = Duration::from_secs(1);
-/// How long a successful dial counts for others too.
+/// How long a success lets other dials skip the probe.
 const HEALTHY_TTL: Duration = Duration::from_secs(30);
-/// Most destinations that are remembered while not in use. Those in use are bounded by the endpoint's connections,
-/// which are counted elsewhere.
+/// Maximum number of unused destinations kept. Those in use are bounded by the endpoint's
+/// connection limit.
 const MAX_IDLE_ENTRIES: usize = 256;
 
-/// A failed dial: the reason, which check failed, and the address that it is about.
+/// Details of a failed dial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DialFailure {
-    /// For the record and the caller.
+    /// Written to the audit record and reported to the client.
     pub reason: Reason,
-    /// For the record alone; may be empty.
+    /// Written only to the audit record. May be empty.
     pub detail: &'static str,
-    /// The address that was refused, or tried last.
+    /// The address that was denied or last attempted.
     pub addr: Option<SocketAddr>,
 }
 
-/// The destinations of one endpoint.
+/// The circuit breakers of one endpoint, keyed by destination.
 #[derive(Default)]
 pub struct CircuitBreakers {
     map: Mutex<DestinationMap>,
@@ -48,7 +52,7 @@ pub struct CircuitBreakers {
 #[derive(Default)]
 struct DestinationMap {
     by_key: HashMap<String, Arc<Destination>>,
-    /// How many entries there may be before unused ones are looked for.
+    /// Entry count at which unused entries are next pruned.
     prune_threshold: usize,
 }
 
@@ -67,26 +71,25 @@ enum BreakerState {
     Unhealthy(Instant, DialFailure),
 }
 
-/// A dial that may start. If it is dropped before `answered` or `failed`, it says nothing about the destination.
+/// Permission to dial. Dropping it without reporting an outcome leaves the breaker unchanged.
 pub struct DialAttempt {
     destination: Arc<Destination>,
     probe_permit: Option<OwnedSemaphorePermit>,
-    /// When the dial began.
     started_at: Instant,
 }
 
 impl CircuitBreakers {
-    /// Waits for the turn to dial the destination `key`; there is no wait if it is known to answer.
+    /// Waits for permission to dial `key`. Returns immediately if the destination is healthy.
     ///
     /// # Errors
-    /// The failure of another dial, when the destination is known to be dead.
+    /// Returns an earlier dial's failure if the destination is unhealthy.
     pub async fn begin_attempt(&self, key: &str) -> Result<DialAttempt, DialFailure> {
         let destination = self.get_or_insert(key);
         let since = Instant::now();
         if let Some(outcome) = destination.cached_outcome(since) {
             return outcome.map(|()| DialAttempt { destination, probe_permit: None, started_at: since });
         }
-        // The semaphore is never closed, so a turn always comes.
+        // The semaphore is never closed, so this cannot fail.
         let probe_permit = Arc::clone(&destination.probe).acquire_owned().await.ok();
         match destination.cached_outcome(since) {
             Some(Err(failure)) => Err(failure),
@@ -103,7 +106,7 @@ impl CircuitBreakers {
         if map.by_key.len() >= map.prune_threshold.max(MAX_IDLE_ENTRIES) {
             map.prune();
         }
-        // Always put into the map, even a full one: its count and state must hold for the next dial as well.
+        // Insert even if the map is full, because later dials must see the same count and state.
         let destination = Arc::new(Destination::default());
         map.by_key.insert(key.to_owned(), Arc::clone(&destination));
         destination
@@ -111,8 +114,10 @@ impl CircuitBreakers {
 }
 
 impl DestinationMap {
-    /// Forgets unused destinations: those of which nothing is known any more, and half of the others, the ones heard of
-    /// longest ago. This is due again when there are twice as many entries as are left now.
+    /// Removes unused entries whose state has expired and, if many remain, the least recently
+    /// updated half.
+    ///
+    /// The next pruning happens once the map has doubled in size.
     fn prune(&mut self) {
         let is_in_use = |destination: &Arc<Destination>| Arc::strong_count(destination) > 1;
         self.by_key.retain(|_, destination| is_in_use(destination) || destination.is_fresh());
@@ -139,17 +144,18 @@ impl Default for Destination {
 }
 
 impl Destination {
-    /// What is known of the destination, for a dial that waits since `since`. `None`: the dial must find out.
+    /// Returns the cached outcome for a dial that has been waiting since `since`, or `None` if it
+    /// must probe.
     fn cached_outcome(&self, since: Instant) -> Option<Result<(), DialFailure>> {
         match *lock(&self.state) {
             BreakerState::Healthy(at) if at.elapsed() < HEALTHY_TTL => Some(Ok(())),
-            // A dial that failed while this one waited counts for this one too, however long ago it ended.
+            // A failure that occurred while this dial was waiting applies to it, however old.
             BreakerState::Unhealthy(at, failure) if at.elapsed() < UNHEALTHY_TTL || at > since => Some(Err(failure)),
             BreakerState::Unknown | BreakerState::Healthy(_) | BreakerState::Unhealthy(..) => None,
         }
     }
 
-    /// When a dial last succeeded or failed, if ever.
+    /// Returns the time of the last success or failure.
     fn updated_at(&self) -> Option<Instant> {
         match *lock(&self.state) {
             BreakerState::Unknown => None,
@@ -166,7 +172,7 @@ impl Destination {
     }
 }
 
-/// A connection's place under the cap for its destination; given back when dropped.
+/// A reservation against the per-destination connection limit, released on drop.
 pub struct DestinationPermit(Arc<Destination>);
 
 impl Drop for DestinationPermit {
@@ -177,27 +183,29 @@ impl Drop for DestinationPermit {
 }
 
 impl DialAttempt {
-    /// Takes a place for one more connection; waits while `most` are open. The caller sets a deadline.
+    /// Reserves a connection to the destination, waiting while `max` are open. The caller must
+    /// apply a timeout.
     pub async fn acquire_permit(&self, max: usize) -> DestinationPermit {
         let increment = |open: usize| (open < max).then_some(open + 1);
         while self.destination.open.fetch_update(Ordering::Acquire, Ordering::Relaxed, increment).is_err() {
-            // `Notify` remembers a close that comes before this wait, but only one.
+            // `Notify` stores one permit, so a close just before this wait is not missed.
             self.destination.closed.notified().await;
         }
-        // If there is still room, the next waiter may go on as well.
+        // Wake the next waiter if capacity remains.
         if self.destination.open.load(Ordering::Acquire) < max {
             self.destination.closed.notify_one();
         }
         DestinationPermit(Arc::clone(&self.destination))
     }
 
-    /// The destination accepts connections: all waiting dials may start.
+    /// Marks the destination healthy, releasing all waiting dials.
     pub fn record_success(&mut self) {
         *lock(&self.destination.state) = BreakerState::Healthy(Instant::now());
         self.probe_permit = None;
     }
 
-    /// The dial failed: waiting dials fail with it, unless another dial was answered since this one began.
+    /// Marks the destination unhealthy, failing all waiting dials, unless a dial has succeeded
+    /// since this one began.
     pub fn record_failure(&mut self, failure: DialFailure) {
         let mut state = lock(&self.destination.state);
         if !matches!(*state, BreakerState::Healthy(at) if at >= self.started_at) {
@@ -207,7 +215,7 @@ impl DialAttempt {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing in a critical section can panic half-way.
+    // No critical section can panic, so poisoning is harmless.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -220,7 +228,6 @@ mod tests {
 
     const REFUSED: DialFailure = DialFailure { reason: Reason::UpstreamRefused, detail: "", addr: None };
 
-    /// What is ready now.
     fn poll_once<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> Option<T> {
         match future.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(value) => Some(value),
@@ -232,12 +239,11 @@ mod tests {
         poll_once(std::pin::pin!(breakers.begin_attempt(key)))
     }
 
-    /// Whether the next dial is refused with the failure of one that began at `since`, or that was too long ago.
+    /// Returns whether the next dial fails fast, or a failure at `since` has already expired.
     fn is_unhealthy(breakers: &CircuitBreakers, key: &str, since: Instant) -> bool {
-        try_begin(breakers, key).expect("known").err() == Some(REFUSED) || since.elapsed() >= UNHEALTHY_TTL
+        try_begin(breakers, key).unwrap().err() == Some(REFUSED) || since.elapsed() >= UNHEALTHY_TTL
     }
 
-    /// A place that is free now.
     fn try_acquire(attempt: &DialAttempt, max: usize) -> Option<DestinationPermit> {
         poll_once(std::pin::pin!(attempt.acquire_permit(max)))
     }
@@ -245,15 +251,15 @@ mod tests {
     #[test]
     fn ignores_failure_after_newer_success() {
         let breakers = CircuitBreakers::default();
-        let begin = || try_begin(&breakers, "a:1").expect("nobody else dials").expect("not dead");
+        let begin = || try_begin(&breakers, "a:1").unwrap().unwrap();
         let mut interrupted = begin();
         interrupted.record_success();
         interrupted.record_failure(REFUSED);
-        // `slow` began before `fast` was answered.
+        // `slow` begins before `fast` succeeds.
         let (mut slow, mut fast) = (begin(), begin());
         fast.record_success();
         slow.record_failure(REFUSED);
-        // This dial began after the last answer, so its failure counts.
+        // This dial begins after the last success, so its failure counts.
         let since = Instant::now();
         begin().record_failure(REFUSED);
         assert!(is_unhealthy(&breakers, "a:1", since));
@@ -262,15 +268,21 @@ mod tests {
     #[test]
     fn fails_waiters_when_probe_fails() {
         let breakers = CircuitBreakers::default();
-        let mut first = try_begin(&breakers, "a:1").expect("nobody else dials").expect("nothing is known");
+        let mut first = try_begin(&breakers, "a:1").unwrap().unwrap();
         let mut others: Vec<_> = (0..50).map(|_| Box::pin(breakers.begin_attempt("a:1"))).collect();
-        assert!(others.iter_mut().all(|other| poll_once(other.as_mut()).is_none()), "they wait");
-        assert!(try_begin(&breakers, "b:1").is_some_and(|attempt| attempt.is_ok()), "another destination does not");
+        assert!(
+            others.iter_mut().all(|other| poll_once(other.as_mut()).is_none()),
+            "other dials should wait for the probe"
+        );
+        assert!(
+            try_begin(&breakers, "b:1").is_some_and(|attempt| attempt.is_ok()),
+            "a different destination should not wait"
+        );
         let since = Instant::now();
         first.record_failure(REFUSED);
         drop(first);
         for other in &mut others {
-            assert_eq!(poll_once(other.as_mut()).expect("its turn").err(), Some(REFUSED));
+            assert_eq!(poll_once(other.as_mut()).unwrap().err(), Some(REFUSED));
         }
         assert!(is_unhealthy(&breakers, "a:1", since));
     }
@@ -278,11 +290,11 @@ mod tests {
     #[test]
     fn releases_waiters_when_probe_succeeds() {
         let breakers = CircuitBreakers::default();
-        let mut first = try_begin(&breakers, "a:1").expect("nobody else dials").expect("nothing is known");
+        let mut first = try_begin(&breakers, "a:1").unwrap().unwrap();
         let mut other = Box::pin(breakers.begin_attempt("a:1"));
         assert!(poll_once(other.as_mut()).is_none());
         first.record_success();
-        let held: Vec<_> = (0..50).map(|_| try_begin(&breakers, "a:1").expect("at once").expect("alive")).collect();
+        let held: Vec<_> = (0..50).map(|_| try_begin(&breakers, "a:1").unwrap().unwrap()).collect();
         assert!(poll_once(other.as_mut()).is_some_and(|attempt| attempt.is_ok()));
         assert_eq!(held.len(), 50);
     }
@@ -290,18 +302,21 @@ mod tests {
     #[test]
     fn passes_abandoned_probe_to_next_waiter() {
         let breakers = CircuitBreakers::default();
-        let first = try_begin(&breakers, "a:1").expect("nobody else dials").expect("nothing is known");
+        let first = try_begin(&breakers, "a:1").unwrap().unwrap();
         let mut other = Box::pin(breakers.begin_attempt("a:1"));
         assert!(poll_once(other.as_mut()).is_none());
         drop(first);
-        assert!(poll_once(other.as_mut()).is_some_and(|attempt| attempt.is_ok_and(|attempt| attempt.probe_permit.is_some())));
+        assert!(
+            poll_once(other.as_mut())
+                .is_some_and(|attempt| attempt.is_ok_and(|attempt| attempt.probe_permit.is_some()))
+        );
     }
 
     #[test]
     fn limits_connections_per_destination() {
         let breakers = CircuitBreakers::default();
-        let begin = |key| try_begin(&breakers, key).expect("nobody else dials").expect("nothing is known");
-        let held: Vec<_> = (0..3).map(|_| try_acquire(&begin("a:1"), 3).expect("within the cap")).collect();
+        let begin = |key| try_begin(&breakers, key).unwrap().unwrap();
+        let held: Vec<_> = (0..3).map(|_| try_acquire(&begin("a:1"), 3).unwrap()).collect();
         let blocked = begin("a:1");
         let mut acquire = Box::pin(blocked.acquire_permit(3));
         assert!(poll_once(acquire.as_mut()).is_none());
@@ -310,10 +325,10 @@ mod tests {
         assert!(poll_once(acquire.as_mut()).is_some());
     }
 
-    /// Touches this many destinations that answer, one after the other.
+    /// Records one successful dial for each destination in `names`.
     fn touch(breakers: &CircuitBreakers, names: std::ops::Range<usize>) {
         for n in names {
-            let mut attempt = try_begin(breakers, &format!("h:{n}")).expect("nobody else dials").expect("not dead");
+            let mut attempt = try_begin(breakers, &format!("h:{n}")).unwrap().unwrap();
             attempt.record_success();
         }
     }
@@ -333,14 +348,14 @@ mod tests {
     #[test]
     fn keeps_active_entries_when_pruning() {
         let breakers = CircuitBreakers::default();
-        let begin = |key| try_begin(&breakers, key).expect("nobody else dials").expect("not dead");
-        let held: Vec<_> = (0..3).map(|_| try_acquire(&begin("a:1"), 3).expect("within the cap")).collect();
+        let begin = |key| try_begin(&breakers, key).unwrap().unwrap();
+        let held: Vec<_> = (0..3).map(|_| try_acquire(&begin("a:1"), 3).unwrap()).collect();
         touch(&breakers, 0..10 * MAX_IDLE_ENTRIES);
-        assert!(try_acquire(&begin("a:1"), 3).is_none(), "as many as before");
+        assert!(try_acquire(&begin("a:1"), 3).is_none(), "the open count should survive pruning");
         let first = begin("new:1");
-        assert!(try_begin(&breakers, "new:1").is_none(), "one dial at a time finds out");
+        assert!(try_begin(&breakers, "new:1").is_none(), "only one probe may run at a time");
         drop((first, held));
-        // A destination that has just failed is remembered, those touched long before are not.
+        // A recent failure survives pruning, unlike older entries.
         let since = Instant::now();
         begin("dead:1").record_failure(REFUSED);
         touch(&breakers, 0..MAX_IDLE_ENTRIES / 4);

@@ -1,4 +1,4 @@
-//! How many pings of an endpoint are on their way, and how many each rule still allows in this second.
+//! Limits on an endpoint's pings: a cap on outstanding requests and a rate per rule.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use nova_daemon::bucket::TokenBucket;
 
-/// Most pings of one endpoint that wait for an answer at a time. Each has a descriptor of its own.
+/// Maximum outstanding pings per endpoint. Each uses a file descriptor.
 pub const MAX_OUTSTANDING_PINGS: usize = 64;
-/// Rules whose rate is remembered. Old bundles leave theirs; when the map is full, all start with a full second.
+/// Maximum number of per-rule token buckets. Rules from old bundles accumulate, so a full map is
+/// cleared, which refills every bucket.
 const MAX_TRACKED_RULES: usize = 1024;
 
-/// One endpoint's pings, shared by all threads. The lock is taken once per ping, and never held over an await.
+/// One endpoint's ping limits, shared by all threads. The lock is taken once per ping and never
+/// held across an await.
 #[derive(Debug, Default)]
 pub(crate) struct PingLimiter {
     outstanding: AtomicUsize,
@@ -20,11 +22,12 @@ pub(crate) struct PingLimiter {
 }
 
 impl PingLimiter {
-    /// A place for a ping that `rule` allows `rate` times a second. None: there are too many, or they come too fast.
+    /// Acquires a permit for a ping under `rule`, which allows `rate` per second. Returns `None` if
+    /// either limit is exceeded.
     pub(crate) fn try_acquire(self: &Arc<Self>, rule: &str, rate: u64) -> Option<PingPermit> {
         let increment = |outstanding: usize| (outstanding < MAX_OUTSTANDING_PINGS).then_some(outstanding + 1);
         self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;
-        // Given back when dropped, so also when the rule's rate refuses the ping.
+        // Created first so that the count is released if the rate limit denies the ping.
         let permit = PingPermit { limiter: Arc::clone(self) };
         let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
         if rules.len() >= MAX_TRACKED_RULES && !rules.contains_key(rule) {
@@ -35,7 +38,7 @@ impl PingLimiter {
     }
 }
 
-/// A ping's place; given back when dropped.
+/// A permit for one outstanding ping, released on drop.
 pub struct PingPermit {
     limiter: Arc<PingLimiter>,
 }
@@ -58,7 +61,7 @@ mod tests {
         for _ in 0..5 {
             assert!(limiter.try_acquire("slow", 5).is_some());
         }
-        // There is room for one more after a fifth of a second.
+        // A token is refilled after 200 ms, which a slow test run may reach.
         assert!(limiter.try_acquire("slow", 5).is_none() || start.elapsed() >= Duration::from_millis(200));
         assert!(limiter.try_acquire("other", 5).is_some());
         assert_eq!(limiter.outstanding.load(Ordering::Relaxed), 0);
@@ -79,6 +82,6 @@ mod tests {
         for rule in 0..3 * MAX_TRACKED_RULES {
             assert!(limiter.try_acquire(&rule.to_string(), 1).is_some());
         }
-        assert!(limiter.rules.lock().expect("no panic").len() <= MAX_TRACKED_RULES);
+        assert!(limiter.rules.lock().unwrap().len() <= MAX_TRACKED_RULES);
     }
 }

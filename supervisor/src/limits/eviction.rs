@@ -1,8 +1,11 @@
-//! Connections of callers that can be closed for others when no place is left: those without a request yet, and those
-//! between two requests. The source with most of them loses its oldest one.
+//! Eviction of idle connections when an endpoint is at capacity.
 //!
-//! Busy ones are put aside when somebody looks for a place, and come back when they are idle: however many there are, each is
-//! looked at once. Only such a return takes the lock; all other requests write an atomic number of their own connection.
+//! A connection is idle before its first request and between requests. The source with the most
+//! candidates loses its oldest one.
+//!
+//! An eviction scan parks the busy connections it finds, so each is examined only once, and they
+//! rejoin when they become idle. Only rejoining takes the lock; other requests just update a
+//! per-connection atomic.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU8;
@@ -14,15 +17,16 @@ use tokio::sync::oneshot;
 
 use super::fair_queue::Source;
 
-/// A connection is not closed for another one of its own source before this age: a burst waits for itself.
+/// Minimum age before a connection is evicted for another from the same source, so that a burst
+/// does not evict itself.
 const MIN_AGE_FOR_SELF_EVICTION: Duration = Duration::from_secs(1);
 
-/// States of a connection: no request is on its way, one is, or one is and the connection was put aside for it.
+/// Connection states. `PARKED` is a busy connection that a scan has removed from the candidates.
 const IDLE: u8 = 0;
 const BUSY: u8 = 1;
 const PARKED: u8 = 2;
 
-/// The connections of one endpoint that can be asked to end.
+/// One endpoint's evictable connections.
 #[derive(Default)]
 pub(crate) struct EvictionSet {
     inner: Mutex<State>,
@@ -32,7 +36,7 @@ pub(crate) struct EvictionSet {
 struct State {
     by_source: HashMap<Source, BTreeMap<u64, Candidate>>,
     parked: HashMap<u64, Candidate>,
-    /// How many have entered so far: the number of the newest one.
+    /// The most recently assigned ID. IDs increase, so they order connections by age.
     last_id: u64,
 }
 
@@ -42,7 +46,7 @@ struct Candidate {
     state: Arc<AtomicU8>,
 }
 
-/// Knows whether something goes on over a connection. Meanwhile that is not asked to end.
+/// A handle for marking a connection busy, which protects it from eviction.
 #[derive(Clone)]
 pub struct ActivityHandle {
     eviction_set: Arc<EvictionSet>,
@@ -51,7 +55,7 @@ pub struct ActivityHandle {
     state: Arc<AtomicU8>,
 }
 
-/// A connection that can be asked to end, until this is dropped.
+/// A connection's registration as an eviction candidate, removed on drop.
 pub struct EvictionHandle {
     activity: ActivityHandle,
     evict_rx: Option<oneshot::Receiver<()>>,
@@ -67,10 +71,13 @@ impl EvictionSet {
         let id = inner.last_id;
         inner.by_source.entry(source).or_default().insert(id, candidate);
         drop(inner);
-        EvictionHandle { activity: ActivityHandle { eviction_set: Arc::clone(self), source, id, state }, evict_rx: Some(rx) }
+        EvictionHandle {
+            activity: ActivityHandle { eviction_set: Arc::clone(self), source, id, state },
+            evict_rx: Some(rx),
+        }
     }
 
-    /// Asks one connection to end, if there is any, so that a caller at `source` can have its place.
+    /// Evicts one idle connection, if any, to admit a connection from `source`.
     pub(crate) fn evict_for(&self, source: Source) {
         let mut inner = self.lock();
         inner.park_busy();
@@ -79,12 +86,12 @@ impl EvictionSet {
         let Some((holder, candidates)) = largest else { return };
         let Some(first) = candidates.first_entry() else { return };
         if *holder != source || first.get().registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION {
-            // The connection may have ended by itself meanwhile.
+            // The connection may already have closed.
             let _ = first.remove().evict_tx.send(());
         }
     }
 
-    /// Asks one connection of `source` to end, if there is any, so that the same source can have another one.
+    /// Evicts one of `source`'s own idle connections, if any.
     pub(crate) fn evict_own(&self, source: Source) {
         let mut inner = self.lock();
         inner.park_busy();
@@ -92,19 +99,20 @@ impl EvictionSet {
             && let Some(first) = candidates.first_entry()
             && first.get().registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION
         {
-            // As above.
+            // The connection may already have closed.
             let _ = first.remove().evict_tx.send(());
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing in a critical section can panic half-way.
+        // No critical section can panic, so poisoning is harmless.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl State {
-    /// Takes out the busy ones that would be the next of their source, and sources that have no others.
+    /// Parks busy connections at the front of each source's list, and removes sources that have
+    /// none left.
     fn park_busy(&mut self) {
         self.by_source.retain(|_, candidates| {
             while let Some(first) = candidates.first_entry()
@@ -119,7 +127,7 @@ impl State {
 }
 
 impl ActivityHandle {
-    /// Says whether something goes on. To be called by the task of the connection alone.
+    /// Marks the connection busy or idle. Only the connection's own task may call this.
     pub fn set_busy(&self, is_busy: bool) {
         let state = if is_busy { BUSY } else { IDLE };
         let unchanged = (self.state.load(Relaxed) == IDLE) == (state == IDLE);
@@ -133,13 +141,13 @@ impl ActivityHandle {
 }
 
 impl EvictionHandle {
-    /// Where to say whether something goes on over the connection.
+    /// Returns a handle for reporting the connection's activity.
     #[must_use]
     pub fn activity(&self) -> ActivityHandle {
         self.activity.clone()
     }
 
-    /// Resolves once, when the caller's place is needed for somebody else. Cancel-safe.
+    /// Resolves at most once, when the connection is evicted. Cancel-safe.
     pub async fn evicted(&mut self) {
         let signaled = match &mut self.evict_rx {
             Some(rx) => rx.await.is_ok(),
@@ -188,9 +196,9 @@ mod tests {
             handles.iter_mut().enumerate().filter_map(evicted).collect::<Vec<_>>()
         };
         assert_eq!(evict(2), [1, 2]);
-        assert_eq!(evict(1), [0], "all hold one, so it is the oldest");
+        assert_eq!(evict(1), [0], "ties go to the oldest connection");
         assert_eq!(evict(5), [3, 4]);
-        assert!(evict(1).is_empty(), "told once");
+        assert!(evict(1).is_empty(), "each eviction is signaled once");
         drop(handles);
         assert!(eviction_set.lock().by_source.is_empty());
     }
@@ -204,9 +212,9 @@ mod tests {
             eviction_set.evict_for(source(9));
             handles.iter_mut().position(|entry| entry.evicted().now_or_never().is_some())
         };
-        assert_eq!(evict(&mut handles), Some(3), "although its source holds fewest");
+        assert_eq!(evict(&mut handles), Some(3), "the only idle connection should be evicted");
         assert_eq!(evict(&mut handles), None);
-        assert!(eviction_set.lock().by_source.is_empty(), "nobody looks at them again while they are busy");
+        assert!(eviction_set.lock().by_source.is_empty(), "busy connections should be parked");
         handles[1].activity().set_busy(false);
         assert_eq!(evict(&mut handles), Some(1));
         drop(handles);
@@ -234,9 +242,14 @@ mod tests {
             handles.iter_mut().position(|entry| entry.evicted().now_or_never().is_some())
         };
         let early = evict();
-        assert!(early.is_none() || start.elapsed() >= MIN_AGE_FOR_SELF_EVICTION, "a burst waits for itself");
-        let long_ago = Instant::now().checked_sub(MIN_AGE_FOR_SELF_EVICTION).expect("the machine runs for longer");
-        eviction_set.lock().by_source.values_mut().flat_map(BTreeMap::values_mut).for_each(|entry| entry.registered_at = long_ago);
+        assert!(early.is_none() || start.elapsed() >= MIN_AGE_FOR_SELF_EVICTION, "a burst should not evict itself");
+        let long_ago = Instant::now().checked_sub(MIN_AGE_FOR_SELF_EVICTION).unwrap();
+        eviction_set
+            .lock()
+            .by_source
+            .values_mut()
+            .flat_map(BTreeMap::values_mut)
+            .for_each(|entry| entry.registered_at = long_ago);
         assert_eq!(early.or_else(&mut evict), Some(2));
         assert_eq!(evict(), None);
     }

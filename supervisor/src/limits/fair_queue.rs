@@ -1,17 +1,18 @@
-//! A queue for a limited thing, such as a place. Sources take turns, and each source's waiters are served in the order
-//! in which they came. So a source with a thousand waiters does not delay the single call of another source.
+//! A fair queue for a limited resource: round-robin across sources, and FIFO within each source.
+//!
+//! A source with a thousand waiters therefore does not delay another source's single call.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
 
 use tokio::sync::oneshot;
 
-/// One source: an IPv4 address, an IPv6 /64 (a host chooses freely within it), or the endpoint's own guest.
+/// The unit of fairness: an IPv4 address, an IPv6 /64 (within which a host can pick any address),
+/// or the endpoint's own guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Source(Option<IpAddr>);
 
 impl Source {
-    /// The endpoint's own guest.
     pub const GUEST: Self = Self(None);
 }
 
@@ -27,9 +28,9 @@ impl From<IpAddr> for Source {
     }
 }
 
-/// The queue. Waiters that have given up are passed over.
+/// A queue of waiters for values of type `T`. Cancelled waiters are skipped.
 pub(crate) struct FairQueue<T> {
-    /// Sources that wait, in the order of their turns.
+    /// Sources with waiters, in round-robin order.
     rotation: VecDeque<Source>,
     waiters: HashMap<Source, VecDeque<oneshot::Sender<T>>>,
 }
@@ -41,14 +42,15 @@ impl<T> Default for FairQueue<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// Adds a waiter of `source`. The receiver gives the thing when it is the waiter's turn.
+    /// Adds a waiter for `source`. The receiver resolves when a permit is available.
     pub(crate) fn enqueue(&mut self, source: Source) -> oneshot::Receiver<T> {
         let (tx, rx) = oneshot::channel();
         let queue = self.waiters.entry(source).or_insert_with(|| {
             self.rotation.push_back(source);
             VecDeque::new()
         });
-        // Removes waiters that have given up, so that a source that comes and goes without end does not fill memory.
+        // Prune cancelled waiters so that a source that keeps reconnecting cannot grow the queue
+        // without bound.
         while queue.front().is_some_and(oneshot::Sender::is_closed) {
             queue.pop_front();
         }
@@ -56,10 +58,7 @@ impl<T> FairQueue<T> {
         rx
     }
 
-    /// Gives `thing` to the next waiter.
-    ///
-    /// # Errors
-    /// The thing, when nobody waits.
+    /// Sends `permit` to the next waiter, or returns it as `Err` if there is none.
     pub(crate) fn grant(&mut self, mut permit: T) -> Result<(), T> {
         while let Some((_, waiter)) = self.pop_next(|_| true) {
             match waiter.send(permit) {
@@ -70,7 +69,7 @@ impl<T> FairQueue<T> {
         Err(permit)
     }
 
-    /// Removes and returns the next waiter of those sources that `may` have the thing.
+    /// Removes and returns the next waiter whose source is eligible.
     pub(super) fn pop_next(&mut self, is_eligible: impl Fn(Source) -> bool) -> Option<(Source, oneshot::Sender<T>)> {
         for _ in 0..self.rotation.len() {
             let source = self.rotation.pop_front()?;
@@ -91,12 +90,12 @@ impl<T> FairQueue<T> {
         None
     }
 
-    /// Whether `source` has a waiter.
+    /// Returns whether `source` has a live waiter.
     pub(crate) fn contains(&self, source: Source) -> bool {
         self.waiters.get(&source).into_iter().flatten().any(|waiter| !waiter.is_closed())
     }
 
-    /// Whether nobody waits.
+    /// Returns whether there are no live waiters.
     pub(super) fn is_empty(&self) -> bool {
         self.waiters.values().flatten().all(oneshot::Sender::is_closed)
     }
@@ -107,10 +106,10 @@ mod tests {
     use super::*;
 
     fn source(address: &str) -> Source {
-        address.parse::<IpAddr>().expect("an address").into()
+        address.parse::<IpAddr>().unwrap().into()
     }
 
-    /// Which waiters have got the thing.
+    /// Returns the indices of the waiters that have received a permit.
     fn served(waiters: &mut [oneshot::Receiver<u8>]) -> Vec<usize> {
         let mut indices = Vec::new();
         for (index, waiter) in waiters.iter_mut().enumerate() {
@@ -129,7 +128,7 @@ mod tests {
         assert!(queue.grant(0).is_ok() && queue.grant(0).is_ok());
         assert_eq!((served(&mut many), served(&mut single)), (vec![0], vec![0]));
         assert!(queue.grant(0).is_ok());
-        assert_eq!(served(&mut many), [1], "in the order in which they came");
+        assert_eq!(served(&mut many), [1], "FIFO within a source");
     }
 
     #[test]

@@ -1,16 +1,14 @@
 //! The two directions of a connection.
 
-/// The direction in which payload goes.
+/// The direction of payload relative to the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flow {
-    /// From the outside to the guest.
     ToGuest,
-    /// From the guest to the outside.
     FromGuest,
 }
 
 impl Flow {
-    /// The opposite direction.
+    /// Returns the opposite direction.
     #[must_use]
     pub fn reverse(self) -> Self {
         match self {

@@ -1,10 +1,11 @@
-//! Limits how many TLS handshakes of one endpoint go on at a time. One that finds no place waits; sources take turns.
+//! Limits an endpoint's concurrent TLS handshakes. Excess handshakes are queued, round-robin across
+//! sources.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::fair_queue::{FairQueue, Source};
 
-/// The places of one endpoint. The lock is the endpoint's own and taken twice per handshake.
+/// One endpoint's handshake permits. The lock is per endpoint and taken twice per handshake.
 #[derive(Default)]
 pub(crate) struct HandshakeLimiter {
     state: Mutex<State>,
@@ -16,11 +17,11 @@ struct State {
     queue: FairQueue<HandshakePermit>,
 }
 
-/// The place of one handshake. When it is dropped, the next waiter has it.
+/// A permit for one handshake. Dropping it hands it to the next waiter.
 pub struct HandshakePermit(Option<Arc<HandshakeLimiter>>);
 
 impl HandshakeLimiter {
-    /// Waits for one of `most` places. The caller sets a deadline.
+    /// Acquires one of `max` permits. The caller must apply a timeout.
     pub(crate) async fn acquire(self: &Arc<Self>, source: Source, max: usize) -> HandshakePermit {
         let granted = {
             let mut state = self.lock();
@@ -32,13 +33,13 @@ impl HandshakeLimiter {
         };
         match granted.await {
             Ok(permit) => permit,
-            // Never happens: the line drops only waiters that have given up.
+            // Unreachable: the queue only drops senders whose receiver is gone.
             Err(_) => std::future::pending().await,
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing in a critical section can panic half-way.
+        // No critical section can panic, so poisoning is harmless.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -69,15 +70,14 @@ mod tests {
     #[test]
     fn queues_fairly_at_limit() {
         let limiter = Arc::<HandshakeLimiter>::default();
-        let mut held: Vec<_> =
-            (0..64).map(|_| limiter.acquire(source(1), 64).now_or_never().expect("all for one who is alone")).collect();
+        let mut held: Vec<_> = (0..64).map(|_| limiter.acquire(source(1), 64).now_or_never().unwrap()).collect();
         let mut queued: Vec<_> = (0..3).map(|_| Box::pin(limiter.acquire(source(1), 64))).collect();
         assert!(queued.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
         let mut other = Box::pin(limiter.acquire(source(2), 64));
         assert!((&mut other).now_or_never().is_none());
         held.truncate(62);
         let second = other.now_or_never();
-        assert!(second.is_some(), "a single call of another source has its turn before the thousandth of the first");
+        assert!(second.is_some(), "another source should be served before the first source's backlog");
         let first: Vec<_> = queued.iter_mut().filter_map(FutureExt::now_or_never).collect();
         assert_eq!(first.len(), 1);
     }
@@ -86,7 +86,7 @@ mod tests {
     fn recovers_permit_from_cancelled_waiter() {
         let limiter = Arc::<HandshakeLimiter>::default();
         let acquire = || limiter.acquire(Source::GUEST, 1);
-        let held = acquire().now_or_never().expect("free");
+        let held = acquire().now_or_never().unwrap();
         let (mut cancelled, mut waiter) = (Box::pin(acquire()), Box::pin(acquire()));
         assert!((&mut cancelled).now_or_never().is_none() && (&mut waiter).now_or_never().is_none());
         drop(held);

@@ -1,8 +1,11 @@
-//! Counts the connections through the relay of a guest, in both directions. The relay carries 900 at a time, and the
-//! muxers of hybrid links little more. A call to the app beyond that waits until another connection has ended.
+//! Limits the connections through a guest's relay, in both directions.
 //!
-//! Two instances share the relay, and each keeps to its half. One that was alone until now may carry more than that: it goes on as
-//! before until less is open. Else its callers would wait although the other half is free.
+//! The relay supports 900 concurrent connections, and hybrid vsock muxers only slightly more. A
+//! call to the app beyond the limit waits for another connection to close.
+//!
+//! Two instances share the relay and each keeps to half. An instance that was alone may already be
+//! above its half, and keeps its previous limit until usage drops. Otherwise its callers would wait
+//! while the other half is unused.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -16,28 +19,31 @@ use super::budget::ConnectionBudget;
 use super::fair_queue::{FairQueue, Source};
 use super::flow::Flow;
 
-/// Most connections in both directions together. The rest of 900 is left to health checks, presence and trust.
+/// Limit for both directions combined. The rest of the relay's 900 is reserved for health checks,
+/// presence and trust.
 const MAX_TOTAL: usize = 880;
-/// Most connections to the app, so that the app can always call out: the relay keeps 64 for that.
+/// Limit on connections to the app, so that it can always make outbound calls. The relay reserves
+/// 64 for those.
 const MAX_TO_GUEST: usize = 820;
-/// Most connections to the app for one caller, so that others can always call.
+/// Limit on one source's connections to the app, so that others can always connect.
 const MAX_PER_SOURCE: usize = 720;
-/// From this many on, an HTTP connection of the guest ends with its answer: others wait for its place.
+/// Usage at which the guest's HTTP connections close after their response, to free capacity for
+/// waiters.
 const CROWDED_THRESHOLD: usize = MAX_TOTAL / 4 * 3;
-/// How often a call that waits looks whether the other instance has ended, and left its half to this one.
+/// How often a waiter checks whether the peer instance has exited and freed its half.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The links of one endpoint.
+/// Tracks one endpoint's relay connections.
 pub(crate) struct LinkLimiter {
     budget: Arc<ConnectionBudget>,
     state: Mutex<State>,
-    /// Sum of the two counts in `now`, to be read without the lock.
+    /// Sum of the two counts in `state`, readable without the lock.
     open: AtomicUsize,
 }
 
 #[derive(Default)]
 struct State {
-    /// How many instances share the relay, as far as this one keeps to it.
+    /// The instance count that the limits are currently divided by.
     slots: usize,
     to_guest: usize,
     from_guest: usize,
@@ -66,7 +72,7 @@ fn is_below_source_limit(by_source: &HashMap<Source, usize>, slots: usize, sourc
     by_source.get(&source).is_none_or(|count| *count * slots < MAX_PER_SOURCE)
 }
 
-/// The place of one connection through the relay, until it is dropped.
+/// A reservation for one connection through the relay, released on drop.
 pub struct LinkPermit {
     limiter: Option<Arc<LinkLimiter>>,
     flow: Flow,
@@ -74,12 +80,11 @@ pub struct LinkPermit {
 }
 
 impl LinkLimiter {
-    /// Of an endpoint of this process.
     pub(crate) fn new(budget: &Arc<ConnectionBudget>) -> Arc<Self> {
         Arc::new(Self { budget: Arc::clone(budget), state: Mutex::default(), open: AtomicUsize::new(0) })
     }
 
-    /// Waits until one more connection may lead to the app. The caller sets a deadline.
+    /// Reserves a connection to the app. The caller must apply a timeout.
     pub(crate) async fn acquire_to_guest(self: &Arc<Self>, source: Source) -> LinkPermit {
         let mut granted = {
             let mut state = self.lock();
@@ -91,7 +96,7 @@ impl LinkLimiter {
         loop {
             match timeout(POLL_INTERVAL, &mut granted).await {
                 Ok(Ok(link)) => return link,
-                // Never happens: the line drops only waiters that have given up.
+                // Unreachable: the queue only drops senders whose receiver is gone.
                 Ok(Err(_)) => std::future::pending().await,
                 Err(_) => {
                     let mut state = self.lock();
@@ -101,26 +106,29 @@ impl LinkLimiter {
         }
     }
 
-    /// Counts a connection that the guest has opened.
+    /// Counts a connection opened by the guest.
     pub(crate) fn count_from_guest(self: &Arc<Self>) -> LinkPermit {
         self.add(&mut self.lock(), Flow::FromGuest, Source::GUEST)
     }
 
-    /// Whether a call waits for a connection to the app.
+    /// Returns whether any call is waiting for a connection to the app.
     pub(crate) fn has_waiters(&self) -> bool {
         self.is_crowded() && !self.lock().queue.is_empty()
     }
 
-    /// Whether few places are left.
+    /// Returns whether usage is close to the limit.
     pub(crate) fn is_crowded(&self) -> bool {
         self.open.load(Ordering::Relaxed) * self.budget.live_slots() >= CROWDED_THRESHOLD
     }
 
-    /// Gives the places that are free to those who wait.
+    /// Grants free capacity to waiters.
     fn admit_waiters(self: &Arc<Self>, state: &mut State) {
         while state.has_capacity() {
             let State { queue, by_source, slots, .. } = &mut *state;
-            let Some((source, waiter)) = queue.pop_next(|source| is_below_source_limit(by_source, *slots, source)) else { break };
+            let Some((source, waiter)) = queue.pop_next(|source| is_below_source_limit(by_source, *slots, source))
+            else {
+                break;
+            };
             if let Err(mut unused) = waiter.send(self.add(state, Flow::ToGuest, source)) {
                 unused.limiter = None;
                 self.remove(state, Flow::ToGuest, source);
@@ -151,7 +159,7 @@ impl LinkLimiter {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing in a critical section can panic half-way.
+        // No critical section can panic, so poisoning is harmless.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let live = self.budget.live_slots();
         if live < state.slots || !self.is_crowded() {
@@ -185,14 +193,17 @@ mod tests {
         let (limiter, other) = (LinkLimiter::new(&ConnectionBudget::unlimited()), other_source());
         let to_guest = || limiter.acquire_to_guest(Source::GUEST);
         let mut held: Vec<_> = std::iter::from_fn(|| to_guest().now_or_never()).collect();
-        assert_eq!(held.len(), MAX_PER_SOURCE, "somebody else can call");
+        assert_eq!(held.len(), MAX_PER_SOURCE, "one source should not fill the relay");
         held.extend(std::iter::from_fn(|| limiter.acquire_to_guest(other).now_or_never()));
         assert_eq!(held.len(), MAX_TO_GUEST);
         let mut waiting: Vec<_> = (0..3).map(|_| Box::pin(limiter.acquire_to_guest(other))).collect();
         assert!(waiting.iter_mut().all(|link| link.now_or_never().is_none()) && limiter.has_waiters());
         let outbound: Vec<_> = (0..MAX_TOTAL - MAX_TO_GUEST + 1).map(|_| limiter.count_from_guest()).collect();
         held.truncate(MAX_TO_GUEST - 1);
-        assert!(waiting.iter_mut().all(|link| link.now_or_never().is_none()), "the guest has taken that one");
+        assert!(
+            waiting.iter_mut().all(|link| link.now_or_never().is_none()),
+            "the guest's connections should use the freed capacity"
+        );
         drop(outbound);
         let admitted: Vec<_> = waiting.iter_mut().filter_map(FutureExt::now_or_never).collect();
         assert_eq!(admitted.len(), 1);
@@ -207,17 +218,18 @@ mod tests {
         budget.set_live_slots(2);
         let instances = [(); 2].map(|()| LinkLimiter::new(&budget));
         let acquire_all = |source: Source| -> Vec<LinkPermit> {
-            let exhaust = |limiter| std::iter::from_fn(move || LinkLimiter::acquire_to_guest(limiter, source).now_or_never());
+            let exhaust =
+                |limiter| std::iter::from_fn(move || LinkLimiter::acquire_to_guest(limiter, source).now_or_never());
             instances.iter().flat_map(exhaust).collect()
         };
         let greedy = acquire_all(Source::GUEST);
-        assert_eq!(greedy.len(), MAX_PER_SOURCE, "somebody else can call");
+        assert_eq!(greedy.len(), MAX_PER_SOURCE, "one source should not fill the relay");
         let others = acquire_all(other_source());
         assert_eq!(greedy.len() + others.len(), MAX_TO_GUEST);
         let mut waiting = Box::pin(instances[0].acquire_to_guest(other_source()));
         assert!(waiting.as_mut().now_or_never().is_none());
         budget.set_live_slots(1);
-        assert!(timeout(10 * POLL_INTERVAL, waiting).await.is_ok(), "the other instance has ended");
+        assert!(timeout(10 * POLL_INTERVAL, waiting).await.is_ok(), "the peer instance's half should become available");
     }
 
     #[tokio::test]
@@ -230,7 +242,7 @@ mod tests {
         let mut held = acquire(400);
         budget.set_live_slots(2);
         held.extend(acquire(100));
-        assert_eq!(held.len(), 500, "the other half of the relay is free");
+        assert_eq!(held.len(), 500, "the previous limit should apply until usage drops");
         held.truncate(300);
         held.extend(acquire(500));
         assert_eq!(held.len(), MAX_PER_SOURCE / 2);

@@ -1,4 +1,5 @@
-//! What the node knows: its endpoints and its policy. Written by the control service, read by every worker.
+//! Shared node state: endpoints, their limits and the active policy. Written by the control service
+//! and read by every worker.
 
 pub(crate) mod arrival;
 pub mod budget;

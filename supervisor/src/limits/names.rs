@@ -1,5 +1,7 @@
-//! The names that an endpoint has resolved, and the rate at which it may ask for more. Each endpoint has its own, so
-//! that it cannot use up what others have; all threads share it under one lock, taken once per dial.
+//! A per-endpoint DNS cache and lookup rate limit.
+//!
+//! Each endpoint has its own so that it cannot exhaust another's. All threads share it under one
+//! lock, taken once per dial.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,28 +11,27 @@ use std::time::{Duration, Instant};
 use nova_daemon::bucket::TokenBucket;
 use tokio::sync::Notify;
 
-/// Most names that are remembered. One more removes the one that expires first.
+/// Maximum cached names. When full, the entry that expires first is evicted.
 const MAX_ENTRIES: usize = 256;
-/// Longest time for which an answer counts, whatever its TTL: a name that has moved is followed after this long.
+/// Upper bound on TTLs, so that address changes are picked up within this time.
 const MAX_TTL: Duration = Duration::from_mins(5);
-/// How long a question may wait for its turn.
+/// Maximum time a lookup may be delayed by the rate limit.
 const MAX_LOOKUP_DELAY: Duration = Duration::from_secs(20);
 
-/// The names of one endpoint.
+/// One endpoint's DNS cache.
 #[derive(Default)]
 pub struct DnsCache {
     entries: Mutex<HashMap<Arc<str>, CacheEntry>>,
     lookup_rate: TokenBucket,
-    /// Notified when any name is answered.
+    /// Notified whenever an entry is inserted.
     inserted: Notify,
 }
 
-/// What a name leads to.
+/// The result of resolving a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvedName {
-    /// Its addresses.
     pub addresses: Arc<[IpAddr]>,
-    /// The name that the addresses belong to, when aliases (CNAME) lead to another one.
+    /// The final CNAME target, if the name is an alias.
     pub canonical: Option<Arc<str>>,
 }
 
@@ -41,29 +42,31 @@ struct CacheEntry {
 }
 
 impl DnsCache {
-    /// What a name leads to, if that is known and has not expired.
+    /// Returns the cached result for `name`, unless it has expired.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<ResolvedName> {
         self.get_at(name, Instant::now())
     }
 
-    /// Remembers an answer for as long as its server says.
+    /// Caches a result for `ttl`, capped at five minutes.
     pub fn insert(&self, name: &str, resolved: &ResolvedName, ttl: Duration) {
         self.insert_at(name, resolved, ttl, Instant::now());
     }
 
-    /// Counts one more question against `rate` a second, and says how long it must wait for its turn. `None`: too long.
+    /// Charges one lookup against `rate` per second and returns how long it must wait, or `None` if
+    /// that is too long.
     pub(crate) fn charge_lookup(&self, rate: u64) -> Option<Duration> {
         self.lookup_rate.acquire_within(1, rate, MAX_LOOKUP_DELAY)
     }
 
-    /// Takes back the count of a question that is not asked.
+    /// Refunds the charge for a lookup that was not sent.
     pub(crate) fn refund_lookup(&self, rate: u64) {
         self.lookup_rate.release(1, rate);
     }
 
-    /// Resolves with an answer about `name` that came after `since`, to a question of another dial. It is as fresh as
-    /// one to our own question, so it counts however short its TTL is.
+    /// Waits for another dial's lookup of `name` to complete after `since`.
+    ///
+    /// That result is as fresh as a lookup of our own would be, so its TTL is ignored.
     pub async fn wait_for_lookup(&self, name: &str, since: Instant) -> ResolvedName {
         loop {
             let notified = self.inserted.notified();
@@ -88,13 +91,16 @@ impl DnsCache {
                 entries.remove(&soonest);
             }
         }
-        entries.insert(name.into(), CacheEntry { resolved: resolved.clone(), inserted_at: now, expires_at: now + ttl.min(MAX_TTL) });
+        entries.insert(
+            name.into(),
+            CacheEntry { resolved: resolved.clone(), inserted_at: now, expires_at: now + ttl.min(MAX_TTL) },
+        );
         drop(entries);
         self.inserted.notify_waiters();
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, CacheEntry>> {
-        // Nothing in a critical section can panic half-way.
+        // No critical section can panic, so poisoning is harmless.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -106,7 +112,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn resolved_name() -> ResolvedName {
-        ResolvedName { addresses: Arc::new(["1.1.1.1".parse().expect("an address")]), canonical: None }
+        ResolvedName { addresses: Arc::new(["1.1.1.1".parse().unwrap()]), canonical: None }
     }
 
     #[test]
@@ -116,7 +122,7 @@ mod tests {
         cache.insert_at("short.test", &resolved_name(), SECOND, now);
         cache.insert_at("long.test", &resolved_name(), SECOND * 86_400, now);
         let is_cached = |name, after| cache.get_at(name, now + after).is_some();
-        assert!(!is_cached("none.test", Duration::ZERO), "a TTL of zero is for one dial");
+        assert!(!is_cached("none.test", Duration::ZERO), "a zero TTL should not be cached");
         assert!(is_cached("short.test", SECOND / 2) && !is_cached("short.test", SECOND));
         assert!(is_cached("long.test", SECOND * 299) && !is_cached("long.test", SECOND * 300));
     }
@@ -128,7 +134,7 @@ mod tests {
             cache.insert_at(
                 &format!("{n}.test"),
                 &resolved_name(),
-                SECOND * 10 + SECOND * u32::try_from(n % 200).expect("small"),
+                SECOND * 10 + SECOND * u32::try_from(n % 200).unwrap(),
                 now,
             );
         }
@@ -142,11 +148,11 @@ mod tests {
     fn delays_then_denies_excess_lookups() {
         let (cache, start) = (DnsCache::default(), Instant::now());
         let delays: Vec<_> = (0..300).map(|_| cache.charge_lookup(10)).collect();
-        // A busy machine gives time for some more.
-        let slack = usize::try_from(start.elapsed().as_millis() / 100).expect("small");
+        // On a slow machine, extra tokens are refilled during the loop.
+        let slack = usize::try_from(start.elapsed().as_millis() / 100).unwrap();
         let immediate = delays.iter().filter(|delay| **delay == Some(Duration::ZERO)).count();
         assert!((10..=10 + slack).contains(&immediate), "{immediate}");
-        // 10 a second for 20 s.
+        // 10 per second for 20 s.
         let delayed = delays.iter().flatten().count() - 10;
         assert!((200..210 + slack).contains(&delayed), "{delayed}");
         assert!(delays.contains(&None));

@@ -1,12 +1,15 @@
-//! Whether the guest of an endpoint has ever called this instance. One that only the other instance hears loses all its calls with that.
+//! Tracks whether an endpoint's guest has ever connected to this instance.
+//!
+//! A guest that only reaches the peer instance loses all outbound connectivity when that instance
+//! stops.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// A relay looks for each instance that it knows every two seconds at the latest.
+/// Well above the 2 s interval at which a relay retries each instance that it knows.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time until the first call.
+/// The wait for a guest's first connection.
 #[derive(Debug)]
 pub struct FirstContact {
     since: Instant,
@@ -20,18 +23,18 @@ impl Default for FirstContact {
 }
 
 impl FirstContact {
-    /// The guest has called.
+    /// Records that the guest has connected.
     pub fn mark_connected(&self) {
         self.has_connected.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the guest has called.
+    /// Returns whether the guest has ever connected.
     #[must_use]
     pub fn has_connected(&self) -> bool {
         self.has_connected.load(Ordering::Relaxed)
     }
 
-    /// Whether it lasts longer at `now` than a guest needs that knows this instance.
+    /// Returns whether the guest should have connected by `now` but has not.
     #[must_use]
     pub fn is_overdue(&self, now: Instant) -> bool {
         !self.has_connected() && now.saturating_duration_since(self.since) > FIRST_CONTACT_TIMEOUT

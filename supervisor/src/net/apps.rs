@@ -1,5 +1,8 @@
-//! Connections to apps that run on the node itself and listen on a Unix socket in the folder of their pod. A supervisor that may open
-//! sockets there does so; another one asks the broker, and gets the connection from it.
+//! Connections to apps that run directly on the node and listen on a Unix socket in their pod's
+//! directory.
+//!
+//! A supervisor with access to that directory connects itself. Otherwise it requests a connected
+//! socket from the broker.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -9,51 +12,45 @@ use std::time::Duration;
 use nova_daemon::broker::{BrokerClientError, request_socket};
 use nova_daemon::socket_in;
 use nova_daemon::unix::UnixStream;
-use nova_proto::broker::{BrokerRequest, BrokerError, BrokerOperation};
+use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
-use nova_proto::uds::{UdsRejectReason, SocketFile, socket_path};
+use nova_proto::uds::{SocketFile, UdsRejectReason, socket_path};
 
 use super::waiting::BacklogQueues;
 use crate::config::SocketConfig;
 
-/// The sockets of apps on this node, and how often dialling them went how.
+/// Connector for apps' Unix sockets, with per-outcome dial counters.
 #[derive(Debug, Default)]
 pub struct AppSockets {
-    /// None: this node reaches no sockets of apps.
+    /// `None` if app sockets are disabled on this node.
     config: Option<SocketConfig>,
-    /// Connections first, then each refusal in the order of [`Refusal::ALL`].
+    /// Successful dials, followed by one counter per entry of [`BrokerError::ALL`].
     dial_counts: [AtomicU64; 1 + BrokerError::ALL.len()],
-    /// The broker did not answer the last question.
+    /// Whether the last request to the broker failed to reach it.
     broker_unreachable: AtomicBool,
-    /// Those who wait for an app whose queue is full.
+    /// Dials waiting for apps whose listen backlog is full.
     backlog_queues: BacklogQueues,
 }
 
 impl AppSockets {
-    /// As `[sockets]` says.
+    /// Creates a connector from the `[sockets]` section.
     #[must_use]
     pub fn new(config: Option<SocketConfig>) -> Self {
         Self { config, ..Self::default() }
     }
 
-    /// Where the socket of a pod's app is.
-    ///
-    /// # Errors
-    /// Why this node reaches none there.
+    /// Returns the path of a pod's app socket, or the reason it is unavailable on this node.
     pub fn path(&self, pod: &PodUid, file: &SocketFile) -> Result<PathBuf, UdsRejectReason> {
         socket_path(&self.config.as_ref().ok_or(UdsRejectReason::Disabled)?.root, pod, file)
     }
 
-    /// The broker's socket, if this node has a broker.
+    /// Returns the broker's socket path, if one is configured.
     #[must_use]
     pub fn broker(&self) -> Option<&Path> {
         self.config.as_ref()?.broker.as_deref()
     }
 
-    /// Connects to an app. While its queue is full, it is tried again for as long as `patience` lasts.
-    ///
-    /// # Errors
-    /// Why there is no connection.
+    /// Connects to an app, retrying for up to `timeout` while its listen backlog is full.
     pub async fn connect(&self, pod: &PodUid, file: &SocketFile, timeout: Duration) -> Result<UnixStream, BrokerError> {
         let opened = self.backlog_queues.connect(pod, file, timeout, || self.open(pod, file)).await;
         let connected = opened.and_then(into_async_stream);
@@ -62,24 +59,26 @@ impl AppSockets {
         connected
     }
 
-    /// How often dialling went how, also where that is never.
+    /// Returns the dial count for every outcome, including zero counts.
     pub fn dial_counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let outcomes = std::iter::once("connected").chain(BrokerError::ALL.map(BrokerError::as_str));
         outcomes.zip(self.dial_counts.iter().map(|count| count.load(Ordering::Relaxed)))
     }
 
-    /// What an operator should know.
+    /// Returns warnings for the operator.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let config = self.config.as_ref();
         let symlink_warning = config.is_some_and(|config| config.any_file_system).then(|| {
-            "[sockets] any_file_system: sockets are opened where others on the node may follow links, although the supervisor follows none"
+            "[sockets] any_file_system: sockets may be on file systems where other processes follow \
+             symlinks; the supervisor itself never does"
                 .to_owned()
         });
-        let broker =
-            config.and_then(|config| config.broker.as_ref()).filter(|_| self.broker_unreachable.load(Ordering::Relaxed));
+        let broker = config
+            .and_then(|config| config.broker.as_ref())
+            .filter(|_| self.broker_unreachable.load(Ordering::Relaxed));
         let broker = broker.map(|broker| {
             format!(
-                "[sockets] broker: nobody answers on {}, so apps on the node are not reached; start it",
+                "[sockets] broker: no response on {}, so apps on the node are unreachable; start the broker",
                 broker.display()
             )
         });
@@ -87,7 +86,7 @@ impl AppSockets {
     }
 
     async fn open(&self, pod: &PodUid, file: &SocketFile) -> Result<OwnedFd, BrokerError> {
-        // Where there is no section, endpoints with such a socket were refused before.
+        // Without a `[sockets]` section, endpoints that use app sockets have already been rejected.
         let config = self.config.as_ref().ok_or(BrokerError::Forbidden)?;
         match &config.broker {
             Some(broker) => self.open_via_broker(broker, pod, file).await,
@@ -108,7 +107,7 @@ impl AppSockets {
         response.map_err(|error| match error {
             BrokerClientError::Rejected(error) => error,
             BrokerClientError::Unreachable(error) => {
-                tracing::debug!(%error, "the broker does not answer");
+                tracing::debug!(%error, "socket broker is unreachable");
                 BrokerError::Failed
             }
         })
@@ -117,7 +116,7 @@ impl AppSockets {
 
 fn into_async_stream(socket: OwnedFd) -> Result<UnixStream, BrokerError> {
     UnixStream::new(socket.into()).map_err(|error| {
-        tracing::debug!(%error, "the connection to an app cannot be used");
+        tracing::debug!(%error, "failed to register app connection");
         BrokerError::Failed
     })
 }
@@ -138,8 +137,8 @@ mod tests {
 
     impl Fixture {
         fn new(any_file_system: bool) -> Self {
-            let dir = tempfile::tempdir().expect("a folder");
-            std::fs::create_dir(dir.path().join("pod-a")).expect("made");
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::create_dir(dir.path().join("pod-a")).unwrap();
             let config = SocketConfig { root: dir.path().to_owned(), broker: None, any_file_system };
             Self { dir, sockets: AppSockets::new(Some(config)) }
         }
@@ -149,12 +148,12 @@ mod tests {
         }
 
         async fn dial(&self, timeout: Duration) -> Result<UnixStream, BrokerError> {
-            let (pod, file) = (PodUid::new("pod-a").expect("a uid"), SocketFile::new("app.sock").expect("a name"));
+            let (pod, file) = (PodUid::new("pod-a").unwrap(), SocketFile::new("app.sock").unwrap());
             self.sockets.connect(&pod, &file, timeout).await
         }
 
         fn count(&self, outcome: &str) -> u64 {
-            self.sockets.dial_counts().find(|(name, _)| *name == outcome).expect("counted from zero").1
+            self.sockets.dial_counts().find(|(name, _)| *name == outcome).unwrap().1
         }
     }
 
@@ -163,45 +162,48 @@ mod tests {
         let fixture = Fixture::new(true);
         assert_eq!(fixture.sockets.dial_counts().map(|(_, count)| count).collect::<Vec<_>>(), [0; 10]);
         assert_eq!(fixture.dial(Duration::ZERO).await.err(), Some(BrokerError::Absent));
-        let _listener = UnixListener::bind(fixture.path()).expect("bound");
-        fixture.dial(Duration::ZERO).await.expect("connected");
+        let _listener = UnixListener::bind(fixture.path()).unwrap();
+        fixture.dial(Duration::ZERO).await.unwrap();
         assert_eq!((fixture.count("connected"), fixture.count("absent"), fixture.count("symlink")), (1, 1, 0));
     }
 
     #[tokio::test]
     async fn rejects_unmanaged_dir_by_default() {
         let fixture = Fixture::new(false);
-        let _listener = UnixListener::bind(fixture.path()).expect("bound");
+        let _listener = UnixListener::bind(fixture.path()).unwrap();
         assert_eq!(fixture.dial(Duration::ZERO).await.err(), Some(BrokerError::UnmanagedDir));
     }
 
     #[tokio::test]
     async fn warns_when_broker_unreachable() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let broker = Some(dir.path().join("broker.sock"));
         let config = SocketConfig { root: dir.path().to_owned(), broker, any_file_system: false };
         let fixture = Fixture { dir, sockets: AppSockets::new(Some(config)) };
         assert_eq!(fixture.sockets.warnings().count(), 0);
         assert_eq!(fixture.dial(Duration::ZERO).await.err(), Some(BrokerError::Failed));
-        let warning = fixture.sockets.warnings().next().expect("a warning");
+        let warning = fixture.sockets.warnings().next().unwrap();
         assert!(warning.contains("broker.sock"), "{warning}");
     }
 
     #[tokio::test]
     async fn waits_for_full_backlog() {
         let fixture = Fixture::new(true);
-        let listener = Socket::new(Domain::UNIX, Type::STREAM, None).expect("a socket");
-        listener.bind(&SockAddr::unix(fixture.path()).expect("short")).expect("bound");
-        listener.listen(1).expect("listens");
+        let listener = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
+        listener.bind(&SockAddr::unix(fixture.path()).unwrap()).unwrap();
+        listener.listen(1).unwrap();
         let mut connections = Vec::new();
         while let Ok(connection) = fixture.dial(Duration::ZERO).await {
             connections.push(connection);
-            assert!(connections.len() < 100, "the queue has an end");
+            assert!(connections.len() < 100, "the backlog should be bounded");
         }
         assert_eq!(fixture.count("overloaded"), 1);
         let mut dial = std::pin::pin!(fixture.dial(Duration::from_secs(60)));
-        assert!(timeout(Duration::from_millis(20), dial.as_mut()).await.is_err(), "it waits");
-        let _accepted = listener.accept().expect("the first one of the queue");
-        dial.await.expect("as soon as there is room");
+        assert!(
+            timeout(Duration::from_millis(20), dial.as_mut()).await.is_err(),
+            "dial should wait while the backlog is full"
+        );
+        let _accepted = listener.accept().unwrap();
+        dial.await.unwrap();
     }
 }

@@ -1,4 +1,5 @@
-//! Connections that the supervisor makes for itself, to services of its operator. No workload's bytes take this way.
+//! The supervisor's own connections to operator-configured services. These never carry workload
+//! traffic.
 
 use std::io;
 use std::path::Path;
@@ -9,25 +10,24 @@ use tokio::net::TcpStream;
 
 use super::ssrf_guard::{AddressGuard, DestinationKind};
 
-/// Connects to a host that the configuration names.
-///
-/// # Errors
-/// Those of the system's resolver and of connect(2). The caller sets the deadline.
+/// Connects to a configured host using the system resolver. The caller must apply a timeout.
 pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-/// Connects to a host that the configuration names, if every address of it is one that may be asked: neither loopback nor
-/// link-local, where metadata services are. The address that was checked is the one that is dialled.
+/// Connects to a configured host, provided that all of its addresses pass the SSRF guard.
+///
+/// This excludes loopback and link-local addresses, such as metadata services. Only the checked
+/// addresses are dialed.
 ///
 /// # Errors
-/// Those of [`tcp`]; [`io::ErrorKind::PermissionDenied`] when one address is forbidden.
+/// Returns [`io::ErrorKind::PermissionDenied`] if any address is forbidden.
 pub async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGuard) -> io::Result<TcpStream> {
     let addresses: Vec<_> = tokio::net::lookup_host((host.trim_matches(['[', ']']), port)).await?.collect();
     if let Some(forbidden) = addresses.iter().find(|addr| !guard.allows(addr.ip(), DestinationKind::Literal)) {
-        let message = format!("{host} leads to {}, which may not be asked", forbidden.ip());
+        let message = format!("{host} resolves to forbidden address {}", forbidden.ip());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     let stream = TcpStream::connect(addresses.as_slice()).await?;
@@ -35,10 +35,11 @@ pub async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGuard) ->
     Ok(stream)
 }
 
-/// Connects to a Unix socket that the configuration names. With `uid`, nobody but this user and root may serve it.
+/// Connects to a configured Unix socket.
 ///
 /// # Errors
-/// Those of connect(2); [`io::ErrorKind::PermissionDenied`] when somebody else serves it.
+/// Returns [`io::ErrorKind::PermissionDenied`] if `uid` is set and the server runs as neither that
+/// user nor root.
 pub async fn connect_unix(path: &Path, uid: Option<u32>) -> io::Result<UnixStream> {
     match uid {
         None => UnixStream::connect(path).await,

@@ -1,4 +1,4 @@
-//! Resolves names to addresses, and only names that a decision allowed.
+//! DNS resolution for host names that the policy has already allowed.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,25 +16,29 @@ use hickory_resolver::proto::rr::{Name, RData, RecordType};
 
 use crate::config::ResolverConfig;
 
-/// When one family has addresses, those of the other are waited for this long at most (RFC 8305, section 3, asks for 50 ms;
-/// a busy server may take longer for a name that it must ask for itself).
+/// How long to wait for the second address family once the first has resolved.
+///
+/// RFC 8305, section 3 recommends 50 ms, but a busy server may take longer on a cache miss.
 const RESOLUTION_DELAY: Duration = Duration::from_millis(500);
-/// An answer without the other family, whose server failed or was late, is used for this long at most: that family may be the one that
-/// works here.
+/// Maximum TTL when the query for one family failed or timed out, since that family may be the only
+/// one that works on this node.
 const MAX_PARTIAL_TTL: Duration = Duration::from_secs(1);
-/// The next server is asked as well when one has said nothing for this part of a lookup's time. None is remembered as silent: one slow
-/// name of a guest would then send the names of all others to a server that may not know them.
+/// The next server is also queried after the lookup timeout divided by this value.
+///
+/// Slow servers are not remembered. Otherwise one guest's slow name would divert all other guests'
+/// queries to a server that may not know their names.
 const STAGGER_DIVISOR: u32 = 10;
 
-/// A resolver. Each data-plane thread has its own; what it learns is remembered by the endpoints.
+/// A DNS resolver for one data-plane thread. It has no cache: endpoints cache their own results.
 pub struct Resolver {
     hosts: HashMap<String, Vec<IpAddr>>,
-    /// A client for each server, in their order. One for all would ask two at a time and take the first answer, be it a failure.
+    /// One client per server, in configured order. A shared hickory client would query two servers
+    /// at once and take the first response, even a failure.
     servers: Vec<TokioResolver>,
     timeout: Duration,
 }
 
-/// Which address families are asked for: those in which the workload has an address of its own.
+/// The address families to query, which are those in which the workload has an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressFamilies {
     /// A records.
@@ -43,36 +47,35 @@ pub struct AddressFamilies {
     pub v6: bool,
 }
 
-/// What a server answered.
+/// The result of a successful lookup.
 #[derive(Debug, Default)]
 pub struct ResolvedAddrs {
-    /// At least one.
+    /// Never empty.
     pub addresses: Vec<IpAddr>,
-    /// The name at the end of a chain of aliases (CNAME), if there is one; the server's own words.
+    /// The final CNAME target, if any, as sent by the server.
     pub canonical: Option<String>,
-    /// How long the answer may be used.
+    /// How long the result may be cached.
     pub ttl: Duration,
 }
 
-/// Why there are no addresses.
+/// The reason a lookup returned no addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LookupError {
-    /// The name does not exist.
+    /// The name does not exist (NXDOMAIN).
     NoName,
-    /// It exists, without addresses of these families.
+    /// The name exists but has no records for the requested families.
     NoAddress,
-    /// The server said that it failed, or will not answer.
+    /// The server returned an error or could not be reached.
     ServerFailed,
-    /// What it answered is no DNS message, or leads nowhere.
+    /// The response was malformed or unusable.
     BadResponse,
-    /// It did not answer in time.
     TimedOut,
     /// No server is configured, and the name is not in `hosts`.
     NoServer,
 }
 
 impl LookupError {
-    /// For the record's detail.
+    /// Returns the label used as the audit record's detail.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -85,39 +88,37 @@ impl LookupError {
         }
     }
 
-    /// Whether nothing was said about the name: another server may know it, or the same one later.
+    /// Returns whether the error concerns the server rather than the name, so that another server
+    /// or a retry may succeed.
     fn is_server_error(self) -> bool {
         !matches!(self, Self::NoName | Self::NoAddress)
     }
 }
 
 impl Resolver {
-    /// Builds the resolver; it must be used on the runtime that is current now.
-    ///
-    /// # Errors
-    /// When the DNS client cannot be built.
+    /// Creates a resolver tied to the current Tokio runtime.
     pub fn new(config: &ResolverConfig) -> io::Result<Self> {
         let hosts = config.hosts.iter().cloned().collect();
         let servers = config.servers.iter().map(|server| build_client(*server, config)).collect::<io::Result<_>>()?;
         Ok(Self { hosts, servers, timeout: config.timeout })
     }
 
-    /// Whether there is a server to ask.
+    /// Returns whether any DNS server is configured.
     #[must_use]
     pub fn has_servers(&self) -> bool {
         !self.servers.is_empty()
     }
 
-    /// The addresses that the configuration gives a name. No server is asked about such a name.
+    /// Returns the statically configured addresses for `name`, which take the place of a DNS
+    /// lookup.
     #[must_use]
     pub fn static_addresses(&self, name: &str) -> Option<&[IpAddr]> {
         self.hosts.get(name).map(Vec::as_slice)
     }
 
-    /// Asks for the addresses of `name`, without search domains: one question per family.
+    /// Resolves `name` with one query per address family and no search domains.
     ///
-    /// # Errors
-    /// When neither family has any. If only one family fails, the addresses of the other count.
+    /// Fails only if neither family yields an address.
     pub async fn lookup(&self, name: &str, families: AddressFamilies) -> Result<ResolvedAddrs, LookupError> {
         let query = async |record_type: RecordType, enabled: bool| {
             if !enabled {
@@ -140,7 +141,7 @@ impl Resolver {
         }
     }
 
-    /// Asks the servers in their order, until one says what there is.
+    /// Queries the servers in order, with staggered starts, until one gives a definitive answer.
     async fn query_servers(&self, name: &str, record_type: RecordType) -> LookupResult {
         let mut remaining = self.servers.iter();
         let mut in_flight = FuturesUnordered::new();
@@ -162,10 +163,11 @@ impl Resolver {
 }
 
 async fn query_server(dns: &TokioResolver, name: &str, record_type: RecordType) -> LookupResult {
-    // The final dot makes it absolute: no search domain may turn an allowed name into another one.
+    // The trailing dot makes the name absolute, so a search domain cannot turn an allowed name into
+    // another.
     let absolute = Name::from_ascii(format!("{name}.")).map_err(|_| LookupError::NoName)?;
     let lookup = dns.lookup(absolute, record_type).await.map_err(|error| {
-        tracing::debug!(name, %record_type, %error, "name does not resolve");
+        tracing::debug!(name, %record_type, %error, "DNS lookup failed");
         classify_error(&error)
     })?;
     let addresses: Vec<_> = lookup.answers().iter().filter_map(|record| record.data.ip_addr()).collect();
@@ -178,7 +180,7 @@ async fn query_server(dns: &TokioResolver, name: &str, record_type: RecordType) 
     Ok(ResolvedAddrs { addresses, canonical, ttl: Duration::from_secs(ttl.into()) })
 }
 
-/// The end of a chain of CNAMEs, in ASCII and without the final dot. DNS bounds a name to 255 bytes.
+/// Returns the final CNAME target in ASCII, without the trailing dot. DNS limits it to 255 bytes.
 fn canonical_name(lookup: &Lookup) -> Option<String> {
     lookup.answers().iter().rev().find_map(|record| match &record.data {
         RData::CNAME(target) => Some(target.to_ascii().trim_end_matches('.').to_owned()),
@@ -200,9 +202,14 @@ fn classify_error(error: &NetError) -> LookupError {
 
 type LookupResult = Result<ResolvedAddrs, LookupError>;
 
-/// Both answers. When one has addresses, the other is waited for a moment only; if it comes later it is ignored, and
-/// its addresses are not dialled.
-async fn join_families(v4: impl Future<Output = LookupResult>, v6: impl Future<Output = LookupResult>) -> (LookupResult, LookupResult) {
+/// Runs the A and AAAA queries concurrently.
+///
+/// Once one has succeeded, the other has [`RESOLUTION_DELAY`] to finish. A later result is
+/// discarded.
+async fn join_families(
+    v4: impl Future<Output = LookupResult>,
+    v6: impl Future<Output = LookupResult>,
+) -> (LookupResult, LookupResult) {
     let (mut v4, mut v6) = (std::pin::pin!(v4), std::pin::pin!(v6));
     tokio::select! {
         v4_result = &mut v4 => {
@@ -234,7 +241,7 @@ fn build_client(server: SocketAddr, config: &ResolverConfig) -> io::Result<Tokio
     options.timeout = config.timeout / 2;
     options.attempts = 1;
     options.ndots = 0;
-    // Endpoints remember answers, each within a bound of its own.
+    // Each endpoint has its own bounded cache.
     options.cache_size = 0;
     options.use_hosts_file = hickory_resolver::config::ResolveHosts::Never;
     let hickory = HickoryConfig::from_parts(None, Vec::new(), vec![server]);

@@ -1,12 +1,14 @@
-//! Where the app of an endpoint is, and what it means for a call when it cannot be reached: in a guest, to which [`nova_daemon::guest`] is the
-//! link, or on the node itself, behind a socket of [`crate::net::apps`].
+//! Connects to an endpoint's app and maps connection failures to audit reasons.
+//!
+//! An app runs either in a guest, reached through [`nova_daemon::guest`], or directly on the node
+//! behind a Unix socket.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::guest::{self, GuestAddress, DialError, GuestStream, Transport};
+use nova_daemon::guest::{self, DialError, GuestAddress, GuestStream, Transport};
 use nova_model::{Backend, PortTarget};
 use nova_proto::broker::BrokerError;
 use nova_proto::framed::Channel;
@@ -17,37 +19,37 @@ use crate::endpoint::EndpointSpec;
 use crate::net::apps::AppSockets;
 use crate::reason::Reason;
 
-/// How long a call waits for an app on the node whose queue is full: as long as it may take to reach the relay of a guest.
+/// How long to wait for a node-local app whose accept backlog is full. Matches the time allowed for
+/// reaching a guest's relay.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Where apps are, on this node.
+/// Opens connections to the apps on this node.
 #[derive(Debug, Clone)]
 pub struct AppConnector {
-    /// Folder of the per-pod folders with hybrid sockets.
+    /// Parent of the per-pod directories that hold hybrid vsock sockets.
     pub root: PathBuf,
-    /// Port of the relay in every guest.
+    /// The vsock port that the relay listens on in every guest.
     pub guest_port: u32,
-    /// The sockets of apps without a guest.
+    /// Unix sockets of node-local apps.
     pub sockets: Arc<AppSockets>,
 }
 
-/// Why an app could not be reached.
+/// A failure to connect to an app.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Its guest, or the app in it, does not answer.
+    /// The guest, or the app inside it, could not be reached.
     #[error(transparent)]
     Guest(#[from] DialError),
-    /// Its socket on the node cannot be opened.
-    #[error("the app's socket on the node: {}", .0.as_str())]
+    /// The node-local app's socket could not be opened.
+    #[error("failed to connect to the app's socket on the node: {}", .0.as_str())]
     Socket(BrokerError),
 }
 
-/// Why an app is not well.
+/// The cause of a failed health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HealthFailure {
-    /// The reason.
     pub reason: Reason,
-    /// What more is known of it, and what to do; empty if nothing is.
+    /// Further detail and a suggested fix, or empty if there is none.
     pub remedy: &'static str,
 }
 
@@ -62,13 +64,15 @@ impl From<OpenError> for HealthFailure {
         let remedy = match &error {
             OpenError::Socket(broker_error) => broker_error.remedy(),
             OpenError::Guest(DialError::Status(HelloStatus::Denied)) => {
-                "denied: the relay in the guest may not open it; let the app give its socket mode 0660 after bind"
+                "denied: the guest's relay lacks permission to open the socket; have the app set its mode to \
+                 0660 after bind"
             }
             _ if audit_reason(&error).1 == "wrong_peer" => {
-                "wrong_peer: another user serves the VM's socket; set vmm_uid in the endpoint's backend to the VMM's uid"
+                "wrong_peer: the VM's socket is served by another user; set vmm_uid in the endpoint's \
+                 backend to the VMM's uid"
             }
             OpenError::Guest(DialError::Transport(error)) if error.kind() == ErrorKind::PermissionDenied => {
-                "permission denied: let this supervisor's user write the socket in the pod's folder"
+                "permission denied: give the supervisor's user write access to the socket in the pod's directory"
             }
             OpenError::Guest(_) => "",
         };
@@ -76,25 +80,23 @@ impl From<OpenError> for HealthFailure {
     }
 }
 
-/// Where an app is.
 enum AppLocation<'a> {
     Guest(GuestAddress),
     Node(&'a SocketFile),
 }
 
 impl AppConnector {
-    /// Opens a connection to the endpoint's app; in a guest, to `target`.
+    /// Connects to the endpoint's app. `target` applies only to apps in a guest.
     ///
     /// # Errors
-    /// [`OpenError`], after at most 33 seconds.
+    ///
+    /// Returns an [`OpenError`] within 33 seconds.
     pub async fn open(&self, endpoint: &EndpointSpec, target: &PortTarget) -> Result<GuestStream, OpenError> {
         self.connect(endpoint, target, BACKLOG_TIMEOUT).await
     }
 
-    /// The same for a health check: that an app's queue is full is an answer, and nothing to wait for.
-    ///
-    /// # Errors
-    /// [`OpenError`], after at most 33 seconds.
+    /// Like [`Self::open`], for health checks: fails immediately if the app's accept backlog is
+    /// full.
     pub async fn probe(&self, endpoint: &EndpointSpec, target: &PortTarget) -> Result<GuestStream, OpenError> {
         self.connect(endpoint, target, Duration::ZERO).await
     }
@@ -119,7 +121,8 @@ impl AppConnector {
         Ok(guest::open(&address, endpoint.guest.boot_token, kind, target).await?)
     }
 
-    /// Whether no guest is behind the endpoint's link. An app without a guest may start again at any time.
+    /// Returns whether the endpoint's guest has exited. Always `false` for a node-local app, which
+    /// may restart at any time.
     pub async fn is_gone(&self, endpoint: &EndpointSpec) -> bool {
         match self.locate(endpoint) {
             AppLocation::Guest(address) => guest::is_gone(&address).await,
@@ -141,11 +144,11 @@ impl AppConnector {
     }
 }
 
-/// The reason for the audit record, and its detail.
+/// Maps a connection error to its audit reason and detail.
 #[must_use]
 pub fn audit_reason(error: &OpenError) -> (Reason, &'static str) {
     match error {
-        // The kernel's own EACCES has an OS error code; the check of the VMM's uid has none.
+        // EACCES from the kernel has an OS error code, while a failed VMM uid check does not.
         OpenError::Guest(DialError::Transport(error))
             if error.kind() == std::io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() =>
         {
@@ -155,9 +158,9 @@ pub fn audit_reason(error: &OpenError) -> (Reason, &'static str) {
         OpenError::Guest(DialError::Status(_)) => (Reason::GuestRefused, ""),
         OpenError::Socket(broker_error) => {
             let reason = match broker_error {
-                // The app is well, and has more to do than it can.
+                // The app is healthy but overloaded.
                 BrokerError::Overloaded => Reason::LimitConnections,
-                // Not the app's fault: this node's own part does not work.
+                // A failure of the node's broker, not of the app.
                 BrokerError::Failed | BrokerError::Forbidden => Reason::GuestUnreachable,
                 _ => Reason::GuestRefused,
             };

@@ -1,6 +1,8 @@
-//! One HTTP request to a service of the operator: a bundle server, a server with the keys of a token issuer, or a credential store.
+//! A minimal HTTP client for operator-run services: bundle servers, token issuers' JWKS endpoints
+//! and credential stores.
 //!
-//! Time and size are bounded, redirects are not followed, and the body is returned unchecked. It may be a secret, so it is wiped.
+//! Requests are bounded in time and size, and redirects are not followed. The body is returned
+//! unvalidated and is zeroized on drop, since it may be a secret.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,80 +22,81 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use crate::config::{ServiceUrl, ServiceTransport};
+use crate::config::{ServiceTransport, ServiceUrl};
 use crate::identity::RootSet;
 use crate::net::direct;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
 
-/// A service, and how to verify it.
+/// The location of an HTTP service and how to authenticate it.
 #[derive(Debug, Clone)]
 pub struct RemoteService {
-    /// The address.
     pub url: ServiceUrl,
-    /// PEM file of the CA that must vouch for the service; none: the system's CAs. Read again for each connection.
+    /// PEM file with the CA to verify the server against, or `None` for the system roots. Reloaded
+    /// for each connection.
     pub ca: Option<PathBuf>,
-    /// Which addresses the host name may resolve to; none: any.
+    /// SSRF guard for the resolved addresses. `None` allows any address.
     pub guard: Option<AddressGuard>,
-    /// The user that must serve a Unix socket, unless root does; none: anybody may.
+    /// Required UID of a Unix socket's server. Root is always accepted, and `None` accepts any
+    /// user.
     pub uid: Option<u32>,
 }
 
-/// The limits of one request.
+/// Time and size limits for one request.
 #[derive(Debug, Clone, Copy)]
 pub struct FetchLimits {
-    /// Longest time to connect.
     pub connect_timeout: Duration,
-    /// Longest time until the whole answer is there.
+    /// Timeout for receiving the complete response, measured from when the connection is
+    /// established.
     pub response_timeout: Duration,
-    /// Longest body, in bytes.
+    /// Maximum response body size.
     pub max_body_bytes: u64,
 }
 
-/// The service's answer.
+/// A fully buffered HTTP response.
 pub struct FetchResponse {
-    /// Status code.
     pub status: StatusCode,
-    /// Header fields.
     pub headers: HeaderMap,
-    /// The whole body; empty if it is truncated.
+    /// The complete body, or empty if `is_truncated` is set.
     pub body: Zeroizing<Vec<u8>>,
-    /// The body was too long, too slow or cut off. Never set with status 200, for which that is a [`Fault`].
+    /// Whether the body was too large, timed out or ended early. Never set for status 200, where
+    /// this is a [`FetchError`].
     pub is_truncated: bool,
 }
 
-/// Why there is no answer.
+/// A failure to obtain a response.
 #[derive(Debug, Error)]
 pub enum FetchError {
-    /// The CA's file cannot be used.
+    /// The CA file could not be loaded.
     #[error("{0}")]
     Ca(String),
-    /// Nothing answers, the answer is not HTTP, or the guard forbids the address.
+    /// The connection failed, the response was not valid HTTP, or the SSRF guard rejected the
+    /// address.
     #[error("{0}")]
     Unreachable(String),
-    /// The service took too long.
-    #[error("no whole answer in time")]
+    #[error("timed out waiting for a complete response")]
     TimedOut,
-    /// The body is too long.
-    #[error("more than {0} bytes")]
+    #[error("response body is more than {0} bytes")]
     TooLarge(u64),
 }
 
 impl RemoteService {
-    /// Asks for the service's own path with these header fields.
+    /// Sends a GET request for the configured path.
     ///
     /// # Errors
-    /// When there is no answer. An answer with an error status is one.
+    ///
+    /// Fails if no response is received. An HTTP error status is not a failure.
     pub async fn get(&self, headers: HeaderMap, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
         let mut request = Request::get(self.url.path.as_str()).body(Bytes::new()).map_err(unreachable_error)?;
         *request.headers_mut() = headers;
         self.send(request, limits).await
     }
 
-    /// Sends one request, whose target is a path.
+    /// Sends a request with an origin-form target.
     ///
     /// # Errors
-    /// As [`Service::get`].
+    ///
+    /// Same as [`Self::get`].
     pub async fn send(&self, request: Request<Bytes>, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
         let request = self.with_host_header(request)?;
         let connect = tokio::time::timeout(limits.connect_timeout, self.connect());
@@ -110,7 +113,7 @@ impl RemoteService {
         Ok(FetchResponse { status: head.status, headers: head.headers, body, is_truncated })
     }
 
-    /// The service's address without path, for messages.
+    /// Returns the URL without its path, for use in messages.
     #[must_use]
     pub fn origin(&self) -> String {
         match &self.url.transport {
@@ -120,7 +123,7 @@ impl RemoteService {
         }
     }
 
-    /// The request with the service's name in front of its fields.
+    /// Inserts `Host` as the first header.
     fn with_host_header(&self, request: Request<Bytes>) -> Result<Request<Full<Bytes>>, FetchError> {
         let host = HeaderValue::from_str(&self.url.authority).map_err(unreachable_error)?;
         let (mut head, body) = request.into_parts();
@@ -129,10 +132,13 @@ impl RemoteService {
         Ok(Request::from_parts(head, Full::new(body)))
     }
 
-    /// Each request has a new connection: a long poll holds one anyway, and a server that was replaced is noticed.
+    /// Opens a new connection for each request. A long poll would occupy one anyway, and
+    /// reconnecting picks up a replaced server.
     async fn connect(&self) -> Result<http1::SendRequest<Full<Bytes>>, FetchError> {
         match &self.url.transport {
-            ServiceTransport::Unix(path) => handshake(direct::connect_unix(path, self.uid).await.map_err(unreachable_error)?).await,
+            ServiceTransport::Unix(path) => {
+                handshake(direct::connect_unix(path, self.uid).await.map_err(unreachable_error)?).await
+            }
             ServiceTransport::Plain { host, port } => handshake(self.connect_tcp(host, *port).await?).await,
             ServiceTransport::Tls { host, port } => {
                 let config = client_config_for_external(&self.roots()?, &[ALPN_HTTP1], TlsVersions::Tls12And13)
@@ -164,12 +170,16 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(unreachable_error)?;
-    // This task ends when the sender is dropped, at the latest at the deadline of the request.
+    // The task exits when the sender is dropped, at the latest when the request times out.
     tokio::spawn(connection);
     Ok(sender)
 }
 
-async fn read_body(headers: &HeaderMap, mut incoming: Incoming, max_bytes: u64) -> Result<Zeroizing<Vec<u8>>, FetchError> {
+async fn read_body(
+    headers: &HeaderMap,
+    mut incoming: Incoming,
+    max_bytes: u64,
+) -> Result<Zeroizing<Vec<u8>>, FetchError> {
     let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if length.is_some_and(|length| length > max_bytes) {
         return Err(FetchError::TooLarge(max_bytes));
@@ -186,7 +196,8 @@ async fn read_body(headers: &HeaderMap, mut incoming: Incoming, max_bytes: u64) 
     Ok(body)
 }
 
-/// A buffer that grows by itself would leave copies of a secret behind.
+/// Appends `data`, growing the buffer manually because `Vec` reallocation would leave unzeroized
+/// copies of a secret.
 fn append_zeroizing(body: &mut Zeroizing<Vec<u8>>, data: &[u8]) {
     if body.capacity() - body.len() < data.len() {
         let mut grown = Zeroizing::new(Vec::with_capacity((body.len() + data.len()) * 2));

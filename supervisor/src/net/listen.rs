@@ -5,20 +5,21 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Length of the accept queue: deep enough for a burst between two turns of a busy thread. The kernel drops connections
-/// above it, which costs their callers a second or more.
+/// Listen backlog, sized to absorb a burst between two polls of a busy thread. On overflow the
+/// kernel drops connections, which delays those clients by a second or more.
 pub const BACKLOG: i32 = 4096;
 
-/// Whether the kernel hands connections that a closing listener has not accepted to the others on its address, or resets them.
+/// The sysctl that makes the kernel migrate a closing listener's pending connections to other
+/// listeners on the same address instead of resetting them.
 pub const TCP_MIGRATE_REQ_PATH: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
 
-/// A socket that holds its port but accepts nothing yet.
+/// Binds a socket without listening on it.
 ///
-/// `IP_FREEBIND` lets it exist before the address's route does; `SO_REUSEPORT` lets every thread of both instances have
-/// one on the same address.
+/// `IP_FREEBIND` allows binding before the address's route exists. `SO_REUSEPORT` lets every thread
+/// of both instances bind the same address.
 ///
 /// # Errors
-/// When the port is taken by somebody who does not share it, or is not ours to bind.
+/// Fails if the port is held by a socket that does not share it, or if binding it is not permitted.
 pub fn bind(ip: IpAddr, port: u16) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(SocketAddr::new(ip, port)), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
@@ -32,10 +33,7 @@ pub fn bind(ip: IpAddr, port: u16) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// From here on the kernel accepts connections for the socket.
-///
-/// # Errors
-/// Those of `listen`.
+/// Starts listening on a socket from [`bind`].
 pub fn listen(socket: Socket) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)?;
     Ok(socket.into())

@@ -1,4 +1,4 @@
-//! Makes every socket of the supervisor, and says which addresses they may go to.
+//! Socket creation, DNS resolution, routes and the SSRF guard.
 
 pub mod apps;
 pub mod direct;

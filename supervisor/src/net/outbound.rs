@@ -1,4 +1,4 @@
-//! Outgoing TCP, from the address of the workload it is for.
+//! Outbound TCP connections that use the workload's IP as their source address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,45 +15,44 @@ use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use thiserror::Error;
 use tokio::net::{TcpSocket, TcpStream};
 
-/// A destination that has not accepted by then counts as not answering.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle time before probes. A dead peer is found after [`STALL`]: with a user time-out, their number does not count.
+/// Idle time before keepalive probes start. `TCP_USER_TIMEOUT` overrides the probe count, so a dead
+/// peer is detected after [`TCP_USER_TIMEOUT`].
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// Pause between two tries while the process has no descriptor or memory for a connection.
+/// Delay between attempts while the process is out of file descriptors or memory.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A peer that takes none of the bytes that wait for it for this long is gone.
+/// How long pending data may go unacknowledged before the peer is considered dead.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Bytes in which the kernel describes one route: a hundred, and more for one through a tunnel.
+/// Buffer size for one netlink route message, which is about 100 bytes, or more for a tunnel route.
 const MAX_ROUTE_MESSAGE_LEN: usize = 4096;
 
-/// Why there is no connection.
+/// An error from [`connect`].
 #[derive(Debug, Error)]
 pub enum ConnectError {
-    /// The workload's address cannot be used here.
+    /// The socket could not be bound to the workload's address.
     #[error("the workload's address is not usable on this node: {0}")]
     Source(#[source] io::Error),
-    /// All ports between the workload's address and this destination are in use.
-    #[error("no local port is left for this destination")]
+    /// Ephemeral ports are exhausted for this source and destination.
+    #[error("no ephemeral port available for this destination")]
     PortsExhausted,
-    /// The destination did not answer.
-    #[error("no answer in time")]
+    #[error("connection timed out")]
     TimedOut,
-    /// The destination refused, or there is no way to it.
+    /// The destination refused the connection or is unreachable.
     #[error("{0}")]
     Failed(#[source] io::Error),
 }
 
-/// Connects to `to` from `from`.
+/// Connects to `to` with `from` as the source address.
 ///
-/// `IP_BIND_ADDRESS_NO_PORT` leaves the choice of the port to `connect`: without it ports run out per source address
-/// instead of per destination. The socket option is one of IPv4 and works for IPv6 as well.
+/// `IP_BIND_ADDRESS_NO_PORT` defers port selection to `connect(2)`, so that ephemeral ports are
+/// limited per destination rather than per source address. It is an IPv4-level option but also
+/// applies to IPv6.
 ///
-/// # Errors
-/// [`ConnectError`]; time is up after [`CONNECT_DEADLINE`]. A lack of descriptors or memory is waited out: the caller sets a
-/// deadline for that.
+/// The connection attempt is limited by [`CONNECT_TIMEOUT`]. File descriptor or memory exhaustion
+/// is retried indefinitely, so the caller must apply its own timeout.
 pub async fn connect(from: IpAddr, to: SocketAddr) -> Result<TcpStream, ConnectError> {
     let socket = loop {
         match bind_source(from, to) {
@@ -82,12 +81,11 @@ fn bind_source(from: IpAddr, to: SocketAddr) -> io::Result<TcpSocket> {
     Ok(TcpSocket::from_std_stream(std::net::TcpStream::from(socket)))
 }
 
-/// Whether `address` is one of this machine's own: what is sent to it would stay here. The type of its route says so; the address that the
-/// kernel would send from does not, which can be another one of this machine. The kernel tells every user, and has answered when `send`
-/// returns, so this never waits.
+/// Returns whether `address` belongs to this host.
 ///
-/// # Errors
-/// When the kernel does not say.
+/// This checks the route type. The route's source address would be unreliable, because it can be a
+/// different local address. The netlink query needs no privileges and never blocks: the kernel
+/// queues the response before `send` returns.
 pub fn is_local(address: IpAddr) -> io::Result<bool> {
     let netlink = rtnetlink::sys::Socket::new(NETLINK_ROUTE)?;
     netlink.send(&encode_route_request(address), 0)?;
@@ -95,19 +93,19 @@ pub fn is_local(address: IpAddr) -> io::Result<bool> {
     netlink.recv(&mut response, libc::MSG_DONTWAIT)?;
     let response = NetlinkBuffer::new_checked(response.as_slice()).map_err(io::Error::other)?;
     if response.message_type() == libc::RTM_NEWROUTE {
-        // The attributes are left alone: a kernel may have some that nobody here knows.
+        // Parse only the header, since newer kernels may add unknown attributes.
         let route = RouteHeader::parse(response.payload()).map_err(io::Error::other)?;
         return Ok(route.kind == RouteType::Local);
     }
     let error = ErrorBuffer::new_checked(response.payload()).map_err(io::Error::other)?;
     match error.code().map_or(0, |code| code.get().saturating_abs()) {
-        // No route, or one of the types `unreachable`, `prohibit` and `blackhole`: nothing gets there, nor here.
+        // No route, or an `unreachable`, `prohibit` or `blackhole` route. None of these is local.
         libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL => Ok(false),
         errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
 
-/// The question of `ip route get`.
+/// Encodes an `RTM_GETROUTE` request, equivalent to `ip route get`.
 fn encode_route_request(to: IpAddr) -> Vec<u8> {
     let mut route = RouteMessage::default();
     let (family, prefix_len) = if to.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
@@ -122,10 +120,7 @@ fn encode_route_request(to: IpAddr) -> Vec<u8> {
     bytes
 }
 
-/// Options that every TCP connection of the data plane has.
-///
-/// # Errors
-/// Those of the socket calls.
+/// Sets `TCP_NODELAY`, `TCP_USER_TIMEOUT` and keepalive on a data-plane connection.
 pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;

@@ -1,13 +1,17 @@
-//! Two instances that listen on the same addresses, and leave callers to the one that can serve them.
+//! Liveness signaling between two supervisor instances that listen on the same addresses.
 //!
-//! Who serves the callers of an address holds a Unix socket in the run directory whose name says so. Who cannot serve them connects to the other one's, and lets go
-//! of its own before. That connection ends with the socket, also when the other process is killed. So nobody counts on one that has
-//! stopped listening itself: of two that fail at once, both go on answering.
+//! An instance that can serve an address holds a Unix socket, named after that address, in the run
+//! directory. An instance that cannot serve it closes its own socket first, then connects to its
+//! peer's. That connection ends when the peer closes the socket or is killed. An instance therefore
+//! never defers to a peer that has itself stopped listening: if both fail at once, both keep
+//! listening.
 //!
-//! Calls of an app on the node come to a socket that both have, so who serves them says so in the same way. Here the other one only looks.
-//! The same holds for who has the credentials of an app.
+//! The same mechanism advertises which instance serves an on-node app's outbound calls, which
+//! arrive on a shared socket, and which instance holds an app's credentials. In these two cases the
+//! peer only probes the socket.
 //!
-//! Where no node agent says how many instances there are, those that read one file of endpoints are connected for as long as both live.
+//! Without a node agent to report the number of instances, two instances that read the same
+//! endpoints file stay connected for as long as both run.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -26,55 +30,64 @@ use tokio::time::sleep;
 use super::run_dir::RunDir;
 use super::slot::short_hash;
 
-/// Between two tries to take a name, and between two looks for the other instance.
+/// Interval between attempts to bind a socket or connect to the peer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One of two instances that share a run directory.
+/// One of two supervisor instances that share a run directory.
 #[derive(Debug, Clone)]
 pub struct InstancePair {
-    /// Its slot, 0 or 1.
+    /// This instance's slot, 0 or 1.
     pub slot: u8,
-    /// Where both have their sockets.
+    /// The directory that holds both instances' sockets.
     pub run_dir: RunDir,
 }
 
 impl InstancePair {
-    /// Tells the other instance that callers of `ip` are served here, for as long as the stream is there. It never says anything.
+    /// Advertises that this instance serves inbound connections to `ip` while the stream is polled.
+    /// The stream never yields.
     #[must_use]
     pub fn advertise_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
         stream::once(hold_socket(self.socket_path("serves", &ip, self.slot)).map(|never| match never {})).boxed()
     }
 
-    /// Says whenever the other instance begins to serve the callers of `ip` (`true`), or ceases to.
+    /// Yields `true` when the peer instance starts serving `ip`, and `false` when it stops.
     #[must_use]
     pub fn watch_peer_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
         let socket = self.socket_path("serves", &ip, self.slot ^ 1);
         watch_connection(move || connect_to_peer(socket.clone()))
     }
 
-    /// Says whenever the other instance that reads `file` comes (`true`) or goes. The second one calls the first one, so both know at once.
+    /// Yields `true` when a peer instance that reads `file` appears, and `false` when it exits.
+    ///
+    /// Slot 1 connects to slot 0, so both see each change at the same time.
     #[must_use]
     pub fn watch_peer_reader(&self, file: &Path) -> BoxStream<'static, bool> {
         let socket = self.socket_path("reads", &short_hash(file.as_os_str().as_encoded_bytes()), 0);
-        if self.slot == 0 { watch_connection(move || accept_peer(socket.clone())) } else { watch_connection(move || connect_to_peer(socket.clone())) }
+        if self.slot == 0 {
+            watch_connection(move || accept_peer(socket.clone()))
+        } else {
+            watch_connection(move || connect_to_peer(socket.clone()))
+        }
     }
 
-    /// Tells the other instance that calls of the app at `ip` are served here, for as long as this is awaited.
+    /// Advertises that this instance serves outbound calls from the app at `ip` until the future is
+    /// dropped.
     pub async fn advertise_egress(self, ip: IpAddr) -> Infallible {
         hold_socket(self.socket_path("calls", &ip, self.slot)).await
     }
 
-    /// Whether the other instance serves calls of the app at `ip` now.
+    /// Returns whether the peer instance serves outbound calls from the app at `ip`.
     pub async fn peer_serves_egress(&self, ip: IpAddr) -> bool {
         is_listening(self.socket_path("calls", &ip, self.slot ^ 1)).await
     }
 
-    /// Tells the other instance that calls of the app at `ip` get their credentials here, for as long as this is awaited.
+    /// Advertises that this instance holds the credentials for the app at `ip` until the future is
+    /// dropped.
     pub async fn advertise_credentials(self, ip: IpAddr) -> Infallible {
         hold_socket(self.socket_path("credentials", &ip, self.slot)).await
     }
 
-    /// Whether calls of the app at `ip` get their credentials at the other instance now.
+    /// Returns whether the peer instance holds the credentials for the app at `ip`.
     pub async fn peer_has_credentials(&self, ip: IpAddr) -> bool {
         is_listening(self.socket_path("credentials", &ip, self.slot ^ 1)).await
     }
@@ -115,7 +128,7 @@ impl Drop for BoundListener {
     }
 }
 
-/// Says whenever `meet` has found the other instance (`true`), and when that one has gone.
+/// Yields `true` each time `establish` connects to the peer, and `false` when that connection ends.
 fn watch_connection<M>(establish: impl Fn() -> M + Send + 'static) -> BoxStream<'static, bool>
 where
     M: Future<Output = UnixStream> + Send + 'static,
@@ -124,7 +137,7 @@ where
         let connecting = establish();
         async move {
             let Some(mut peer) = connection else { return Some((true, Some(connecting.await))) };
-            // Nothing is ever sent, so this waits for the end.
+            // No data is ever sent, so this waits for EOF.
             let _ = peer.read(&mut [0]).await;
             Some((false, None))
         }
@@ -135,10 +148,11 @@ where
 async fn hold_socket(socket: SocketPath) -> Infallible {
     let mut peer = None;
     loop {
-        // Fails while the process before this one still ends.
+        // Fails while the previous process is still exiting.
         if let Ok(bound) = BoundListener::new(&socket) {
             while let Ok(stream) = bound.listener.accept().await {
-                // There is one other instance: when it comes again, it has let go of the connection before.
+                // There is only one peer, so a new connection means that the previous one is
+                // closed.
                 drop(peer.replace(stream));
             }
         }
@@ -183,14 +197,14 @@ mod tests {
     }
 
     fn pair(dir: &tempfile::TempDir, slot: u8) -> InstancePair {
-        InstancePair { slot, run_dir: RunDir::open(&dir.path().join("run"), None).expect("created") }
+        InstancePair { slot, run_dir: RunDir::open(&dir.path().join("run"), None).unwrap() }
     }
 
     #[tokio::test]
     async fn replaces_only_a_dead_socket() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let socket = pair(&dir, 0).socket_path("serves", &"ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", 0);
-        drop(UnixDatagram::bind(&socket.path).expect("bound"));
+        drop(UnixDatagram::bind(&socket.path).unwrap());
         // A child that another test forks keeps the socket alive until its exec.
         let replaced = async {
             loop {
@@ -200,21 +214,21 @@ mod tests {
                 }
             }
         };
-        let live = tokio::time::timeout(TIMEOUT, replaced).await.expect("replaced");
+        let live = tokio::time::timeout(TIMEOUT, replaced).await.unwrap();
         assert!(BoundListener::new(&socket).is_err() && is_listening(socket.clone()).await);
         drop(live);
         assert!(!socket.path.exists());
     }
 
     async fn next(events: &mut BoxStream<'static, bool>) -> Option<bool> {
-        tokio::time::timeout(TIMEOUT, events.next()).await.expect("it says something")
+        tokio::time::timeout(TIMEOUT, events.next()).await.unwrap()
     }
 
     #[tokio::test]
     async fn reports_peer_serving_changes() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let (a, b) = (pair(&dir, 0), pair(&dir, 1));
-        // Neither its own word counts nor one about another address.
+        // Neither the instance's own socket nor one for another address counts.
         let (mut own, mut other_address) = (a.advertise_serving(ip(1)), b.advertise_serving(ip(2)));
         assert!(own.next().now_or_never().is_none() && other_address.next().now_or_never().is_none());
         let mut events = a.watch_peer_serving(ip(1));
@@ -222,7 +236,7 @@ mod tests {
             let mut advertisement = b.advertise_serving(ip(1));
             tokio::select! {
                 event = next(&mut events) => assert_eq!(event, Some(true)),
-                _ = advertisement.next() => panic!("it says nothing"),
+                _ = advertisement.next() => panic!("the advertising stream must not yield"),
             }
             drop(advertisement);
             assert_eq!(next(&mut events).await, Some(false));
@@ -231,7 +245,7 @@ mod tests {
 
     #[tokio::test]
     async fn detects_peer_reading_same_file() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let watch_both = || [0, 1].map(|slot| pair(&dir, slot).watch_peer_reader(Path::new("/endpoints.yaml")));
         let [mut a, mut b] = watch_both();
         assert_eq!(tokio::join!(next(&mut a), next(&mut b)), (Some(true), Some(true)));

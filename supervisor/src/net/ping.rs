@@ -1,5 +1,7 @@
-//! Pings, from the address of the workload they are for. The kernel's own ping sockets need no privilege and can send nothing
-//! but echo requests: it makes the header's checksum and chooses the identifier.
+//! ICMP echo on behalf of a workload, with the workload's IP as the source address.
+//!
+//! Linux ping sockets need no privileges and can only send echo requests. The kernel fills in the
+//! checksum and the identifier.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -8,36 +10,33 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
-/// An answer that has not come by then is not waited for.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Payload of every ping of every workload, as long as that of `ping`: no byte of an app goes out.
+/// Fixed payload, the same size as that of ping(8), so that no app data can leave in a ping.
 const PAYLOAD: &[u8; 56] = b"nova-runtime pings for a workload; its data stays inside";
 const HEADER_LEN: usize = 8;
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
 
-/// Why nobody answered.
+/// An error sending an echo request.
 #[derive(Debug, thiserror::Error)]
 pub enum PingError {
-    /// The kernel lets this process have no ping socket.
-    #[error("this process may not ping: let net.ipv4.ping_group_range of its network namespace hold its group ({0})")]
+    /// The process is not permitted to create ping sockets.
+    #[error(
+        "ping is not permitted: add this process's group to net.ipv4.ping_group_range in its network namespace ({0})"
+    )]
     NotAllowed(#[source] io::Error),
-    /// The socket's own error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// A ping that was sent.
+/// An echo request that is awaiting its reply.
 pub struct Ping {
     socket: UdpSocket,
     to: Ipv4Addr,
     sequence: u16,
 }
 
-/// Pings `to` from `from` once.
-///
-/// # Errors
-/// [`PingError`]
+/// Sends one echo request to `to` with `from` as the source address.
 pub async fn send(from: Ipv4Addr, to: Ipv4Addr, sequence: u16) -> Result<Ping, PingError> {
     let socket = open(from, to)?;
     socket.send(&encode_request(sequence)).await?;
@@ -45,17 +44,16 @@ pub async fn send(from: Ipv4Addr, to: Ipv4Addr, sequence: u16) -> Result<Ping, P
 }
 
 impl Ping {
-    /// Waits for the answer. Messages from other addresses, with another sequence or with other bytes are ignored.
-    ///
-    /// # Errors
-    /// The socket's; [`io::ErrorKind::TimedOut`] after 5 seconds.
+    /// Waits up to 5 seconds for the echo reply, ignoring messages whose source, sequence number or
+    /// payload does not match.
     pub async fn wait_for_reply(self) -> io::Result<()> {
         let reply = recv_reply(&self.socket, self.to, self.sequence);
         tokio::time::timeout(REPLY_TIMEOUT, reply).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-/// Connected, so that the kernel passes on that a host or network is unreachable.
+/// Opens a ping socket. It is connected so that the kernel reports host and network unreachable
+/// errors.
 fn open(from: Ipv4Addr, to: Ipv4Addr) -> Result<UdpSocket, PingError> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::ICMPV4)).map_err(|error| {
         let not_allowed = error.kind() == io::ErrorKind::PermissionDenied;
@@ -75,7 +73,8 @@ fn encode_request(sequence: u16) -> Vec<u8> {
 async fn recv_reply(socket: &UdpSocket, to: Ipv4Addr, sequence: u16) -> io::Result<()> {
     let mut buffer = [0; HEADER_LEN + PAYLOAD.len() + 1];
     loop {
-        // The kernel compares identifiers, not addresses, even of a connected ping socket.
+        // The kernel matches replies by identifier only, even on a connected socket, so check the
+        // source.
         let (length, from) = socket.recv_from(&mut buffer).await?;
         if from.ip() == IpAddr::V4(to) && is_matching_reply(&buffer[..length], sequence) {
             return Ok(());
@@ -95,13 +94,15 @@ mod tests {
     #[test]
     fn matches_only_own_reply() {
         let mut reply = encode_request(7);
-        assert!(!is_matching_reply(&reply, 7), "a request is no answer");
+        assert!(!is_matching_reply(&reply, 7), "an echo request is not a reply");
         reply[0] = ECHO_REPLY;
         assert!(is_matching_reply(&reply, 7) && !is_matching_reply(&reply, 8));
-        assert!(!is_matching_reply(&reply[..reply.len() - 1], 7) && !is_matching_reply(&[&reply[..], b"x"].concat(), 7));
+        assert!(
+            !is_matching_reply(&reply[..reply.len() - 1], 7) && !is_matching_reply(&[&reply[..], b"x"].concat(), 7)
+        );
         let last = reply.len() - 1;
         reply[last] ^= 1;
-        assert!(!is_matching_reply(&reply, 7), "other bytes");
+        assert!(!is_matching_reply(&reply, 7), "different payload");
         assert!(!is_matching_reply(&[0; 7], 0) && !is_matching_reply(&[], 0));
     }
 }

@@ -14,7 +14,7 @@ use nix::libc;
 use nix::unistd::geteuid;
 use nova_daemon::{files, privileges};
 
-/// Why the run directory cannot be used.
+/// An error opening or validating the run directory.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cannot use {path}: {cause}\ncreate it for uid {uid} with mode 0700, or set [node] run_dir",
@@ -31,10 +31,11 @@ pub struct RunDirError {
 pub struct RunDir(Arc<File>);
 
 impl RunDir {
-    /// Opens `path`, creating it for the user `run_as` if needed. Only root can create it for another user.
+    /// Opens `path`, creating it for the user `run_as` if needed. Only root can create it for
+    /// another user.
     ///
     /// # Errors
-    /// When it cannot be created, or another user has access to it.
+    /// Fails if the directory cannot be created or is accessible to another user.
     pub fn open(path: &Path, run_as: Option<(u32, u32)>) -> Result<Self, RunDirError> {
         let uid = privileges::final_uid(run_as);
         let open = || {
@@ -54,10 +55,7 @@ impl RunDir {
         open().map_err(|cause| RunDirError { path: path.to_owned(), uid, cause })
     }
 
-    /// Checks that [`RunDir::open`] would succeed. Changes nothing.
-    ///
-    /// # Errors
-    /// As [`RunDir::open`].
+    /// Checks that [`RunDir::open`] would succeed, without modifying anything.
     pub fn check(path: &Path, run_as: Option<(u32, u32)>) -> Result<(), RunDirError> {
         let uid = privileges::final_uid(run_as);
         let result = match fs::symlink_metadata(path) {
@@ -120,16 +118,16 @@ mod tests {
 
     #[test]
     fn rejects_non_private_directory() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("guests/run"), dir.path().join("link"));
-        RunDir::check(&path, None).expect("can be created");
-        RunDir::open(&path, None).expect("created");
-        symlink(&path, &link).expect("linked");
+        RunDir::check(&path, None).unwrap();
+        RunDir::open(&path, None).unwrap();
+        symlink(&path, &link).unwrap();
         let is_rejected = |path, run_as| RunDir::check(path, run_as).is_err() && RunDir::open(path, run_as).is_err();
         assert!(is_rejected(&link, None));
-        fs::write(path.join("lock"), "").expect("written");
-        assert!(is_rejected(&path, Some((geteuid().as_raw() + 1, 1))), "it is in use by another user");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o750)).expect("set");
+        fs::write(path.join("lock"), "").unwrap();
+        assert!(is_rejected(&path, Some((geteuid().as_raw() + 1, 1))), "directory belongs to another user");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o750)).unwrap();
         assert!(is_rejected(&path, None));
     }
 }

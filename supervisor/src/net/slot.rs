@@ -1,5 +1,7 @@
-//! One instance for each slot: the later of two with the same one would take over the sockets that guests call, and remove them when
-//! it ends.
+//! Ensures that only one instance uses each slot.
+//!
+//! A second instance in the same slot would take over the sockets that guests connect to, and
+//! remove them on exit.
 
 use std::fs::File;
 use std::io;
@@ -9,28 +11,29 @@ use thiserror::Error;
 
 use super::run_dir::{RunDir, open_lock, try_lock};
 
-/// Why an instance cannot have its slot.
+/// An error acquiring a slot.
 #[derive(Debug, Error)]
 pub enum SlotError {
-    /// Another one has it.
+    /// Another instance holds the slot for this port.
     #[error(
-        "another supervisor already takes the calls of these guests on port {0}; give one of them [node] slot = 1, or stop the other"
+        "another supervisor is already serving these guests on port {0}; set [node] slot = 1 for one of \
+         them, or stop the other"
     )]
     InUse(u32),
-    /// The lock file cannot be used.
+    /// The lock file could not be opened or locked.
     #[error("failed to lock a file in [node] run_dir")]
     Lock(#[from] io::Error),
 }
 
-/// The right to the guests that call one port. It ends with the process, however that ends.
+/// An exclusive lock on serving the guests that connect to one port. The kernel releases it when
+/// the process exits.
 #[derive(Debug)]
 pub struct SlotLock(#[allow(dead_code, reason = "held for its lock")] File);
 
 impl SlotLock {
-    /// Takes it for this process. Instances that are `dedicated` to a workload have guests of their own, and do not count.
+    /// Acquires the slot for `port`.
     ///
-    /// # Errors
-    /// When another process with this run directory has it.
+    /// An instance `dedicated` to a workload serves different guests, so it uses a separate lock.
     pub fn acquire(run_dir: &RunDir, port: u32, dedicated: Option<&str>) -> Result<Self, SlotError> {
         let owner_hash = short_hash(dedicated.unwrap_or_default().as_bytes());
         let lock = open_lock(&run_dir.join(&format!("guests-{port}-{owner_hash}.lock")))?;
@@ -38,8 +41,8 @@ impl SlotLock {
     }
 }
 
-/// Stands for a text in the name of a socket. That has at most 107 bytes, which the text can exceed; 16 bytes of its hash tell it from
-/// all others.
+/// Returns a 16-byte hash of `text` in hex, for use in socket paths, which are limited to 107
+/// bytes.
 pub(super) fn short_hash(text: &[u8]) -> String {
     hex::encode(&digest::digest(&digest::SHA256, text).as_ref()[..16])
 }
@@ -52,15 +55,15 @@ mod tests {
 
     #[test]
     fn rejects_second_instance_in_slot() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let run_dir = RunDir::open(&dir.path().join("run"), None).expect("created");
-        let first = SlotLock::acquire(&run_dir, 15001, None).expect("free");
-        let message = SlotLock::acquire(&run_dir, 15001, None).expect_err("taken").to_string();
+        let dir = tempfile::tempdir().unwrap();
+        let run_dir = RunDir::open(&dir.path().join("run"), None).unwrap();
+        let first = SlotLock::acquire(&run_dir, 15001, None).unwrap();
+        let message = SlotLock::acquire(&run_dir, 15001, None).unwrap_err().to_string();
         assert!(message.contains("slot = 1"), "{message}");
-        let _second = SlotLock::acquire(&run_dir, 15002, None).expect("another port");
-        let _dedicated = SlotLock::acquire(&run_dir, 15001, Some("service-a")).expect("other guests");
+        let _second = SlotLock::acquire(&run_dir, 15002, None).unwrap();
+        let _dedicated = SlotLock::acquire(&run_dir, 15001, Some("service-a")).unwrap();
         drop(first);
-        // A program that another test starts holds the lock too, until it runs.
+        // A child that another test forks also holds the lock until its exec.
         let deadline = Instant::now() + Duration::from_secs(60);
         while let Err(error) = SlotLock::acquire(&run_dir, 15001, None) {
             assert!(Instant::now() < deadline, "{error}");
@@ -69,11 +72,11 @@ mod tests {
     }
     #[test]
     fn distinguishes_long_workload_names() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let run_dir = RunDir::open(&dir.path().join("run"), None).expect("created");
+        let dir = tempfile::tempdir().unwrap();
+        let run_dir = RunDir::open(&dir.path().join("run"), None).unwrap();
         let [one, other] = ["one", "other"].map(|suffix| format!("{}{suffix}", "a".repeat(120)));
-        let _one = SlotLock::acquire(&run_dir, 15001, Some(&one)).expect("free");
-        let _other = SlotLock::acquire(&run_dir, 15001, Some(&other)).expect("other guests");
-        SlotLock::acquire(&run_dir, 15001, Some(&one)).expect_err("taken");
+        let _one = SlotLock::acquire(&run_dir, 15001, Some(&one)).unwrap();
+        let _other = SlotLock::acquire(&run_dir, 15001, Some(&other)).unwrap();
+        SlotLock::acquire(&run_dir, 15001, Some(&one)).unwrap_err();
     }
 }

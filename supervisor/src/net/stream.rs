@@ -1,4 +1,4 @@
-//! One type for every kind of connection, so that code that carries bytes has no type parameters.
+//! A single stream type for all transports, so that the proxy code needs no type parameters.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,29 +21,33 @@ use crate::limits::memory;
 use crate::protocol::framing::deadline::LazyTimer;
 use crate::tls::Callee;
 
-/// A connection.
+/// A connection over any supported transport.
 pub enum Stream {
     /// Plain TCP.
     Tcp(TcpStream),
-    /// TCP to a destination outside, with its place among the endpoint's connections to it.
+    /// TCP to an external destination, with its reservation against the endpoint's limit for that
+    /// destination.
     Dialled(TcpStream, DestinationPermit),
-    /// TLS that we terminate.
+    /// TLS terminated by the supervisor.
     TlsServer(Box<server::TlsStream<TcpStream>>),
-    /// TLS of an app, which we answer in the place of its destination.
+    /// An app's outbound TLS, terminated by the supervisor in place of the destination.
     Intercepted(Box<server::TlsStream<PrefixedStream>>),
-    /// TLS that we originate, over TCP or over the tunnel of a parent proxy; with the workload at its end, if it leads to one.
+    /// TLS originated by the supervisor, over TCP or a parent proxy's tunnel. Includes the callee
+    /// if it is a workload.
     TlsClient(Box<client::TlsStream<Stream>>, Option<Arc<Callee>>),
-    /// A guest, with the connection's place among those that its relay carries.
+    /// A connection to a guest, with its reservation against the relay's connection limit.
     Guest(Box<GuestStream>, LinkPermit),
 }
 
-/// Proof that bytes did not come out of TLS that was ended here. Only a connection gives one. Bytes without it came out
-/// of TLS, and leave in TLS or not at all.
+/// Proof that data was not decrypted from a TLS session terminated here.
+///
+/// Only a [`Stream`] can produce one. Without it, data must be treated as decrypted and may only be
+/// forwarded over TLS.
 #[derive(Debug, Clone, Copy)]
 pub struct PlaintextProof(());
 
 impl Stream {
-    /// The proof that bytes read from this connection came without TLS; `None` where TLS was answered.
+    /// Returns a [`PlaintextProof`], or `None` if this is a TLS stream.
     #[must_use]
     pub fn plaintext(&self) -> Option<PlaintextProof> {
         match self {
@@ -52,7 +56,7 @@ impl Stream {
         }
     }
 
-    /// The protocol that the handshake agreed on.
+    /// Returns the negotiated ALPN protocol.
     #[must_use]
     pub fn alpn(&self) -> Option<&[u8]> {
         match self {
@@ -63,21 +67,21 @@ impl Stream {
         }
     }
 
-    /// The certificate that the server presented, where we are the client of TLS.
+    /// Returns the server's leaf certificate on a TLS client stream.
     #[must_use]
     pub fn server_certificate(&self) -> Option<&CertificateDer<'static>> {
         let Self::TlsClient(tls, _) = self else { return None };
         tls.get_ref().1.peer_certificates()?.first()
     }
 
-    /// The workload at the other end, where we have called one.
+    /// Returns the callee, if this is a TLS client stream to a workload.
     #[must_use]
     pub fn callee(&self) -> Option<&Arc<Callee>> {
         let Self::TlsClient(_, callee) = self else { return None };
         callee.as_ref()
     }
 
-    /// The other end's address, if the connection has one.
+    /// Returns the peer's address, if the transport has one.
     #[must_use]
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         self.tcp()?.peer_addr().ok()
@@ -93,7 +97,8 @@ impl Stream {
         }
     }
 
-    /// How many bytes the kernel has still to deliver, which it forgets when the connection is reset. An end that is gone gets none.
+    /// Returns the number of bytes in the kernel's send queue, which a reset would discard. Returns
+    /// 0 if the peer has disconnected.
     #[must_use]
     pub fn unsent_bytes(&self) -> u32 {
         let tcp = self.peer_addr().and_then(|_| self.tcp());
@@ -108,25 +113,28 @@ impl Stream {
         }
     }
 
-    /// Ends the connection so that the other side sees a reset, where its transport can say so.
+    /// Closes the connection with a reset, if the transport supports one.
     pub async fn abort(mut self) {
         if let Some(tcp) = self.tcp() {
             reset_on_close(tcp);
         }
         if let Some(GuestStream::Framed(framed)) = self.guest_mut() {
-            // A guest that does not read must not hold us up: it then sees a cut, which it takes for a reset as well.
+            // Do not block on a guest that is not reading. It will see a truncated stream, which it
+            // also treats as a reset.
             let _ = tokio::time::timeout(Duration::from_millis(100), framed.abort()).await;
         }
     }
 }
 
 fn reset_on_close(tcp: &TcpStream) {
-    // Fails only on a socket that is gone already.
+    // Fails only if the socket is already dead.
     let _ = socket2::SockRef::from(tcp).set_linger(Some(Duration::ZERO));
 }
 
-/// Reads, and sends what TLS has to say by itself. That would otherwise wait for our next write, while a caller that
-/// asks to negotiate again writes nothing until it is told no.
+/// Reads from a TLS stream and flushes any records that rustls has queued on its own.
+///
+/// These would otherwise wait for the next write, but a client that requests renegotiation sends
+/// nothing until it receives the alert.
 fn poll_read_tls<S: AsyncRead + AsyncWrite + Unpin>(
     tls: &mut server::TlsStream<S>,
     cx: &mut Context<'_>,
@@ -199,24 +207,26 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// A connection from which some bytes were read already. Reads give them again, first.
+/// A [`Stream`] that replays bytes already read from it, and times out stalled writes.
 pub struct PrefixedStream {
     prefix: bytes::Bytes,
     inner: Stream,
     stall_timer: LazyTimer,
 }
 
-/// A peer that takes none of its waiting bytes for this long is gone. For TCP the kernel keeps that time as well.
+/// How long a write may make no progress before the peer is considered dead. Matches the
+/// `TCP_USER_TIMEOUT` on TCP sockets.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl PrefixedStream {
-    /// Reads give `first`, then what comes from `inner`.
+    /// Creates a stream that yields `prefix` before reading from `inner`.
     #[must_use]
     pub fn new(prefix: bytes::Bytes, inner: Stream) -> Self {
         Self { prefix, inner, stall_timer: LazyTimer::default() }
     }
 
-    /// The result of a write, or an error when the peer has taken nothing for too long.
+    /// Passes a write result through, or fails it if writes have been pending for
+    /// [`WRITE_STALL_TIMEOUT`].
     fn check_stall<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.stall_timer.stop();
@@ -226,52 +236,53 @@ impl PrefixedStream {
         self.stall_timer.poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// What was read already and not consumed yet.
+    /// Returns the unconsumed part of the prefix.
     #[must_use]
     pub fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// As [`Stream::callee`].
+    /// See [`Stream::callee`].
     #[must_use]
     pub fn callee(&self) -> Option<&Arc<Callee>> {
         self.inner.callee()
     }
 
-    /// As [`Stream::alpn`].
+    /// See [`Stream::alpn`].
     #[must_use]
     pub fn alpn(&self) -> Option<&[u8]> {
         self.inner.alpn()
     }
 
-    /// As [`Stream::plaintext`].
+    /// See [`Stream::plaintext`].
     #[must_use]
     pub fn plaintext(&self) -> Option<PlaintextProof> {
         self.inner.plaintext()
     }
 
-    /// The bytes not consumed yet, and the connection.
+    /// Returns the unconsumed prefix and the underlying stream.
     #[must_use]
     pub fn into_parts(self) -> (bytes::Bytes, Stream) {
         (self.prefix, self.inner)
     }
 
-    /// Whether dropping the connection sends a reset. For plain TCP only: over TLS, a good end is said in TLS.
+    /// Sets whether dropping the stream sends a reset.
+    ///
+    /// Applies only to plain TCP, since TLS signals a clean close with `close_notify`.
     pub fn set_reset_on_drop(&self, reset: bool) {
         if let Stream::Tcp(tcp) = &self.inner {
-            // Fails only on a socket that is gone already.
+            // Fails only if the socket is already dead.
             let _ = socket2::SockRef::from(tcp).set_linger(reset.then_some(Duration::ZERO));
         }
     }
 
-    /// As [`Stream::abort`].
+    /// See [`Stream::abort`].
     pub async fn abort(self) {
         self.inner.abort().await;
     }
 }
 
 impl From<Stream> for PrefixedStream {
-    /// Nothing was read yet.
     fn from(inner: Stream) -> Self {
         Self::new(bytes::Bytes::new(), inner)
     }

@@ -1,5 +1,7 @@
-//! Callers of apps whose queue is full. They stand in line, and only the first one tries again: each try may be a question to the broker,
-//! which answers for all apps of the node.
+//! Queues dials to apps whose listen backlog is full.
+//!
+//! Only the first waiter retries, because each attempt may be a request to the broker, which serves
+//! every app on the node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -10,17 +12,18 @@ use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Shortest and longest pause between two tries while the queue of an app is full: its next `accept` makes room.
+/// Minimum and maximum delay between retries. A full backlog clears as soon as the app calls
+/// `accept`.
 const RETRY_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
 
-/// The lines, one for each app that somebody calls now.
+/// One wait queue for each app that is currently being dialed.
 #[derive(Debug, Default)]
 pub(super) struct BacklogQueues(Mutex<HashMap<(PodUid, SocketFile), Weak<WaitQueue>>>);
 
-/// Whoever holds the lock is the first one.
+/// A FIFO queue. The lock holder is the first waiter.
 type WaitQueue = tokio::sync::Mutex<Option<BacklogBackoff>>;
 
-/// What the first one knows of an app whose queue is full, and leaves to the next one.
+/// Backoff state for an app with a full backlog, inherited by each successive first waiter.
 #[derive(Debug)]
 struct BacklogBackoff {
     full_since: Instant,
@@ -28,7 +31,7 @@ struct BacklogBackoff {
 }
 
 impl BacklogQueues {
-    /// Opens a connection to an app. While its queue is full, that is tried again for as long as `patience` lasts.
+    /// Connects to an app with `open`, retrying for up to `max_wait` while its backlog is full.
     pub(super) async fn connect<T, F: Future<Output = Result<T, BrokerError>>>(
         &self,
         pod: &PodUid,
@@ -45,7 +48,7 @@ impl BacklogQueues {
             match open().await {
                 Err(BrokerError::Overloaded) => {}
                 result => {
-                    // Whoever gave up has left word of a queue that was full then.
+                    // Clear any backoff state left by a waiter that timed out.
                     if let Ok(mut backoff) = queue.try_lock() {
                         *backoff = None;
                     }
@@ -69,7 +72,10 @@ impl BacklogQueues {
     }
 }
 
-async fn wait_and_retry<T, F: Future<Output = Result<T, BrokerError>>>(queue: &WaitQueue, open: impl Fn() -> F) -> Result<T, BrokerError> {
+async fn wait_and_retry<T, F: Future<Output = Result<T, BrokerError>>>(
+    queue: &WaitQueue,
+    open: impl Fn() -> F,
+) -> Result<T, BrokerError> {
     let mut backoff = queue.lock().await;
     loop {
         if let Some(backoff) = &*backoff {
@@ -89,7 +95,8 @@ async fn wait_and_retry<T, F: Future<Output = Result<T, BrokerError>>>(queue: &W
     }
 }
 
-/// How long to rest when the queue has been full for so long: an app that never accepts must not keep the broker busy.
+/// Returns the retry delay. It grows with `full_for` so that an app that never accepts cannot keep
+/// the broker busy.
 fn retry_delay(full_for: Duration) -> Duration {
     (full_for / 2).clamp(RETRY_DELAY_BOUNDS.0, RETRY_DELAY_BOUNDS.1)
 }
@@ -106,7 +113,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(8);
 
     fn app(pod: &str) -> (PodUid, SocketFile) {
-        (PodUid::new(pod).expect("a uid"), SocketFile::new("app.sock").expect("a name"))
+        (PodUid::new(pod).unwrap(), SocketFile::new("app.sock").unwrap())
     }
 
     #[tokio::test(start_paused = true)]
@@ -116,7 +123,7 @@ mod tests {
             attempts.set(attempts.get() + 1);
             Err::<(), _>(BrokerError::Overloaded)
         };
-        // All at once, and then one after another for a minute.
+        // A burst, followed by a steady stream for one minute.
         let calls = (0..900_u64).map(|call| {
             let (queues, pod, file, open) = (&queues, &pod, &file, &open);
             async move {
@@ -125,7 +132,7 @@ mod tests {
             }
         });
         assert!(join_all(calls).await.into_iter().all(|call| call == Err(BrokerError::Overloaded)));
-        assert!(attempts.get() < 120, "about one a second: {}", attempts.get());
+        assert!(attempts.get() < 120, "expected about one attempt per second: {}", attempts.get());
         assert!(queues.connect(&pod, &file, Duration::ZERO, || async { Ok(()) }).await.is_ok());
     }
 
@@ -138,7 +145,7 @@ mod tests {
         let other = async {
             sleep(Duration::from_secs(1)).await;
             let (pod, file) = app("other");
-            queues.connect(&pod, &file, TIMEOUT, || async { Ok(()) }).await.expect("nobody is before it");
+            queues.connect(&pod, &file, TIMEOUT, || async { Ok(()) }).await.unwrap();
             start.elapsed()
         };
         let (results, other) = tokio::join!(waiters, other);
@@ -149,15 +156,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn resets_backoff_after_success() {
         let (queues, (pod, file)) = (BacklogQueues::default(), app("busy"));
-        // Somebody calls it all the time, so that its line stays.
+        // Keep the queue alive, as continuous traffic would.
         let _queue = queues.queue(&pod, &file);
         let stuck = queues.connect(&pod, &file, TIMEOUT, || async { Err::<(), _>(BrokerError::Overloaded) });
         assert_eq!(stuck.await, Err(BrokerError::Overloaded));
-        queues.connect(&pod, &file, TIMEOUT, || async { Ok(()) }).await.expect("there is room");
+        queues.connect(&pod, &file, TIMEOUT, || async { Ok(()) }).await.unwrap();
         let start = Instant::now();
         let accepts_at = start + Duration::from_millis(10);
         let open = || async { if Instant::now() < accepts_at { Err(BrokerError::Overloaded) } else { Ok(()) } };
-        queues.connect(&pod, &file, TIMEOUT, open).await.expect("there is room again");
+        queues.connect(&pod, &file, TIMEOUT, open).await.unwrap();
         assert!(start.elapsed() < Duration::from_millis(100), "{:?}", start.elapsed());
     }
 
@@ -165,7 +172,10 @@ mod tests {
     fn backs_off_while_backlog_is_full() {
         let (mut waited, mut attempts) = (Duration::ZERO, 0);
         while waited < TIMEOUT {
-            assert!(retry_delay(waited) <= waited.max(RETRY_DELAY_BOUNDS.0), "room is found soon after it is there");
+            assert!(
+                retry_delay(waited) <= waited.max(RETRY_DELAY_BOUNDS.0),
+                "the delay should not exceed the time already waited"
+            );
             waited += retry_delay(waited);
             attempts += 1;
         }

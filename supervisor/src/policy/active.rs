@@ -1,4 +1,4 @@
-//! The active policy: one swap, one signal.
+//! The active policy, swapped atomically, with change notifications.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,48 +9,57 @@ use tokio::sync::watch;
 
 use crate::endpoint::{Endpoint, EndpointStage};
 
-/// The bundle that decides now. Empty means: deny everything.
+/// Holds the active policy. While it is empty, everything is denied.
 pub struct PolicyCell {
     active: ArcSwapOption<Policy>,
-    /// Nobody can write down what it decides.
+    /// Whether the audit log is unwritable, so that decisions cannot be recorded.
     audit_unavailable: AtomicBool,
     changed: watch::Sender<u64>,
 }
 
 impl Default for PolicyCell {
     fn default() -> Self {
-        Self { active: ArcSwapOption::empty(), audit_unavailable: AtomicBool::new(false), changed: watch::Sender::new(0) }
+        Self {
+            active: ArcSwapOption::empty(),
+            audit_unavailable: AtomicBool::new(false),
+            changed: watch::Sender::new(0),
+        }
     }
 }
 
 impl PolicyCell {
-    /// The policy as of now. One load serves the verdict, the audit line and the dial of one decision.
+    /// Returns the active policy. Load it once per decision, so that the verdict, audit record and
+    /// dial agree.
     #[must_use]
     pub fn load(&self) -> Option<Arc<Policy>> {
         self.active.load_full()
     }
 
-    /// As [`PolicyCell::load`], for a request's path: it does not touch the reference count that threads share.
+    /// Like [`PolicyCell::load`], but avoids the shared reference count. Use this on the request
+    /// path.
     #[must_use]
     pub fn peek(&self) -> Guard<Option<Arc<Policy>>> {
         self.active.load()
     }
 
-    /// Makes `policy` the one that decides, and wakes every live connection to be decided again.
+    /// Activates `policy` and wakes every open connection to be re-authorized.
     pub fn activate(&self, policy: Option<Arc<Policy>>) {
         self.active.store(policy);
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// Whether this instance decides calls. Otherwise it refuses every one, and callers, guests and apps are better served by the other
-    /// instance.
+    /// Returns whether this instance can make decisions. If not, it denies every call, and traffic
+    /// should go to the peer instance.
     #[must_use]
     pub fn can_decide(&self) -> bool {
         self.peek().is_some() && !self.audit_unavailable.load(Ordering::Relaxed)
     }
 
-    /// Whether calls of the endpoint's app are served here as well as by the other instance, if there is one. A policy that does not know the
-    /// workload refuses them all. Without an SVID they still reach hosts outside: they go only where its callers have gone already.
+    /// Returns whether this instance can serve the app's outbound calls at least as well as its
+    /// peer, if it has one.
+    ///
+    /// A policy that lacks the workload would deny every call. Without an SVID, external hosts are
+    /// still reachable, so calls move to the peer only if inbound traffic already has.
     #[must_use]
     pub fn serves(&self, endpoint: &Endpoint) -> bool {
         let spec = endpoint.spec();
@@ -62,20 +71,23 @@ impl PolicyCell {
             && !*endpoint.peer_has_credentials.borrow()
     }
 
-    /// The same for a call that comes now, however long it takes: the endpoint neither waits nor drains.
+    /// Like [`PolicyCell::serves`], but also requires that the endpoint is neither waiting nor
+    /// draining, so that a new call can run to completion.
     #[must_use]
     pub fn serves_new_calls(&self, endpoint: &Endpoint) -> bool {
         matches!(endpoint.stage(), EndpointStage::EgressOnly | EndpointStage::Serving) && self.serves(endpoint)
     }
 
-    /// Says whether decisions can be written down. Only of what lasts: callers and guests come and go with it.
+    /// Sets whether the audit log is writable.
+    ///
+    /// Report only lasting changes, because each one moves callers and guests between instances.
     pub fn set_audit_writable(&self, is_writable: bool) {
         if self.audit_unavailable.swap(!is_writable, Ordering::Relaxed) == is_writable {
             self.changed.send_modify(|count| *count += 1);
         }
     }
 
-    /// Changes whenever a policy is activated, and when this instance [decides](Self::decides) again or no more.
+    /// Subscribes to policy activations and to changes of [`PolicyCell::can_decide`].
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
@@ -99,19 +111,19 @@ pub(crate) mod testing {
 
     const NOW: u64 = 1_800_000_000;
 
-    /// A policy with these rules, signed and verified as any other.
+    /// Signs, verifies and loads a policy with the given data.
     pub(crate) fn policy(serial: u64, data: NodeData) -> Arc<Policy> {
-        let pair = KeyPair::es256().expect("a key");
-        let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a signing key");
+        let pair = KeyPair::es256().unwrap();
+        let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
         let data = NodeData { schema: SCHEMA, node: "n".to_owned(), trust_domain: "t".to_owned(), ..data };
         let publish = PublishOptions { key: &key, key_id: "k", serial, now: NOW, expires_in: 3600 };
-        let bytes = build_bundle(&data, &publish).expect("a bundle");
+        let bytes = build_bundle(&data, &publish).unwrap();
         let mut keys = VerifyKeys::default();
         keys.insert("k", pair.algorithm, &pair.public_pem);
         let options =
             VerifyOptions { keys: &keys, key_id: None, scope: "n", now: NOW, stale_grace: 0, newer_than: None };
-        let bundle = nova_engine::verify(&bytes, &options).expect("it verifies");
-        Arc::new(Policy::load(bundle).expect("it loads"))
+        let bundle = nova_engine::verify(&bytes, &options).unwrap();
+        Arc::new(Policy::load(bundle).unwrap())
     }
 
     #[test]
@@ -133,15 +145,15 @@ pub(crate) mod testing {
         let (budget, spec) = (ConnectionBudget::unlimited(), endpoint("a", "10.0.0.1", 3).spec());
         let (cell, endpoint) = (PolicyCell::default(), Endpoint::with_budget(&budget, EndpointSpec::clone(&spec)));
         cell.activate(Some(policy(1, NodeData::default())));
-        assert!(cell.serves(&endpoint), "there is no other one");
+        assert!(cell.serves(&endpoint), "there is no peer to defer to");
         budget.set_live_slots(2);
-        assert!(!cell.serves(&endpoint), "this one does not know the workload");
+        assert!(!cell.serves(&endpoint), "the policy lacks the workload");
         let (tenant, spiffe_id) = ("t".to_owned(), spec.workload.spiffe_id.clone());
         let entry = WorkloadEntry { tenant, spiffe_id, labels: BTreeMap::new(), ports: BTreeMap::new() };
         let workloads = BTreeMap::from([(spec.workload.id.to_string(), entry)]);
         cell.activate(Some(policy(2, NodeData { workloads, ..NodeData::default() })));
-        assert!(cell.serves(&endpoint), "without an SVID it reaches hosts outside");
+        assert!(cell.serves(&endpoint), "external hosts are reachable without an SVID");
         endpoint.defers_to_peer.send_replace(true);
-        assert!(!cell.serves(&endpoint), "and through the other one everybody");
+        assert!(!cell.serves(&endpoint), "the peer can also reach workloads");
     }
 }

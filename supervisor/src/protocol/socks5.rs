@@ -1,5 +1,7 @@
-//! The messages of a SOCKS5 client (RFC 1928 sections 3 to 5), sans-io. The reader takes exactly as many bytes as are
-//! asked for, so no byte behind a message is taken with it.
+//! Sans-io parsers for SOCKS5 client messages (RFC 1928, sections 3 to 5).
+//!
+//! Each parser reports exactly how many bytes it needs, so the reader never consumes past the end
+//! of a message.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -13,18 +15,18 @@ const ADDRESS_TYPE_NOT_SUPPORTED: u8 = 8;
 const NO_AUTHENTICATION: u8 = 0;
 const CONNECT: u8 = 1;
 
-/// What is known of the bytes of a message so far.
+/// The result of parsing a possibly partial message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ParseStatus<T> {
-    /// This many bytes are needed to go on.
+    /// The parser needs this many bytes in total to continue.
     Incomplete(usize),
-    /// The message is whole.
     Complete(T),
-    /// The message is refused with this reply code.
+    /// The message must be rejected with this reply code.
     Rejected(u8),
 }
 
-/// Reads the greeting: whether the client offers to go without authentication, the only method that is served.
+/// Parses the greeting and returns whether it offers "no authentication", the only supported
+/// method.
 #[must_use]
 pub fn parse_greeting(bytes: &[u8]) -> ParseStatus<bool> {
     let [version, count, methods @ ..] = bytes else { return ParseStatus::Incomplete(2) };
@@ -34,7 +36,7 @@ pub fn parse_greeting(bytes: &[u8]) -> ParseStatus<bool> {
     ParseStatus::Complete(*version == VERSION && methods[..usize::from(*count)].contains(&NO_AUTHENTICATION))
 }
 
-/// The request: host and port to connect to. The host is not checked yet.
+/// Parses a request into its host and port. The host is not validated.
 #[must_use]
 pub fn parse_request(bytes: &[u8]) -> ParseStatus<(String, u16)> {
     let [version, command, reserved, kind, address @ ..] = bytes else { return ParseStatus::Incomplete(4) };
@@ -48,8 +50,11 @@ pub fn parse_request(bytes: &[u8]) -> ParseStatus<(String, u16)> {
         (3, Some(len)) => (5, usize::from(*len)),
         _ => return ParseStatus::Rejected(ADDRESS_TYPE_NOT_SUPPORTED),
     };
-    let Some(&[high, low]) = bytes.get(offset + len..offset + len + 2) else { return ParseStatus::Incomplete(offset + len + 2) };
-    // Only now: what is refused in the middle of a message leaves the rest unread, and that resets the connection.
+    let Some(&[high, low]) = bytes.get(offset + len..offset + len + 2) else {
+        return ParseStatus::Incomplete(offset + len + 2);
+    };
+    // Checked after the whole message has been read, because closing with unread data resets the
+    // connection.
     if *command != CONNECT {
         return ParseStatus::Rejected(COMMAND_NOT_SUPPORTED);
     }
@@ -73,13 +78,13 @@ mod tests {
 
     use super::*;
 
-    /// What is known once nothing more is needed, and of how many bytes.
+    /// Feeds `parse` the bytes it asks for. Returns the number consumed and the final result.
     fn drive<T>(parse: impl Fn(&[u8]) -> ParseStatus<T>, bytes: &[u8]) -> Option<(usize, ParseStatus<T>)> {
         let mut len = 0;
         loop {
             match parse(bytes.get(..len)?) {
                 ParseStatus::Incomplete(needed) => {
-                    assert!(needed > len, "asks for {needed} with {len}");
+                    assert!(needed > len, "parser asked for {needed} bytes but already had {len}");
                     len = needed;
                 }
                 result => return Some((len, result)),

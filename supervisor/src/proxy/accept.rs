@@ -1,5 +1,7 @@
-//! The data-plane threads: one per core, each with its own runtime and its own listeners. A connection lives and dies on
-//! the thread that accepted it; nothing on its path is shared with another thread.
+//! Data-plane worker threads: one per core, each with its own runtime and listeners.
+//!
+//! A connection stays on the thread that accepted it, and shares nothing on its path with other
+//! threads.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdTcpListener};
@@ -16,19 +18,20 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
 
 use crate::endpoint::port::{OpenPort, PortStage};
-use crate::endpoint::{AcceptorGuard, Admission, Endpoint, AcceptPermit, EndpointStage};
+use crate::endpoint::{AcceptPermit, AcceptorGuard, Admission, Endpoint, EndpointStage};
 use crate::net::listen::BACKLOG as LISTEN_BACKLOG;
 
-/// Jobs on the way to one thread, a few of each endpoint. A full queue means the thread is stuck; what does not fit is closed.
+/// Capacity of a worker's job queue. Each endpoint queues only a few jobs, so a full queue means
+/// that the worker is stuck. Connections that do not fit are closed.
 const JOB_QUEUE_CAPACITY: usize = 4096;
-/// How long a thread may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a thread does its housekeeping.
+/// Interval between calls to [`Service::tick`].
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a thread does with connections. Made on the thread, never leaves it.
+/// A connection handler. Each worker thread creates its own instance, which never leaves the
+/// thread.
 pub trait Service: 'static {
-    /// Somebody connected to a port of a workload.
+    /// Serves an inbound connection to a workload's port.
     fn serve_inbound(
         self: Rc<Self>,
         endpoint: Arc<Endpoint>,
@@ -36,7 +39,8 @@ pub trait Service: 'static {
         stream: TcpStream,
         peer_addr: SocketAddr,
     ) -> impl Future<Output = ()> + 'static;
-    /// A guest connected, or an app of this node `on` a socket. The connection waits for `turn` before it is served.
+    /// Serves an outbound connection from a guest, or from an app on the node if `socket` is set.
+    /// Waits for `delay` first.
     fn serve_outbound(
         self: Rc<Self>,
         admission: Admission,
@@ -44,42 +48,42 @@ pub trait Service: 'static {
         stream: UnixStream,
         socket: Option<EgressSocket>,
     ) -> impl Future<Output = ()> + 'static;
-    /// Called every 100 ms.
+    /// Runs periodic housekeeping, every 100 ms.
     fn tick(&self);
-    /// Called once, after everything that ran on the thread was dropped.
+    /// Called once, after all of the thread's tasks have been dropped.
     fn stopped(&self);
 }
 
-/// A port that connections are accepted for.
+/// The state of one port's accept loop.
 struct PortListener {
     endpoint: Arc<Endpoint>,
     open: OpenPort,
     backoff: AcceptBackoff,
-    /// Keeps a drain from ending while the port may hold connections that are not counted.
+    /// Keeps a drain from completing while the listen backlog may hold uncounted connections.
     accepting: AcceptorGuard,
 }
 
-/// A socket in the folder of a pod, on which its app calls out. It says whose connection it is and what for, which for a guest its link and
-/// its hello say.
+/// The socket in a pod's directory on which an app on the node made an outbound connection.
+///
+/// The socket identifies the endpoint and the purpose, as the link and the hello do for a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EgressSocket {
-    /// The proxy.
+    /// The general-purpose proxy socket.
     Proxy,
-    /// One of the endpoint's dependencies: `host:port`.
+    /// The socket for one of the endpoint's dependencies, as `host:port`.
     Dependency(String),
 }
 
-/// A connection of a guest that has its place under the caps.
+/// An outbound connection that was admitted under the endpoint's connection limits.
 pub struct GuestConnection {
-    /// Its place.
+    /// The connection's reservation.
     pub admission: Admission,
-    /// How long it waits for its turn under the endpoint's rate.
+    /// The delay that the endpoint's connection rate limit imposes.
     pub delay: Duration,
-    /// The connection's place among those whose task has not begun.
+    /// Counts the connection as pending until its task starts.
     pub pending: AcceptPermit,
-    /// The connection itself.
     pub stream: GuestSocket,
-    /// Where it came from, if that was no guest but an app of this node.
+    /// The socket that it arrived on, if it came from an app on the node rather than a guest.
     pub socket: Option<EgressSocket>,
 }
 
@@ -90,7 +94,7 @@ enum Job {
     Stop(std::sync::mpsc::SyncSender<()>),
 }
 
-/// The threads, as the rest of the process sees them.
+/// A handle to the worker threads.
 #[derive(Clone)]
 pub struct Workers {
     threads: Arc<[mpsc::Sender<Job>]>,
@@ -99,10 +103,10 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Starts `count` threads; each makes its service with `make`.
+    /// Starts `count` threads, each of which creates its service with `new_service`.
     ///
     /// # Errors
-    /// When a thread cannot be started or its service cannot be made.
+    /// Fails if a thread cannot be spawned or `new_service` fails.
     pub fn start<S: Service>(
         count: usize,
         new_service: impl Fn() -> io::Result<S> + Clone + Send + 'static,
@@ -112,26 +116,29 @@ impl Workers {
             let (jobs, queue) = mpsc::channel(JOB_QUEUE_CAPACITY);
             let (started, wait) = std::sync::mpsc::sync_channel(1);
             let new_service = new_service.clone();
-            std::thread::Builder::new().name(format!("data-{index}")).spawn(move || run(queue, new_service, &started))?;
-            wait.recv().map_err(|_| io::Error::other("a data-plane thread ended while it started"))??;
+            std::thread::Builder::new()
+                .name(format!("data-{index}"))
+                .spawn(move || run(queue, new_service, &started))?;
+            wait.recv().map_err(|_| io::Error::other("a data-plane thread exited during startup"))??;
             threads.push(jobs);
         }
         Ok(Self { threads: threads.into(), next: Arc::default(), pressure: AcceptPressure::default() })
     }
 
-    /// How many threads there are: a port needs as many listening sockets.
+    /// Returns the number of threads. A port needs one listening socket for each.
     #[must_use]
     pub fn count(&self) -> usize {
         self.threads.len()
     }
 
-    /// Whether all accept loops can accept.
+    /// Returns the resource pressure state shared by all accept loops.
     #[must_use]
     pub fn pressure(&self) -> &AcceptPressure {
         &self.pressure
     }
 
-    /// Accepts on `sockets`, one per thread, until the endpoint or the port drains, or the port is left.
+    /// Accepts on `sockets`, one per thread, until the endpoint or port drains or the port is
+    /// handed over to the other instance.
     pub fn listen(
         &self,
         endpoint: &Arc<Endpoint>,
@@ -140,7 +147,7 @@ impl Workers {
         stage: &watch::Receiver<PortStage>,
     ) {
         let spec = Arc::new(port.clone());
-        // One for each thread, and for each address of the endpoint.
+        // There is one socket per thread for each of the endpoint's addresses.
         for (thread, socket) in self.threads.iter().cycle().zip(sockets) {
             let port = PortListener {
                 endpoint: Arc::clone(endpoint),
@@ -149,20 +156,20 @@ impl Workers {
                 accepting: endpoint.register_acceptor(),
             };
             if thread.try_send(Job::Listen { port, socket }).is_err() {
-                tracing::error!(workload = %endpoint.spec().workload.id, port = %spec.name, "a data-plane thread is stuck: the port is not served by it");
+                tracing::error!(workload = %endpoint.spec().workload.id, port = %spec.name, "a data-plane thread is stuck and will not serve this port");
             }
         }
     }
 
-    /// Gives a guest's connection to the next thread in turn; false when that thread is so far behind that the connection
-    /// was closed instead.
+    /// Dispatches a guest connection to the next thread, round-robin. Returns false, and closes the
+    /// connection, if that thread's queue is full.
     #[must_use]
     pub fn dispatch_guest(&self, connection: GuestConnection) -> bool {
         let thread = self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len();
         self.threads[thread].try_send(Job::Guest(connection)).is_ok()
     }
 
-    /// Waits until every thread has answered; false when one has ended.
+    /// Pings every thread and waits for the replies. Returns false if a thread has exited.
     pub async fn are_alive(&self) -> bool {
         for thread in &*self.threads {
             let (reply_tx, reply) = oneshot::channel();
@@ -173,13 +180,14 @@ impl Workers {
         true
     }
 
-    /// Ends the threads: what still runs on them is dropped, so that its records are written before the process ends.
+    /// Stops the threads. Their remaining tasks are dropped, so that audit records are written
+    /// before the process exits.
     pub async fn stop(&self) {
         for thread in &*self.threads {
             let (done, wait) = std::sync::mpsc::sync_channel(1);
             let sent = tokio::time::timeout(STOP_TIMEOUT, thread.send(Job::Stop(done))).await;
             if matches!(sent, Ok(Ok(()))) {
-                // A thread that does not answer in time is stuck; the process ends without it.
+                // A thread that misses the timeout is stuck, and the process exits without it.
                 let _ = tokio::task::spawn_blocking(move || wait.recv_timeout(STOP_TIMEOUT)).await;
             }
         }
@@ -217,7 +225,7 @@ fn run<S: Service>(
             }
         }
     });
-    // This drops every task, and the records of all tasks go to this thread's buffer.
+    // Drops every task, which writes their audit records to this thread's buffer.
     drop(local);
     if let Some((service, done)) = stopped {
         service.stopped();
@@ -229,15 +237,17 @@ fn start_job<S: Service>(service: &Rc<S>, job: Job) {
     match job {
         Job::Listen { port, socket } => match TcpListener::from_std(socket) {
             Ok(listener) => drop(tokio::task::spawn_local(accept_loop(Rc::clone(service), port, listener))),
-            Err(error) => tracing::error!(%error, port = %port.open.spec.name, "a listener cannot be registered"),
+            Err(error) => tracing::error!(%error, port = %port.open.spec.name, "failed to register listener"),
         },
         Job::Guest(GuestConnection { admission, delay, pending, stream, socket }) => {
             if let Ok(stream) = UnixStream::new(stream) {
-                tokio::task::spawn_local(pending.run(Rc::clone(service).serve_outbound(admission, delay, stream, socket)));
+                tokio::task::spawn_local(
+                    pending.run(Rc::clone(service).serve_outbound(admission, delay, stream, socket)),
+                );
             }
         }
         Job::Ping(reply_tx) => drop(reply_tx.send(())),
-        // Ends the thread instead of starting something on it: see `run`.
+        // Handled by `run`.
         Job::Stop(_) => {}
     }
 }
@@ -254,7 +264,8 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
         let draining = stage.wait_for(|stage| *stage >= EndpointStage::Draining);
         let pending = tokio::select! {
             biased;
-            // Before the next connection: somebody who connects without a pause must not keep the port open.
+            // Checked before accepting, so that a continuous stream of clients cannot keep the port
+            // open.
             _ = draining => break,
             () = open.wait_for(PortStage::HandedOver) => break,
             pending = accept_next(&listener, &endpoint, &mut backoff, &mut held) => pending,
@@ -263,30 +274,34 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
             serve(pending, accepted);
         }
     }
-    // What the kernel had accepted before we close would be reset: serve it, up to what its queue can hold. The kernel is asked itself: the
-    // runtime may not have heard yet of those who came last.
+    // Closing the listener would reset the connections in its backlog, so serve them first. Call
+    // `accept(2)` directly, because Tokio may not have seen the readiness event for the latest
+    // ones.
     let listener = listener.into_std();
     let queued = || try_accept(listener.as_ref().ok()?);
     for _ in 0..=LISTEN_BACKLOG {
         let Some(accepted) = held.take().or_else(queued) else { break };
         serve(endpoint.acquire_accept_permit().await, accepted);
     }
-    // Their tasks have begun, and so are counted, before this one has its turn again.
+    // Let the spawned tasks start, so that their connections are counted.
     tokio::task::yield_now().await;
-    // First: a drain that is over has no socket left that the kernel could choose.
+    // Close the listener first: once the drain completes, `SO_REUSEPORT` must not be able to select
+    // it.
     drop(listener);
     drop(accepting);
 }
 
-/// A connection that waits in the kernel's queue.
+/// Accepts a connection from the backlog without blocking.
 fn try_accept(listener: &StdTcpListener) -> Option<(TcpStream, SocketAddr)> {
     let (stream, peer_addr) = listener.accept().ok()?;
     stream.set_nonblocking(true).ok()?;
     Some((TcpStream::from_std(stream).ok()?, peer_addr))
 }
 
-/// Puts the next connection into `waiting`, and returns when it is its turn. Connections that come faster than the endpoint's
-/// rate, or than they are served, stay in the kernel's queue meanwhile: they are late, not lost, and cost no descriptor.
+/// Accepts the next connection into `held`, and returns once it may be served.
+///
+/// Connections that arrive faster than the endpoint's rate limit, or faster than they are served,
+/// stay in the listen backlog. There they are delayed rather than lost, and use no file descriptor.
 async fn accept_next(
     listener: &TcpListener,
     endpoint: &Endpoint,
@@ -307,13 +322,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn liveness_fails_if_any_thread_is_stuck() {
-        let ((first, mut running), (second, hanging)) = (mpsc::channel(JOB_QUEUE_CAPACITY), mpsc::channel(JOB_QUEUE_CAPACITY));
+        let ((first, mut running), (second, hanging)) =
+            (mpsc::channel(JOB_QUEUE_CAPACITY), mpsc::channel(JOB_QUEUE_CAPACITY));
         tokio::spawn(async move {
             while let Some(Job::Ping(reply_tx)) = running.recv().await {
-                reply_tx.send(()).expect("somebody waits");
+                reply_tx.send(()).unwrap();
             }
         });
-        let workers = Workers { threads: [first, second].into(), next: Arc::default(), pressure: AcceptPressure::default() };
+        let workers =
+            Workers { threads: [first, second].into(), next: Arc::default(), pressure: AcceptPressure::default() };
         assert!(tokio::time::timeout(Duration::from_secs(60), workers.are_alive()).await.is_err());
         drop(hanging);
         assert!(!workers.are_alive().await);

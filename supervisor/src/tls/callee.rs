@@ -1,4 +1,5 @@
-//! The workload at the other end of a connection that we have opened. Whoever vouches for it may stop doing so meanwhile.
+//! The authenticated workload at the far end of an outbound connection, re-verified when the trust
+//! bundle changes.
 
 use std::sync::Arc;
 
@@ -8,17 +9,17 @@ use super::recent::identify_cached;
 use super::{HandshakeError, PeerIdentity, TrustCell};
 use crate::identity::CertUsage;
 
-/// A callee, as its handshake has shown it.
+/// A callee's identity, as established by the TLS handshake.
 pub struct Callee {
     identity: PeerIdentity,
     trust: Arc<TrustCell>,
 }
 
 impl Callee {
-    /// The workload that has presented `chain` in a handshake that has ended well.
+    /// Identifies the workload that presented `chain` in a successful handshake.
     ///
     /// # Errors
-    /// When the roots have changed since, and no longer vouch for it.
+    /// Fails if the roots have changed since the handshake and no longer verify the chain.
     pub fn from_chain(chain: &[CertificateDer<'_>], trust: &Arc<TrustCell>) -> Result<Arc<Self>, HandshakeError> {
         let (leaf, intermediates) = chain.split_first().ok_or(HandshakeError::Protocol)?;
         let identity = identify_cached(leaf, intermediates, &trust.load_full(), CertUsage::Server, UnixTime::now());
@@ -26,18 +27,21 @@ impl Callee {
         Ok(Arc::new(Self { identity, trust: Arc::clone(trust) }))
     }
 
-    /// Whether nobody vouches for it any more. That its certificate has ended is no reason: the next handshake asks for a valid one.
+    /// Returns whether the callee's chain is no longer trusted.
+    ///
+    /// Expiry is ignored here, since the next handshake requires a valid certificate.
     #[must_use]
     pub fn is_distrusted(&self) -> bool {
         self.trust.reverify(&self.identity, CertUsage::Server).is_err()
     }
 }
 
-/// Resolves when nobody vouches for the callee any more. Never where there is none, as towards guests and hosts outside.
+/// Resolves when the callee is no longer trusted. Never resolves without a callee, as for guests
+/// and external hosts.
 pub async fn until_distrusted(callee: Option<&Callee>) {
     let Some(callee) = callee else { return std::future::pending().await };
     let mut trust = callee.trust.watch();
-    // Trust may have changed since the handshake, so the first look is at once.
+    // Check immediately, since the trust bundle may have changed since the handshake.
     trust.mark_changed();
     while trust.changed().await.is_ok() && !callee.is_distrusted() {}
 }

@@ -1,4 +1,4 @@
-//! The certificates that ports of mode `tls` may name instead of presenting the workload's SVID.
+//! Named server certificates that `tls` ports can present instead of the workload's SVID.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ use rustls::sign::CertifiedKey;
 use crate::config::CertificateConfig;
 use crate::identity::{IdentityError, ServerCertificate};
 
-/// One certificate: TLS reads it at each handshake, a change of its files replaces it.
+/// A server certificate that is resolved on every handshake and reloaded when its files change.
 pub struct CertificateCell {
     config: CertificateConfig,
     current: ArcSwap<ServerCertificate>,
@@ -27,7 +27,8 @@ impl CertificateCell {
         Ok(Arc::new(Self { config: config.clone(), current }))
     }
 
-    /// Reads the files again. A certificate that is not valid yet, or has expired, does not replace a valid one.
+    /// Re-reads the certificate and key. A certificate that is expired or not yet valid never
+    /// replaces a valid one.
     fn read(&self, now: SystemTime) -> Result<ServerCertificate, IdentityError> {
         let new = ServerCertificate::read(&self.config.chain, &self.config.key)?;
         if !new.is_valid_at(now) && self.current.load().is_valid_at(now) {
@@ -54,7 +55,9 @@ impl Component for CertificateCell {
 
     fn reload(&self) -> Result<(), String> {
         let result = self.read(SystemTime::now());
-        let new = result.map_err(|error| format!("the old pair stays in force: {}", causes::format_error_chain(&error)))?;
+        let new = result.map_err(|error| {
+            format!("keeping the previous certificate and key: {}", causes::format_error_chain(&error))
+        })?;
         self.current.store(Arc::new(new));
         Ok(())
     }
@@ -72,27 +75,22 @@ impl fmt::Debug for CertificateCell {
     }
 }
 
-/// All certificates, by the name that ports use.
+/// All configured certificates, keyed by the name that ports refer to.
 #[derive(Debug, Default)]
 pub struct Certificates(BTreeMap<String, Arc<CertificateCell>>);
 
 impl Certificates {
-    /// Reads every configured pair.
-    ///
-    /// # Errors
-    /// The first that cannot be used.
+    /// Loads every configured certificate and key, failing on the first unusable pair.
     pub fn open(configs: &[CertificateConfig]) -> Result<Self, IdentityError> {
         let open = |config: &CertificateConfig| Ok((config.name.clone(), CertificateCell::open(config)?));
         configs.iter().map(open).collect::<Result<_, _>>().map(Self)
     }
 
-    /// The certificate of this name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Arc<CertificateCell>> {
         self.0.get(name)
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<CertificateCell>> {
         self.0.values()
     }

@@ -1,4 +1,4 @@
-//! The client side: to a workload of ours by its SPIFFE ID, to an external host by its DNS name.
+//! TLS client configurations. Workloads are verified by SPIFFE ID, and external hosts by DNS name.
 
 use std::sync::Arc;
 
@@ -13,16 +13,18 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, PeerI
 use super::failure::{WorkloadVerifyError, other_certificate_error, to_rustls};
 use super::recent::identify_cached;
 use super::web::web_roots;
-use super::{SvidCell, TrustCell, TLS13_ONLY, TLS12_AND_TLS13, TlsVersions, alpn_protocols, provider};
-use crate::identity::{HostRoots, RootSet, CertUsage, verify_host};
+use super::{SvidCell, TLS12_AND_TLS13, TLS13_ONLY, TlsVersions, TrustCell, alpn_protocols, provider};
+use crate::identity::{CertUsage, HostRoots, RootSet, verify_host};
 
-/// The configuration for connections to one workload: the server must be exactly `expected` by our own bundle.
+/// Builds the client configuration for one callee, which must present exactly `expected` under our
+/// own trust bundle.
 ///
-/// The name given to the connection is sent as SNI and not compared: the SPIFFE ID is the identity. Making one takes
-/// microseconds; it holds no state but the cells, so the caller may keep it per (SVID cell, callee, ALPN).
+/// The server name is sent as SNI but not verified, since the SPIFFE ID is the identity. The
+/// configuration is cheap to build and holds no state besides the cells, so it may be cached per
+/// SVID cell, callee and ALPN.
 ///
 /// # Errors
-/// Only if the crypto provider lacks TLS 1.3.
+/// Fails only if the crypto provider lacks TLS 1.3.
 pub fn client_config_for_workload(
     svid: Arc<SvidCell>,
     trust: Arc<TrustCell>,
@@ -40,22 +42,22 @@ pub fn client_config_for_workload(
     Ok(Arc::new(config))
 }
 
-/// Who vouches for an external host.
+/// The trust anchors for an external host.
 #[derive(Debug, Clone)]
 pub enum ExternalRoots {
-    /// The web's CAs, which are those of the system.
+    /// The system's Web PKI roots.
     Web,
-    /// The rule's own CA, instead of the web's.
+    /// The rule's own CA, which replaces the Web PKI roots.
     Custom(Arc<RootSet>),
 }
 
-/// The configuration for connections to external hosts: the usual check of chain and DNS name, no client certificate, SNI on. TLS 1.2 is
-/// spoken to those that know no better, if `versions` says so.
+/// Builds the client configuration for external hosts: standard chain and DNS name verification,
+/// SNI, and no client certificate.
 ///
-/// Keep it per roots and ALPN; the web's is about 150 roots large, which all such configurations share.
+/// Cache it per roots and ALPN. The roughly 150 Web PKI roots are shared between configurations.
 ///
 /// # Errors
-/// When no root of `roots` is valid now.
+/// Fails if `roots` contains no currently valid root.
 pub fn client_config_for_external(
     roots: &ExternalRoots,
     alpn: &[&[u8]],
@@ -66,7 +68,7 @@ pub fn client_config_for_external(
         ExternalRoots::Custom(set) => set.has_valid_root(UnixTime::now()),
     };
     if !has_roots {
-        return Err(Error::General("no CA certificate is valid now that vouches for the host".to_owned()));
+        return Err(Error::General("no currently valid CA certificate to verify the host".to_owned()));
     }
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(match versions {
@@ -81,7 +83,7 @@ pub fn client_config_for_external(
     Ok(Arc::new(config))
 }
 
-/// Accepts one SPIFFE ID, vouched for by our own bundle.
+/// Accepts exactly one SPIFFE ID, verified against our own trust bundle.
 #[derive(Debug)]
 struct WorkloadVerifier {
     svid: Arc<SvidCell>,
@@ -98,14 +100,18 @@ impl ServerCertVerifier for WorkloadVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // rustls would go on without a client certificate; a caller without an SVID must not call at all.
+        // rustls would continue without a client certificate, but a caller with no SVID must not
+        // connect at all.
         if self.svid.current().is_none() {
             return Err(other_certificate_error(WorkloadVerifyError::NoSvid));
         }
         let peer =
             identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Server, now).map_err(to_rustls)?;
         if peer.ca.is_some() || peer.spiffe_id.as_ref() != Some(&self.expected) {
-            return Err(other_certificate_error(WorkloadVerifyError::UnexpectedIdentity { found: peer.label(), expected: self.expected.clone() }));
+            return Err(other_certificate_error(WorkloadVerifyError::UnexpectedIdentity {
+                found: peer.label(),
+                expected: self.expected.clone(),
+            }));
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -133,8 +139,10 @@ impl ServerCertVerifier for WorkloadVerifier {
     }
 }
 
-/// Accepts a host outside by its name, as the library's own verifier does. But that one looks for a way to a root until it has tried
-/// everything, and whoever stands between us and the host can send what takes seconds.
+/// Verifies an external host by DNS name, with bounded path building.
+///
+/// The default rustls verifier searches exhaustively, so an on-path attacker could send a chain
+/// that takes seconds to reject.
 #[derive(Debug)]
 struct HostVerifier(ExternalRoots);
 
@@ -187,7 +195,8 @@ fn verify_pinned(leaf: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime
     if !i64::try_from(now.as_secs()).is_ok_and(|now| validity.contains(&now)) {
         return Err(CertificateError::Expired.into());
     }
-    // By default `openssl req -x509` writes no subjectAltName, and clients fall back to the common name.
+    // By default `openssl req -x509` writes no subjectAltName, and clients fall back to the common
+    // name.
     let mut common_names = cert.subject().iter_common_name().filter_map(|cn| cn.as_str().ok());
     let has_no_san = matches!(cert.subject_alternative_name(), Ok(None));
     if !(has_no_san && common_names.any(|cn| cn.eq_ignore_ascii_case(&name.to_str()))) {

@@ -1,4 +1,4 @@
-//! How a handshake ended that did not succeed: one closed set for the audit record, from whatever the library reports.
+//! Maps rustls and I/O errors to a closed set of handshake failures for the audit record.
 
 use std::io;
 use std::sync::Arc;
@@ -9,50 +9,49 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError};
 use crate::identity::{IdentifyError, LeafError};
 use crate::reason::Reason;
 
-/// Why there is no TLS connection.
+/// The reason a TLS handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{}", self.as_str())]
 pub enum HandshakeError {
     /// The client sent no certificate.
     NoClientCert,
-    /// No CA that we trust signed the peer's certificate.
+    /// The peer's certificate was not issued by a trusted CA.
     UnknownIssuer,
-    /// A CA that we trust signed the peer's certificate, but it is not acceptable for this use.
+    /// The peer's certificate was issued by a trusted CA but is not acceptable for this use.
     PeerUntrusted,
-    /// The peer's certificate, or a CA above it, is not valid now.
+    /// A certificate in the peer's chain is expired or not yet valid.
     PeerExpired,
-    /// The peer's certificate, or a CA above it, was revoked.
+    /// A certificate in the peer's chain has been revoked.
     PeerRevoked,
-    /// The revocation list about the peer's certificate is too old, or not its CA's.
+    /// The CRL covering the peer's certificate is stale or was not issued by its CA.
     RevocationUnknown,
     /// The peer's certificate has no SPIFFE ID, several, or one that is not canonical.
     BadSan,
-    /// An external CA signed an ID of our own trust domain.
+    /// An external CA issued an ID in our own trust domain.
     OwnDomainFromForeignCa,
-    /// The peer presented a CA as its own certificate.
+    /// The peer presented a CA certificate as its leaf.
     CaAsLeaf,
-    /// keyUsage does not fit.
+    /// The keyUsage extension does not permit this use.
     KeyUsage,
-    /// extendedKeyUsage excludes this use.
+    /// The extendedKeyUsage extension does not permit this use.
     ExtendedKeyUsage,
-    /// A name or path length constraint of a CA excludes the certificate, or is malformed.
+    /// A CA's name or path length constraint is violated or malformed.
     CaConstraint,
-    /// The server is a workload of ours, but another one.
+    /// The server's identity is not the expected one.
     WrongIdentity,
-    /// The peer refused our certificate.
+    /// The peer rejected our certificate.
     RejectedByPeer,
-    /// We have no valid SVID to present.
+    /// There is no valid SVID to present.
     NoSvid,
-    /// The handshake was not correct TLS 1.3.
+    /// A TLS protocol error.
     Protocol,
-    /// The handshake did not end in time.
     Timeout,
-    /// The peer went away.
+    /// The peer closed the connection.
     Closed,
 }
 
 impl HandshakeError {
-    /// The label for records and metrics.
+    /// Returns the label used in audit records and metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -77,8 +76,10 @@ impl HandshakeError {
         }
     }
 
-    /// The reason of an inbound connection that ended this way. Outbound, what concerns the server's certificate is
-    /// [`Reason::UpstreamIdentity`]: see [`is_about_certificate`](Self::is_about_certificate).
+    /// Returns the audit reason for an inbound connection that failed this way.
+    ///
+    /// Outbound connections report certificate errors as [`Reason::UpstreamIdentity`] instead; see
+    /// [`is_certificate_error`](Self::is_certificate_error).
     #[must_use]
     pub fn reason(self) -> Reason {
         match self {
@@ -100,7 +101,7 @@ impl HandshakeError {
         }
     }
 
-    /// Whether we refused the peer's certificate.
+    /// Returns whether the peer's certificate was missing or rejected.
     #[must_use]
     pub fn is_certificate_error(self) -> bool {
         matches!(
@@ -109,7 +110,7 @@ impl HandshakeError {
         )
     }
 
-    /// From the I/O error of an asynchronous handshake.
+    /// Classifies an I/O error from a tokio-rustls handshake.
     #[must_use]
     pub fn from_io(error: &io::Error) -> Self {
         if let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
@@ -129,7 +130,8 @@ impl From<&Error> for HandshakeError {
             Error::NoCertificatesPresented => Self::NoClientCert,
             Error::InvalidCertificate(error) => from_certificate_error(error),
             Error::AlertReceived(alert) => from_alert(*alert),
-            // What rustls says when the resolver had nothing; a test holds it to these words.
+            // The message rustls uses when the resolver returns no certificate. A test pins the
+            // wording.
             Error::General(text) if text == "no server certificate chain resolved" => Self::NoSvid,
             _ => Self::Protocol,
         }
@@ -160,16 +162,17 @@ impl From<&IdentifyError> for HandshakeError {
     }
 }
 
-/// Why our client refuses a server whose identity is known, or does not call it.
+/// A workload verifier error that is unrelated to chain validation.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WorkloadVerifyError {
-    #[error("there is no valid SVID to call with")]
+    #[error("no valid SVID to present")]
     NoSvid,
-    #[error("the server is {found} and not {expected}")]
+    #[error("server identity is {found}, expected {expected}")]
     UnexpectedIdentity { found: String, expected: SpiffeId },
 }
 
-/// For rustls, which picks the alert from the kind: the common ones get their own, everything else `certificate_unknown`.
+/// Converts to a rustls error, which determines the alert sent: a specific one for common errors,
+/// otherwise `certificate_unknown`.
 pub(super) fn to_rustls(error: IdentifyError) -> Error {
     match error {
         IdentifyError::UnknownIssuer(_) => CertificateError::UnknownIssuer.into(),

@@ -1,14 +1,17 @@
-//! TLS of the data plane: no resumption, identities from [`crate::identity`]. Version 1.3; 1.2 as well towards hosts outside and
-//! on ports that ask for it.
+//! Data-plane TLS configuration, built on rustls.
+//!
+//! TLS 1.3 is the default. TLS 1.2 is also allowed for external hosts and on ports that opt in.
 //!
 //! ```text
-//! inbound   port_config(svid or file, clients, versions) -> handshake -> quickack -> peer_identity(conn, verifier)
-//! outbound  client_config_for_workload(svid, trust, expected)   exactly that SPIFFE ID, our own bundle
-//!           client_config_for_external(roots)                   DNS name, web roots or the rule's own CA
-//! the app's Leaves::config(pod CA, host)                       in the place of a host, where a rule intercepts
+//! inbound      port_config(svid or file, clients, versions) -> handshake -> quickack -> peer_identity
+//! outbound     client_config_for_workload(svid, trust, expected)   exact SPIFFE ID, own trust bundle
+//!              client_config_for_external(roots)                   DNS name, web roots or the rule's CA
+//! intercepted  a leaf for the destination host, signed by the pod's CA
 //! ```
-//! A resumed session would keep an identity alive after its certificate, so there are no tickets and no session store. SVIDs
-//! and roots sit in cells ([`SvidCell`], [`TrustCell`]): rotation changes the cell and needs no new configuration.
+//!
+//! Session tickets and caches are disabled, because a resumed session would let an identity outlive
+//! its certificate. SVIDs and roots live in cells ([`SvidCell`], [`TrustCell`]), so rotating them
+//! needs no new configuration.
 
 mod callee;
 mod certificates;
@@ -38,19 +41,19 @@ pub use self::trust_cell::TrustCell;
 pub use self::web::web_roots_warning;
 pub use crate::identity::PeerIdentity;
 
-/// TLS versions by default, and always between workloads.
+/// The default TLS versions, always used between workloads.
 static TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
-/// TLS versions towards hosts outside, and on ports that ask for them.
+/// TLS versions for external hosts and for ports that opt in to TLS 1.2.
 static TLS12_AND_TLS13: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
 
-/// ALPN name of HTTP/2.
+/// ALPN protocol ID for HTTP/2.
 pub const ALPN_HTTP2: &[u8] = b"h2";
-/// ALPN name of HTTP/1.1.
+/// ALPN protocol ID for HTTP/1.1.
 pub const ALPN_HTTP1: &[u8] = b"http/1.1";
-/// ALPN name of HTTP/1.0, for clients that speak nothing newer.
+/// ALPN protocol ID for HTTP/1.0, for clients that offer nothing newer.
 pub const ALPN_HTTP1_0: &[u8] = b"http/1.0";
 
-/// The crypto provider, made once: it is a table of constants.
+/// Returns the shared aws-lc-rs crypto provider.
 fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));

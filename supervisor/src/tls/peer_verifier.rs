@@ -1,4 +1,5 @@
-//! Who may call: the client certificate verifier of every mtls port, and the peer's identity after the handshake.
+//! Client certificate verification for `mtls` ports, and access to the peer's identity after the
+//! handshake.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,44 +15,42 @@ use super::recent::identify_cached;
 use super::{HandshakeError, PeerIdentity, TrustCell, provider};
 use crate::identity::CertUsage;
 
-/// Accepts exactly the clients that [`identify`](crate::identity::identify) can name, by the bundles in force at that moment.
+/// Accepts exactly the clients that [`identify`](crate::identity::identify) accepts under the
+/// current trust bundles.
 #[derive(Debug)]
 pub struct PeerVerifier {
     trust: Arc<TrustCell>,
     grace: Duration,
 }
 
-/// How long a connection may go on after its peer's certificate has ended, unless the configuration says otherwise.
+/// Default time that a connection may outlive its peer's certificate.
 pub const DEFAULT_PEER_GRACE: Duration = Duration::from_secs(60);
 
 impl PeerVerifier {
-    /// A verifier that follows `trust`.
+    /// Creates a verifier that uses `trust` and the default grace period.
     #[must_use]
     pub fn new(trust: Arc<TrustCell>) -> Arc<Self> {
         Self::with_grace(trust, DEFAULT_PEER_GRACE)
     }
 
-    /// The same, where a connection may go on for `grace` after its peer's certificate has ended.
+    /// Creates a verifier that lets connections outlive their peer's certificate by `grace`.
     #[must_use]
     pub fn with_grace(trust: Arc<TrustCell>, grace: Duration) -> Arc<Self> {
         Arc::new(Self { trust, grace })
     }
 
-    /// How long a connection may go on after its peer's certificate has ended.
+    /// Returns how long a connection may outlive its peer's certificate.
     #[must_use]
     pub fn grace(&self) -> Duration {
         self.grace
     }
 
-    /// Whether the bundles in force still give the client `peer` the same identity, whatever the clock says of its certificate.
-    ///
-    /// # Errors
-    /// Why it has no identity any more, or another one.
+    /// Checks that the current trust bundles still give `peer` the same identity, ignoring
+    /// certificate expiry.
     pub fn reverify(&self, peer: &PeerIdentity) -> Result<(), HandshakeError> {
         self.trust.reverify(peer, CertUsage::Client)
     }
 
-    /// The bundles it follows.
     #[must_use]
     pub fn trust(&self) -> &Arc<TrustCell> {
         &self.trust
@@ -67,10 +66,12 @@ impl PeerVerifier {
     }
 }
 
-/// The client's identity after a finished handshake, by the same function that the handshake used.
+/// Returns the client's identity after the handshake, using the same verification as the handshake
+/// did.
 ///
 /// # Errors
-/// When the handshake is not finished, or the roots have changed and no longer vouch for the client.
+/// Fails if the handshake is incomplete, or if the roots have changed and no longer verify the
+/// client.
 pub fn peer_identity(connection: &ServerConnection, verifier: &PeerVerifier) -> Result<PeerIdentity, HandshakeError> {
     if connection.is_handshaking() {
         return Err(HandshakeError::Protocol);
@@ -81,7 +82,8 @@ pub fn peer_identity(connection: &ServerConnection, verifier: &PeerVerifier) -> 
 }
 
 impl ClientCertVerifier for PeerVerifier {
-    /// No hints: they would tell strangers whom we do business with, and could not follow a change of the roots.
+    /// Sends no hints, because they would disclose the trusted CAs to unauthenticated clients and
+    /// could not track root changes.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

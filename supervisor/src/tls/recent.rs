@@ -1,8 +1,8 @@
-//! The last few chains that each data-plane thread has verified.
+//! A per-thread, lock-free cache of recently verified certificate chains.
 //!
-//! [`identify`] is pure, so its answer can be kept: the handshake's check is then not repeated when the identity is asked for
-//! right after it, nor when the same peer connects again. Per thread, hence without a lock. Only positive answers are kept,
-//! so that strangers can push nothing out.
+//! [`identify`] is pure, so caching its result avoids verifying a chain again right after the
+//! handshake or when the peer reconnects. Only successes are cached, so untrusted peers cannot
+//! evict entries.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,11 +12,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use aws_lc_rs::digest;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use crate::identity::{IdentifyError, PeerIdentity, TrustBundles, CertUsage, identify};
+use crate::identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, identify};
 
-/// Peers that are in their handshake or come back, per thread; a linear search of this many hashes is far below 1 us.
+/// Entries per thread. A linear search of this many hashes takes well under 1 µs.
 const CAPACITY: usize = 64;
-/// How long the end of an intermediate's or a root's validity may go unseen. The leaf's own end is looked at each time.
+/// Bounds how long an intermediate's or root's expiry can go unnoticed. The leaf's expiry is
+/// checked on every hit.
 const TTL_SECS: u64 = 30;
 
 struct CacheEntry {
@@ -31,7 +32,7 @@ thread_local! {
     static CACHE: RefCell<VecDeque<CacheEntry>> = const { RefCell::new(VecDeque::new()) };
 }
 
-/// [`identify`], with an answer from memory if the very same question was answered a moment ago.
+/// Like [`identify`], but reuses a recent result for identical inputs.
 pub(super) fn identify_cached(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -42,7 +43,10 @@ pub(super) fn identify_cached(
     let chain_hash = hash_chain(leaf, intermediates);
     let cached = CACHE.with_borrow(|cache| {
         let is_match = |entry: &&CacheEntry| {
-            entry.chain_hash == chain_hash && entry.usage == usage && Arc::ptr_eq(&entry.bundles, bundles) && is_fresh(entry, now)
+            entry.chain_hash == chain_hash
+                && entry.usage == usage
+                && Arc::ptr_eq(&entry.bundles, bundles)
+                && is_fresh(entry, now)
         };
         cache.iter().rev().find(is_match).map(|entry| entry.peer.clone())
     });
@@ -50,7 +54,10 @@ pub(super) fn identify_cached(
         return Ok(peer);
     }
     let peer = identify(leaf, intermediates, bundles, usage, now)?;
-    insert(CacheEntry { chain_hash, usage, bundles: Arc::clone(bundles), verified_at: now.as_secs(), peer: peer.clone() }, now);
+    insert(
+        CacheEntry { chain_hash, usage, bundles: Arc::clone(bundles), verified_at: now.as_secs(), peer: peer.clone() },
+        now,
+    );
     Ok(peer)
 }
 
@@ -65,14 +72,14 @@ fn insert(new_entry: CacheEntry, now: UnixTime) {
     });
 }
 
-/// A clock that went back makes an entry stale, too.
+/// Returns whether an entry is still usable. It is also stale if the clock has gone backwards.
 fn is_fresh(entry: &CacheEntry, now: UnixTime) -> bool {
     let age = now.as_secs().checked_sub(entry.verified_at);
     let leaf_valid = UNIX_EPOCH + Duration::from_secs(now.as_secs()) < entry.peer.not_after;
     leaf_valid && age.is_some_and(|age| age <= TTL_SECS)
 }
 
-/// Hashes every certificate. The lengths keep two different chains from having the same input.
+/// Hashes a certificate chain. The length prefixes make the encoding unambiguous.
 fn hash_chain(leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> [u8; 32] {
     let mut context = digest::Context::new(&digest::SHA256);
     for der in std::iter::once(leaf).chain(intermediates) {

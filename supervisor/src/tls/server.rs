@@ -1,4 +1,4 @@
-//! The server side of ports of mode `mtls` and `tls`.
+//! TLS server configurations for `mtls` and `tls` ports.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -7,32 +7,34 @@ use std::sync::Arc;
 use rustls::ServerConfig;
 use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
 
-use super::{PeerVerifier, SvidCell, TLS13_ONLY, TLS12_AND_TLS13, alpn_protocols, provider};
+use super::{PeerVerifier, SvidCell, TLS12_AND_TLS13, TLS13_ONLY, alpn_protocols, provider};
 
-/// What is asked of clients.
+/// The client authentication requirement.
 #[derive(Debug, Clone)]
 pub enum ClientAuth {
-    /// A certificate, always.
+    /// A client certificate is required.
     Required(Arc<PeerVerifier>),
-    /// No certificate: something else says who they are, or nothing does.
+    /// No client certificate is requested. Clients are anonymous or authenticated by other means.
     Anonymous,
 }
 
-/// Which versions are spoken.
+/// The accepted TLS protocol versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TlsVersions {
-    /// 1.3.
+    /// TLS 1.3 only.
     Tls13,
-    /// 1.2 as well: ECDHE with AEAD suites only, since the library has no others. No renegotiation, no tickets.
+    /// TLS 1.2 and 1.3. For 1.2, rustls supports only ECDHE with AEAD suites, and no renegotiation.
+    /// Tickets are disabled.
     Tls12And13,
 }
 
-/// The configuration of an endpoint's mtls ports: TLS 1.3, a client certificate always, no resumption of any kind.
+/// Builds the configuration for an endpoint's `mtls` ports: TLS 1.3, a mandatory client certificate
+/// and no resumption.
 ///
-/// `alpn` is empty for a port that carries raw bytes. One configuration serves an endpoint for its whole life.
+/// `alpn` is empty for opaque TCP ports. The configuration stays valid for the endpoint's lifetime.
 ///
 /// # Errors
-/// Only if the crypto provider lacks TLS 1.3.
+/// Fails only if the crypto provider lacks TLS 1.3.
 pub fn server_config(
     svid: Arc<SvidCell>,
     verifier: Arc<PeerVerifier>,
@@ -41,10 +43,10 @@ pub fn server_config(
     port_config(svid, ClientAuth::Required(verifier), TlsVersions::Tls13, alpn)
 }
 
-/// The configuration of any port that terminates TLS: what it presents, what it asks for, what it speaks.
+/// Builds the configuration for any port that terminates TLS, with resumption disabled.
 ///
 /// # Errors
-/// Only if the crypto provider lacks a version.
+/// Fails only if the crypto provider lacks one of `versions`.
 pub fn port_config(
     certificate: Arc<dyn ResolvesServerCert>,
     client_auth: ClientAuth,
@@ -67,13 +69,11 @@ pub fn port_config(
     Ok(Arc::new(config))
 }
 
-/// Acknowledges the client's last handshake flight at once. Call it right after the handshake.
+/// Sets `TCP_QUICKACK` to acknowledge the client's final handshake flight. Call this right after
+/// the handshake.
 ///
-/// A server without tickets sends nothing after that flight, and a client without TCP_NODELAY waits for its ACK, which the
-/// kernel delays by 40 ms, before it sends its first request.
-///
-/// # Errors
-/// When the socket is not a TCP one or is gone.
+/// Without tickets the server sends nothing after that flight, so a client without `TCP_NODELAY`
+/// would wait 40 ms for the delayed ACK before sending its first request.
 pub fn quickack(socket: &impl AsFd) -> io::Result<()> {
     socket2::SockRef::from(socket).set_tcp_quickack(true)
 }

@@ -1,4 +1,4 @@
-//! Where an endpoint's current SVID is: TLS reads it at each handshake, rotation replaces it.
+//! An endpoint's current SVID, resolved on every handshake and replaced on rotation.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,34 +12,35 @@ use rustls::sign::CertifiedKey;
 
 use crate::identity::Svid;
 
-/// The SVID of one endpoint, or none yet.
+/// Holds one endpoint's SVID, if it has one.
 #[derive(Default)]
 pub struct SvidCell(ArcSwapOption<Svid>);
 
 impl SvidCell {
-    /// A cell without an SVID: every handshake fails until there is one.
+    /// Creates an empty cell. Handshakes fail until an SVID is stored.
     #[must_use]
     pub fn empty() -> Arc<Self> {
         Arc::default()
     }
 
-    /// Puts a new SVID in force for the next handshake. Open connections keep the one they began with.
+    /// Stores the SVID for future handshakes. Open connections are unaffected.
     pub fn replace(&self, svid: Svid) {
         self.0.store(Some(Arc::new(svid)));
     }
 
-    /// Takes the SVID away: from now on every handshake fails.
+    /// Removes the SVID, so that subsequent handshakes fail.
     pub fn clear(&self) {
         self.0.store(None);
     }
 
-    /// The SVID in force; `None` if there is none or its time is over.
+    /// Returns the current SVID, or `None` if it is absent or expired.
     #[must_use]
     pub fn current(&self) -> Option<Arc<Svid>> {
         self.0.load_full().filter(|svid| !svid.is_expired(SystemTime::now()))
     }
 
-    /// Seconds until the SVID ends; `None` without one, 0 when its time is over.
+    /// Returns the seconds until the SVID expires (0 if it already has), or `None` if there is
+    /// none.
     #[must_use]
     pub fn ttl_secs(&self, now: SystemTime) -> Option<u64> {
         let svid = self.0.load();

@@ -1,4 +1,4 @@
-//! The trust bundles in force: one swap, one signal, shared by all configurations of the node.
+//! The node's current trust bundles, shared by all TLS configurations.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,9 +10,9 @@ use tokio::sync::watch;
 
 use super::failure::HandshakeError;
 use super::recent::identify_cached;
-use crate::identity::{IdentifyError, PeerIdentity, TrustBundles, CertUsage, reidentify};
+use crate::identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, reidentify};
 
-/// The trust bundles in force.
+/// Holds the current trust bundles and notifies watchers when they change.
 pub struct TrustCell {
     current: ArcSwap<TrustBundles>,
     version: AtomicU64,
@@ -20,19 +20,19 @@ pub struct TrustCell {
 }
 
 impl TrustCell {
-    /// A cell that starts with `bundles`.
     #[must_use]
     pub fn from_pointee(bundles: TrustBundles) -> Self {
         Self::from(Arc::new(bundles))
     }
 
-    /// The bundles as of now.
+    /// Returns the current bundles.
     #[must_use]
     pub fn load_full(&self) -> Arc<TrustBundles> {
         self.current.load_full()
     }
 
-    /// Puts other bundles in force, and wakes every live connection to be identified again. The same ones again change nothing.
+    /// Replaces the bundles and wakes every open connection to be re-verified. Does nothing if they
+    /// are unchanged.
     pub fn store(&self, bundles: Arc<TrustBundles>) {
         if !bundles.same_as(&self.current.load()) {
             self.current.store(bundles);
@@ -41,8 +41,10 @@ impl TrustCell {
         }
     }
 
-    /// Whether the bundles in force still give `peer` the same identity, whatever the clock says of its chain: an ended certificate would
-    /// be refused for that alone, and hide that nobody vouches for the peer any more.
+    /// Checks that the current bundles still give `peer` the same identity.
+    ///
+    /// Validity periods are ignored. Otherwise an expiry error would mask the fact that the chain
+    /// is no longer trusted.
     pub(super) fn reverify(&self, peer: &PeerIdentity, usage: CertUsage) -> Result<(), HandshakeError> {
         let (leaf, intermediates) = peer.chain.split_first().ok_or(HandshakeError::NoClientCert)?;
         let (bundles, now) = (self.load_full(), UnixTime::now());
@@ -51,7 +53,8 @@ impl TrustCell {
             result => result,
         };
         let current = current.map_err(|error| match HandshakeError::from(&error) {
-            // What vouched for the peer was valid when it came, so this is about a certificate that never did.
+            // The peer's chain was valid at handshake time, so this error concerns a certificate
+            // that was never part of it.
             HandshakeError::PeerExpired => HandshakeError::UnknownIssuer,
             other => other,
         })?;
@@ -59,13 +62,13 @@ impl TrustCell {
         if is_same { Ok(()) } else { Err(HandshakeError::PeerUntrusted) }
     }
 
-    /// Grows whenever other bundles come into force.
+    /// Returns a counter that increases whenever the bundles change.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Changes whenever other bundles come into force.
+    /// Subscribes to bundle changes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()

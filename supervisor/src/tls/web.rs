@@ -1,4 +1,4 @@
-//! The web's CAs: those of the system.
+//! The system's Web PKI roots.
 
 use std::sync::LazyLock;
 
@@ -6,13 +6,13 @@ use rustls::RootCertStore;
 
 static WEB_ROOTS: LazyLock<WebRoots> = LazyLock::new(WebRoots::load);
 
-/// The CAs for hosts outside whose rule names none.
+/// Trust anchors for external hosts whose rule has no `ca`.
 struct WebRoots {
     store: RootCertStore,
     warning: Option<&'static str>,
 }
 
-/// What an operator should know of the system's CAs. The first call reads them.
+/// Returns a warning for the operator about the system's roots, if any. The first call loads them.
 #[must_use]
 pub fn web_roots_warning() -> Option<&'static str> {
     WEB_ROOTS.warning
@@ -29,14 +29,15 @@ impl WebRoots {
         if usable > 0 {
             return Self { store, warning: None };
         }
-        // An operator who names a file means it: no other CAs are trusted in its place.
+        // Do not fall back to the built-in roots if the operator has configured a location
+        // explicitly.
         if ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some()) {
-            let warning = "SSL_CERT_FILE or SSL_CERT_DIR leads to no CA certificate: no host outside is believed whose rule has no `ca`";
+            let warning = "no CA certificates found via SSL_CERT_FILE or SSL_CERT_DIR: external hosts are trusted only \
+                 if their rule has a `ca`";
             return Self { store, warning: Some(warning) };
         }
         let built_in = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
-        let warning =
-            "this system has no CA certificates: those of the web that are built in are used; install ca-certificates";
+        let warning = "no system CA certificates found: using the built-in Web PKI roots; install ca-certificates";
         Self { store: built_in, warning: Some(warning) }
     }
 }

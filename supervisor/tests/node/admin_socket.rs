@@ -1,4 +1,5 @@
-//! The operator's socket: who and what is refused, replay and explain, and the commands that ask it.
+//! Tests of the admin socket: access control, request validation, replay, explain and the CLI
+//! commands that use it.
 
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -9,19 +10,19 @@ use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use nova_daemon::admin::{MAX_CLIENTS, MAX_REQUEST_LEN, AdminSocket, AdminSocketError};
+use nova_daemon::admin::{AdminSocket, AdminSocketError, MAX_CLIENTS, MAX_REQUEST_LEN};
 use nova_daemon::part::{Component, ComponentRegistry};
 use nova_engine::input::Input;
 use nova_supervisor::admin::{AdminState, serve};
 use nova_supervisor::conn::{ConnectionInfo, ConnectionRegistry};
 use nova_supervisor::identity::{DevCa, DevSource};
 use nova_supervisor::policy::bundles::BundleFeed;
-use nova_testkit::bundles::{ALSO_B, NODE, BundleFixture, ONLY_A, X_DELETES_A, X_READS_A, X_READS_B};
+use nova_testkit::bundles::{ALSO_B, BundleFixture, NODE, ONLY_A, X_DELETES_A, X_READS_A, X_READS_B};
 use nova_testkit::wait_until;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// A node with its socket served by a thread.
+/// A test node whose admin socket is served on a background thread.
 struct AdminFixture {
     node: BundleFixture,
     feed: Arc<BundleFeed>,
@@ -33,7 +34,7 @@ struct AdminFixture {
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-/// Stands for the log: whether it can be written is for the test to say.
+/// A stand-in for the audit log, whose writability the test controls.
 struct FakeAuditLog(Arc<Mutex<bool>>);
 
 impl Component for FakeAuditLog {
@@ -46,7 +47,7 @@ impl Component for FakeAuditLog {
     }
 
     fn problem(&self) -> Option<String> {
-        let is_writable = *self.0.lock().expect("no panic");
+        let is_writable = *self.0.lock().unwrap();
         (!is_writable).then(|| "free space on the disk of audit.file".to_owned())
     }
 
@@ -60,17 +61,18 @@ impl AdminFixture {
         Self::with_capabilities(Vec::new())
     }
 
-    /// One whose supervisor has these features.
+    /// Starts a server that advertises the given capabilities.
     fn with_capabilities(capabilities: Vec<Arc<str>>) -> Self {
-        // The socket's answers use the real clock, so these bundles must, too.
+        // The admin handlers use the real clock, so the bundles must too.
         let node = BundleFixture::with_clock(SystemTime::now());
         let feed = Arc::new(node.feed());
         let registry = Arc::new(ConnectionRegistry::default());
         let audit = node.dir.path().join("audit.jsonl");
-        fs::write(&audit, "").expect("written");
+        fs::write(&audit, "").unwrap();
         let socket = node.dir.path().join("admin.sock");
         let audit_is_writable = Arc::new(Mutex::new(true));
-        let components: Vec<Arc<dyn Component>> = vec![Arc::clone(&feed) as _, Arc::new(FakeAuditLog(Arc::clone(&audit_is_writable)))];
+        let components: Vec<Arc<dyn Component>> =
+            vec![Arc::clone(&feed) as _, Arc::new(FakeAuditLog(Arc::clone(&audit_is_writable)))];
         let state = AdminState {
             node: NODE.to_owned(),
             instance: "a".to_owned(),
@@ -81,76 +83,76 @@ impl AdminFixture {
             connections: Arc::clone(&registry),
             sockets: Arc::default(),
             credentials: Arc::default(),
-            identity: Arc::new(DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab")),
+            identity: Arc::new(DevSource::new(true, DevCa::generate().unwrap()).unwrap()),
             identity_source: "dev",
             capabilities,
             components: ComponentRegistry::new(components),
         };
-        let bound = AdminSocket::bind(&socket).expect("bound");
+        let bound = AdminSocket::bind(&socket).unwrap();
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let shutdown = async { stopped.await.unwrap_or_default() };
-            runtime.block_on(serve(&bound, state, shutdown)).expect("served");
+            runtime.block_on(serve(&bound, state, shutdown)).unwrap();
         });
         Self { node, feed, registry, audit, socket, audit_is_writable, stop: Some(stop), thread: Some(thread) }
     }
 
-    /// One question, one answer.
+    /// Sends one request and returns the response.
     fn request(&self, request: &Value) -> Value {
         exchange(&self.socket, format!("{request}\n").as_bytes())
     }
 
-    /// Publishes rules under a serial.
+    /// Publishes and activates `rules` under `serial`.
     fn publish(&self, serial: u64, rules: &str) {
         self.node.publish(&self.node.bundle(serial, rules));
         self.feed.poll(SystemTime::now());
         assert_eq!(self.node.active_serial(), Some(serial));
     }
 
-    /// A line as the audit sink writes it.
+    /// Appends an audit record in the format of the audit sink.
     fn append_record(&self, id: &str, revision: &str, verdict: &str, reason: &str, input: &str) {
-        let mut file = fs::OpenOptions::new().append(true).open(&self.audit).expect("the log");
-        let input: Value = serde_json::from_str(input).expect("an input");
+        let mut file = fs::OpenOptions::new().append(true).open(&self.audit).unwrap();
+        let input: Value = serde_json::from_str(input).unwrap();
         let record = json!({"time": "2026-11-30T01:02:03.000004Z", "kind": "request", "decision_id": id,
             "revision": revision, "verdict": verdict, "reason": reason, "input": input});
-        writeln!(file, "{record}").expect("written");
+        writeln!(file, "{record}").unwrap();
     }
 
     fn cli(&self, args: &[&str]) -> Output {
         let mut command = Command::new(nova_testkit::supervisor_binary());
-        command.args(args).arg("--socket").arg(&self.socket).output().expect("the command runs")
+        command.args(args).arg("--socket").arg(&self.socket).output().unwrap()
     }
 }
 
 impl Drop for AdminFixture {
     fn drop(&mut self) {
         drop(self.stop.take());
-        self.thread.take().expect("a thread").join().expect("no panic");
-        assert!(!self.socket.exists(), "the socket goes with its supervisor");
+        self.thread.take().unwrap().join().unwrap();
+        assert!(!self.socket.exists(), "socket should be removed on shutdown");
     }
 }
 
 fn exchange(socket: &Path, bytes: &[u8]) -> Value {
     let stream = connect(socket);
-    (&stream).write_all(bytes).expect("asked");
+    (&stream).write_all(bytes).unwrap();
     let mut line = String::new();
-    BufReader::new(&stream).read_line(&mut line).expect("answered");
-    serde_json::from_str(&line).expect("a JSON answer")
+    BufReader::new(&stream).read_line(&mut line).unwrap();
+    serde_json::from_str(&line).unwrap()
 }
 
 fn connect(socket: &Path) -> UnixStream {
-    let stream = UnixStream::connect(socket).expect("connected");
-    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+    let stream = UnixStream::connect(socket).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     stream
 }
 
 fn stdout_text(output: &Output) -> String {
-    String::from_utf8(output.stdout.clone()).expect("UTF-8")
+    String::from_utf8(output.stdout.clone()).unwrap()
 }
 
 fn stderr_text(output: &Output) -> String {
-    String::from_utf8(output.stderr.clone()).expect("UTF-8")
+    String::from_utf8(output.stderr.clone()).unwrap()
 }
 
 #[test]
@@ -168,7 +170,11 @@ fn rejects_oversized_request() {
     let fixture = AdminFixture::start();
     let response = exchange(&fixture.socket, &vec![b'x'; MAX_REQUEST_LEN + 1]);
     assert_eq!(response["error"]["code"], "bad_input", "{response}");
-    assert_eq!(fixture.request(&json!({"op": "ready"}))["result"]["ready"], false, "others are served");
+    assert_eq!(
+        fixture.request(&json!({"op": "ready"}))["result"]["other clients should still be served"],
+        false,
+        "others are served"
+    );
 }
 
 #[test]
@@ -177,14 +183,14 @@ fn reports_busy_over_client_limit() {
     let clients: Vec<_> = (0..MAX_CLIENTS)
         .map(|_| {
             let stream = connect(&fixture.socket);
-            (&stream).write_all(b"{\"op\":\"policy\"}\n").expect("asked");
+            (&stream).write_all(b"{\"op\":\"policy\"}\n").unwrap();
             let mut first = [0];
-            (&stream).read_exact(&mut first).expect("it is being served");
+            (&stream).read_exact(&mut first).unwrap();
             stream
         })
         .collect();
     let mut line = String::new();
-    BufReader::new(connect(&fixture.socket)).read_line(&mut line).expect("told");
+    BufReader::new(connect(&fixture.socket)).read_line(&mut line).unwrap();
     assert!(line.contains("\"busy\""), "{line}");
     drop(clients);
 }
@@ -192,7 +198,7 @@ fn reports_busy_over_client_limit() {
 #[test]
 fn restricts_socket_to_owner_and_group() {
     let fixture = AdminFixture::start();
-    let meta = fs::symlink_metadata(&fixture.socket).expect("there");
+    let meta = fs::symlink_metadata(&fixture.socket).unwrap();
     assert!(meta.file_type().is_socket());
     assert_eq!(meta.mode() & 0o7777, 0o660);
 }
@@ -200,35 +206,36 @@ fn restricts_socket_to_owner_and_group() {
 #[test]
 #[ignore = "root: needs root"]
 fn rejects_other_user_despite_file_mode() {
-    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+    assert!(nix::unistd::geteuid().is_root(), "this test requires root");
     use std::os::unix::process::CommandExt;
     let fixture = AdminFixture::start();
-    fs::set_permissions(fixture.node.dir.path(), fs::Permissions::from_mode(0o755)).expect("chmod");
-    fs::set_permissions(&fixture.socket, fs::Permissions::from_mode(0o666)).expect("chmod");
-    // A copy in a place that the other user can run it from.
+    fs::set_permissions(fixture.node.dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    fs::set_permissions(&fixture.socket, fs::Permissions::from_mode(0o666)).unwrap();
+    // Copy the binary to a directory from which the other user can execute it.
     let copy = fixture.node.dir.path().join("nova-supervisor");
-    fs::copy(nova_testkit::supervisor_binary(), &copy).expect("copied");
-    fs::set_permissions(&copy, fs::Permissions::from_mode(0o755)).expect("chmod");
+    fs::copy(nova_testkit::supervisor_binary(), &copy).unwrap();
+    fs::set_permissions(&copy, fs::Permissions::from_mode(0o755)).unwrap();
     let mut command = Command::new(&copy);
     command.uid(65_534).gid(65_534).args(["policy", "--socket"]).arg(&fixture.socket);
     let mut result = command.output();
-    // A program that another test has just started may still hold what was open for the copy.
-    wait_until("nobody writes to the copy", || {
+    // A child just forked by another test may still hold the copy's write descriptor, causing
+    // `ETXTBSY`.
+    wait_until("the copy is no longer open for writing", || {
         let is_busy = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ExecutableFileBusy);
         if is_busy {
             result = command.output();
         }
         !is_busy
     });
-    let output = result.expect("the command runs");
+    let output = result.unwrap();
     assert_eq!(output.status.code(), Some(1));
-    assert!(stderr_text(&output).contains("this user may not ask"), "{}", stderr_text(&output));
+    assert!(stderr_text(&output).contains("this user may not use the admin socket"), "{}", stderr_text(&output));
 }
 
 #[test]
 fn rejects_world_writable_directory() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).expect("chmod");
+    let dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).unwrap();
     let bound = AdminSocket::bind(&dir.path().join("admin.sock"));
     assert!(matches!(bound, Err(AdminSocketError::UnsafeDir { .. })), "{bound:?}");
     let bound = AdminSocket::bind(&dir.path().join("absent/admin.sock"));
@@ -237,33 +244,33 @@ fn rejects_world_writable_directory() {
 
 #[test]
 fn replaces_only_own_stale_socket() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("admin.sock");
-    fs::write(&path, "a file").expect("written");
+    fs::write(&path, "a file").unwrap();
     assert!(matches!(AdminSocket::bind(&path), Err(AdminSocketError::Occupied { .. })));
-    assert_eq!(fs::read(&path).expect("still there"), b"a file");
-    fs::remove_file(&path).expect("removed");
-    let listener = UnixListener::bind(&path).expect("bound");
+    assert_eq!(fs::read(&path).unwrap(), b"a file");
+    fs::remove_file(&path).unwrap();
+    let listener = UnixListener::bind(&path).unwrap();
     assert!(matches!(AdminSocket::bind(&path), Err(AdminSocketError::InUse(_))));
     drop(listener);
-    let bound = AdminSocket::bind(&path).expect("a dead socket of ours is replaced");
+    let bound = AdminSocket::bind(&path).unwrap();
     assert_eq!(bound.path(), path);
 }
 
 #[test]
 #[ignore = "root: needs root"]
 fn socket_of_another_user_is_not_replaced() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("admin.sock");
-    let _listener = UnixListener::bind(&path).expect("bound");
-    std::os::unix::fs::chown(&path, Some(65_534), None).expect("this test needs root");
+    let _listener = UnixListener::bind(&path).unwrap();
+    std::os::unix::fs::chown(&path, Some(65_534), None).expect("this test requires root");
     assert!(matches!(AdminSocket::bind(&path), Err(AdminSocketError::Occupied { .. })));
 }
 
 #[test]
 fn explain_rejects_bad_input_or_no_policy() {
     let fixture = AdminFixture::start();
-    let input: Value = serde_json::from_str(X_READS_A).expect("an input");
+    let input: Value = serde_json::from_str(X_READS_A).unwrap();
     let response = fixture.request(&json!({"op": "explain", "input": input}));
     assert_eq!(response["error"]["code"], "no_policy", "{response}");
     fixture.publish(5, ONLY_A);
@@ -280,12 +287,12 @@ fn explain_rejects_bad_input_or_no_policy() {
 fn explain_reports_failed_condition() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
-    let input: Value = serde_json::from_str(X_DELETES_A).expect("an input");
+    let input: Value = serde_json::from_str(X_DELETES_A).unwrap();
     let result = fixture.request(&json!({"op": "explain", "input": input}))["result"].clone();
     assert_eq!((&result["verdict"], &result["reason"]), (&json!("deny"), &json!("l7_mismatch")), "{result}");
     let rule = &result["rules"][0];
     assert_eq!((&rule["rule"], &rule["candidate"]), (&json!("x-to-a"), &json!(true)), "{result}");
-    let failed: Vec<_> = rule["tests"].as_array().expect("tests").iter().filter(|test| test["ok"] == false).collect();
+    let failed: Vec<_> = rule["tests"].as_array().unwrap().iter().filter(|test| test["ok"] == false).collect();
     assert_eq!(failed.len(), 1, "{result}");
     assert_eq!((&failed[0]["test"], &failed[0]["got"]), (&json!("method"), &json!("DELETE")), "{result}");
     let decided = fixture.request(&json!({"op": "decide", "input": input}))["result"].clone();
@@ -302,7 +309,7 @@ fn explain_accepts_flags_or_json() {
     assert!(stdout_text(&output).starts_with("allow (rule x-to-a) on node-1@5\n"), "{}", stdout_text(&output));
     assert_eq!(output.status.code(), Some(0));
     let output = fixture.cli(&["explain", "--json", "--input", X_DELETES_A]);
-    let object: Value = serde_json::from_str(&stdout_text(&output)).expect("--json prints one object");
+    let object: Value = serde_json::from_str(&stdout_text(&output)).unwrap();
     assert_eq!(object["verdict"], "deny");
     let output = fixture.cli(&["explain", "--input", "nonsense"]);
     assert_eq!(output.status.code(), Some(2));
@@ -311,7 +318,9 @@ fn explain_accepts_flags_or_json() {
 #[test]
 fn overrides_capabilities_in_input() {
     const RULES: &str = "rules:\n- {id: out, tenant: t, from: {workload: x}, to: {external: api.example, port: 443, via: corp}, http: {methods: [GET]}}\n";
-    for (supported, claimed, verdict) in [(vec!["via".into()], json!([]), "allow"), (Vec::new(), json!(["via"]), "deny")] {
+    for (supported, claimed, verdict) in
+        [(vec!["via".into()], json!([]), "allow"), (Vec::new(), json!(["via"]), "deny")]
+    {
         let fixture = AdminFixture::with_capabilities(supported);
         fixture.publish(5, RULES);
         let input = json!({"direction": "egress", "phase": "request", "source": "x", "dest_host": "api.example",
@@ -325,12 +334,12 @@ fn overrides_capabilities_in_input() {
         for response in [&explained, &decided, &pair[0]["explanation"], &replayed["now"]] {
             assert_eq!(response["verdict"], verdict, "{response}");
         }
-        let hint = explained["hint"].as_str().expect("a text");
+        let hint = explained["hint"].as_str().unwrap();
         assert_eq!(hint.contains("supports via"), verdict == "deny", "{hint}");
     }
 }
 
-/// A pair as people write it: both ends live here, so each is asked and may refuse.
+/// Both workloads of the pair are on this node, so the egress and ingress sides are both evaluated.
 #[test]
 fn explains_both_sides_for_any_revision() {
     let fixture = AdminFixture::start();
@@ -347,26 +356,26 @@ fn explains_both_sides_for_any_revision() {
     assert_eq!(response["error"]["code"], "not_found", "{response}");
 
     let sides = fixture.request(&json!({"op": "explain_pair", "pair": read_b}))["result"].clone();
-    let sides = sides.as_array().expect("both ends");
-    let directions: Vec<_> = sides.iter().map(|side| side["input"]["direction"].as_str().expect("a direction")).collect();
+    let sides = sides.as_array().unwrap();
+    let directions: Vec<_> = sides.iter().map(|side| side["input"]["direction"].as_str().unwrap()).collect();
     assert_eq!(directions, ["egress", "ingress"]);
     for side in sides {
         let explained = &side["explanation"];
         assert_eq!((&explained["verdict"], &explained["rule"]), (&json!("allow"), &json!("x-to-b")), "{side}");
         assert_eq!(explained["revision"], "node-1@6", "{side}");
     }
-    let before = fixture.request(&json!({"op": "explain_pair", "pair": read_b, "revision": "node-1@5"}))["result"].clone();
-    for side in before.as_array().expect("both ends") {
+    let before =
+        fixture.request(&json!({"op": "explain_pair", "pair": read_b, "revision": "node-1@5"}))["result"].clone();
+    for side in before.as_array().unwrap() {
         let explained = &side["explanation"];
         assert_eq!((&explained["verdict"], &explained["reason"]), (&json!("deny"), &json!("no_grant")), "{side}");
-        assert!(!explained["hint"].as_str().unwrap_or_default().is_empty(), "what would have allowed it: {side}");
+        assert!(!explained["hint"].as_str().unwrap_or_default().is_empty(), "a denial should carry a hint: {side}");
     }
     let denied =
         fixture.request(&json!({"op": "explain_pair", "pair": "x -> service-a DELETE /v1/orders/1"}))["result"].clone();
-    for side in denied.as_array().expect("both ends") {
+    for side in denied.as_array().unwrap() {
         let rule = &side["explanation"]["rules"][0];
-        let failed: Vec<_> =
-            rule["tests"].as_array().expect("tests").iter().filter(|test| test["ok"] == false).collect();
+        let failed: Vec<_> = rule["tests"].as_array().unwrap().iter().filter(|test| test["ok"] == false).collect();
         assert!(rule["rule"] == "x-to-a" && failed.len() == 1 && failed[0]["test"] == "method", "{side}");
     }
 }
@@ -382,8 +391,8 @@ fn cli_explains_pair_as_text_or_json() {
     assert_eq!(stdout.matches("allow (rule x-to-b) on node-1@6").count(), 2, "{stdout}");
     assert!(stdout.contains("egress") && stdout.contains("ingress") && stdout.is_ascii(), "{stdout}");
     let output = fixture.cli(&["explain", "--json", "--revision", "node-1@5", "x -> b GET /v1/things"]);
-    let sides: Value = serde_json::from_str(&stdout_text(&output)).expect("--json prints one value");
-    let verdicts: Vec<_> = sides.as_array().expect("ends").iter().map(|side| &side["explanation"]["verdict"]).collect();
+    let sides: Value = serde_json::from_str(&stdout_text(&output)).unwrap();
+    let verdicts: Vec<_> = sides.as_array().unwrap().iter().map(|side| &side["explanation"]["verdict"]).collect();
     assert_eq!(verdicts, [&json!("deny"), &json!("deny")], "{sides}");
     let output = fixture.cli(&["explain", "x b"]);
     assert_eq!(output.status.code(), Some(2));
@@ -398,7 +407,11 @@ fn replay_shows_changed_verdict() {
     fixture.publish(6, ALSO_B);
     let response = fixture.request(&json!({"op": "replay", "decision_id": "00aa-1"}));
     let result = &response["result"];
-    assert_eq!((&result["then"]["verdict"], &result["now"]["verdict"]), (&json!("deny"), &json!("allow")), "{response}");
+    assert_eq!(
+        (&result["then"]["verdict"], &result["now"]["verdict"]),
+        (&json!("deny"), &json!("allow")),
+        "{response}"
+    );
     assert_eq!((&result["then"]["revision"], &result["now"]["rule"]), (&json!("node-1@5"), &json!("x-to-b")));
     assert_eq!(result["notes"], json!([]));
     let output = fixture.cli(&["replay", "00aa-1"]);
@@ -408,19 +421,19 @@ fn replay_shows_changed_verdict() {
     for column in ["rule", "test", "wanted", "got", "ok"] {
         assert!(out.lines().any(|line| line.split_whitespace().any(|word| word == column)), "{column}: {out}");
     }
-    // Then, x had one rule, and it was about somebody else.
+    // In the recorded revision, x's only rule had a different destination.
     let mismatch = |line: &&str| line.contains("x-to-a") && line.contains("destination") && line.ends_with("NO");
     assert!(out.lines().any(|line| mismatch(&line)), "{out}");
-    assert!(out.is_ascii() && !out.contains('|'), "plain text in a pipe: {out}");
+    assert!(out.is_ascii() && !out.contains('|'), "piped output should be plain ASCII: {out}");
 }
 
 #[test]
 fn replay_finds_recent_record_in_huge_log() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
-    // A hole takes no room on the disk, and nobody can read a tebibyte while an operator waits.
-    fs::OpenOptions::new().write(true).open(&fixture.audit).and_then(|log| log.set_len(1 << 40)).expect("a hole");
-    fs::OpenOptions::new().append(true).open(&fixture.audit).and_then(|mut log| log.write_all(b"\n")).expect("written");
+    // A sparse 1 TiB file uses no disk space, but a full scan of it would time out.
+    fs::OpenOptions::new().write(true).open(&fixture.audit).and_then(|log| log.set_len(1 << 40)).unwrap();
+    fs::OpenOptions::new().append(true).open(&fixture.audit).and_then(|mut log| log.write_all(b"\n")).unwrap();
     fixture.append_record("00aa-8", "node-1@5", "deny", "no_grant", X_READS_B);
     let response = fixture.request(&json!({"op": "replay", "decision_id": "00aa-8"}));
     assert_eq!(response["result"]["then"]["verdict"], "deny", "{response}");
@@ -430,14 +443,14 @@ fn replay_finds_recent_record_in_huge_log() {
 fn replay_rebuilds_input_and_checks_hash() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
-    let input: Value = serde_json::from_str(X_READS_B).expect("JSON");
-    let hash = Input::deserialize(&input).expect("an input").audit_hash();
+    let input: Value = serde_json::from_str(X_READS_B).unwrap();
+    let hash = Input::deserialize(&input).unwrap().audit_hash();
     let write = |id: &str, path: &Value| {
-        let mut file = fs::OpenOptions::new().append(true).open(&fixture.audit).expect("the log");
+        let mut file = fs::OpenOptions::new().append(true).open(&fixture.audit).unwrap();
         let record = json!({"decision_id": id, "revision": "node-1@5", "direction": "egress", "phase": "request",
             "workload": "x", "dest_host": input["dest_host"], "dest_port": input["dest_port"], "method": input["method"],
             "path": path, "verdict": "deny", "reason": "no_grant", "input_hash": hash});
-        writeln!(file, "{record}").expect("written");
+        writeln!(file, "{record}").unwrap();
     };
     write("00ab-1", &input["path"]);
     write("00ab-2", &json!("/another"));
@@ -448,7 +461,10 @@ fn replay_rebuilds_input_and_checks_hash() {
         "{response}"
     );
     let response = fixture.request(&json!({"op": "replay", "decision_id": "00ab-2"}));
-    assert!(response["error"]["message"].as_str().is_some_and(|text| text.contains("the hash")), "{response}");
+    assert!(
+        response["error"]["message"].as_str().is_some_and(|text| text.contains("does not match its input_hash")),
+        "{response}"
+    );
 }
 
 #[test]
@@ -460,7 +476,7 @@ fn replay_notes_pruned_revision() {
     assert!(result["then"].is_null() && result["now"]["verdict"] == "allow", "{result}");
     assert!(result["notes"][0].as_str().unwrap_or_default().contains("no longer in the store"), "{result}");
     let output = fixture.cli(&["replay", "00aa-2"]);
-    assert!(stdout_text(&output).contains("only today's verdict is shown"), "{}", stdout_text(&output));
+    assert!(stdout_text(&output).contains("only the current verdict is shown"), "{}", stdout_text(&output));
 }
 
 #[test]
@@ -487,7 +503,7 @@ fn explain_rejects_forbidden_methods() {
     for call in calls {
         let output = fixture.cli(&["explain", call]);
         assert_eq!(output.status.code(), Some(2), "{call}");
-        assert!(stderr_text(&output).contains("whatever the rules say"), "{}", stderr_text(&output));
+        assert!(stderr_text(&output).contains("before rules are evaluated"), "{}", stderr_text(&output));
     }
     let options = ["--direction", "egress", "--source", "x", "--dest-host", "service-a.t.nova", "--dest-port", "443"];
     let output = fixture.cli(&[&["explain"][..], &options, &["--method", "TRACE", "--path", "/v1/orders/1"]].concat());
@@ -498,8 +514,8 @@ fn explain_rejects_forbidden_methods() {
 fn replay_rejects_ids_without_decision() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
-    let mut file = fs::OpenOptions::new().append(true).open(&fixture.audit).expect("the log");
-    writeln!(file, r#"{{"decision_id":"00aa-4","verdict":"deny","reason":"bad_hello"}}"#).expect("written");
+    let mut file = fs::OpenOptions::new().append(true).open(&fixture.audit).unwrap();
+    writeln!(file, r#"{{"decision_id":"00aa-4","verdict":"deny","reason":"bad_hello"}}"#).unwrap();
     let response = fixture.request(&json!({"op": "replay", "decision_id": "00aa-4"}));
     assert_eq!(response["error"]["code"], "no_decision", "{response}");
     let response = fixture.request(&json!({"op": "replay", "decision_id": "00aa-5"}));
@@ -518,15 +534,17 @@ fn ready_requires_policy_and_audit_log() {
     let fixture = AdminFixture::start();
     let output = fixture.cli(&["ready"]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(stdout_text(&output).starts_with("not ready: node-1\n") && stdout_text(&output).contains("no policy is active"));
+    assert!(
+        stdout_text(&output).starts_with("not ready: node-1\n") && stdout_text(&output).contains("no policy is active")
+    );
     fixture.publish(5, ONLY_A);
     let output = fixture.cli(&["ready"]);
     assert_eq!(output.status.code(), Some(0), "{}", stdout_text(&output));
     assert!(stdout_text(&output).contains("warning: the dev identity source is in use"), "{}", stdout_text(&output));
-    *fixture.audit_is_writable.lock().expect("no panic") = false;
+    *fixture.audit_is_writable.lock().unwrap() = false;
     let output = fixture.cli(&["ready", "--json"]);
     assert_eq!(output.status.code(), Some(1));
-    let object: Value = serde_json::from_str(&stdout_text(&output)).expect("one object");
+    let object: Value = serde_json::from_str(&stdout_text(&output)).unwrap();
     assert_eq!(object["checks"][1]["ok"], false, "{object}");
 }
 
@@ -555,7 +573,7 @@ fn lists_open_connections() {
     let guard = fixture.registry.register(info);
     let out = stdout_text(&fixture.cli(&["connections"]));
     assert!(out.contains("00aa-6") && out.contains("db.example:5432"), "{out}");
-    assert!(!out.contains('\u{1b}'), "nothing drives the operator's terminal: {out:?}");
+    assert!(!out.contains('\u{1b}'), "terminal escapes should be stripped: {out:?}");
     drop(guard);
     assert_eq!(fixture.request(&json!({"op": "connections"}))["result"], json!([]));
 }
@@ -563,7 +581,7 @@ fn lists_open_connections() {
 #[test]
 fn reports_missing_supervisor_with_remedy() {
     let mut command = Command::new(nova_testkit::supervisor_binary());
-    let output = command.args(["endpoints", "--socket", "/nonexistent/admin.sock"]).output().expect("runs");
+    let output = command.args(["endpoints", "--socket", "/nonexistent/admin.sock"]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
-    assert!(stderr_text(&output).contains("is it running"), "{}", stderr_text(&output));
+    assert!(stderr_text(&output).contains("check that the daemon is running"), "{}", stderr_text(&output));
 }

@@ -1,4 +1,4 @@
-//! Apps that run on the node and listen on a real Unix socket in the folder of their pod.
+//! Apps that run directly on the node and listen on a Unix socket in their pod's directory.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,7 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use nova_testkit::h2::{Event, H2Conn};
-use nova_testkit::{AppLog, HTTPS_PORT, GuestStream, Node, TIMEOUT, NodeOptions, RAW_PORT, RULES, TlsClient, client_config, dial, has_fields, serve_ok, wait_until};
+use nova_testkit::{
+    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, RAW_PORT, RULES, TIMEOUT, TlsClient, client_config, dial,
+    has_fields, serve_ok, wait_until,
+};
 use serde_json::{Value, json};
 
 const POD: &str = "pod-u";
@@ -34,7 +37,7 @@ const EXTRA_RULES: &str = "
     to: {workload: u, port: raw}
 ";
 
-/// A node with `sockets` as its section, and on it workload u, whose app is not there yet.
+/// Starts a node with the given `[sockets]` section and workload u, whose app is not yet running.
 fn start(sockets: &str) -> Node {
     let node = Node::start_with(NodeOptions { sections: sockets.to_owned(), ..NodeOptions::default() });
     let ports = json!([
@@ -51,14 +54,15 @@ fn start(sockets: &str) -> Node {
     node
 }
 
-/// Sockets in a folder of the test, on whatever file system that is.
+/// A `[sockets]` section rooted in the test directory, on any file system.
 const SOCKETS_CONFIG: &str = "[sockets]\nroot = \"sockets\"\nany_file_system = true\n";
 
 fn pod_dir(node: &Node) -> PathBuf {
     node.dir.path().join("sockets").join(POD)
 }
 
-/// An app on a socket, until it is dropped. Its file stays, as that of any program.
+/// An app that listens on a Unix socket until dropped. Like a real app, it leaves the socket file
+/// behind.
 struct SocketApp {
     path: PathBuf,
     app: Arc<AppLog>,
@@ -72,10 +76,10 @@ impl SocketApp {
     }
 
     fn bind(path: &Path, serve: fn(GuestStream, &AppLog)) -> Self {
-        fs::create_dir_all(path.parent().expect("a folder")).expect("made");
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
         let _removed = fs::remove_file(path);
-        let listener = UnixListener::bind(path).expect("bound");
-        fs::set_permissions(path, fs::Permissions::from_mode(0o600)).expect("changed");
+        let listener = UnixListener::bind(path).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
         let (app, stop) = (Arc::<AppLog>::default(), Arc::<AtomicBool>::default());
         let (shared, stopped) = (Arc::clone(&app), Arc::clone(&stop));
         let accept_thread = std::thread::spawn(move || {
@@ -83,7 +87,7 @@ impl SocketApp {
                 if stopped.load(Ordering::SeqCst) {
                     return;
                 }
-                stream.set_read_timeout(Some(3 * TIMEOUT)).expect("set");
+                stream.set_read_timeout(Some(3 * TIMEOUT)).unwrap();
                 let app = Arc::clone(&shared);
                 std::thread::spawn(move || serve(GuestStream::new(stream, false), &app));
             }
@@ -105,21 +109,21 @@ fn endpoint_reason(node: &Node) -> String {
 }
 
 fn explain(node: &Node) -> Value {
-    node.admin(&json!({"op": "explain_socket", "pod": POD})).expect("an answer")
+    node.admin(&json!({"op": "explain_socket", "pod": POD})).unwrap()
 }
 
 fn connect_tls(node: &Node, port: u16, protocol: &str) -> TlsClient {
     let mut tls_config = rustls::ClientConfig::clone(&client_config(Some(&node.svid("x"))));
     tls_config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-    let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(41))).expect("connected");
-    TlsClient::handshake(tcp, Arc::new(tls_config), "u.t.nova").expect("a handshake")
+    let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(41))).unwrap();
+    TlsClient::handshake(tcp, Arc::new(tls_config), "u.t.nova").unwrap()
 }
 
 fn get(node: &Node) -> u16 {
     connect_tls(node, HTTPS_PORT, "http/1.1").round_trip(GET).status
 }
 
-/// A server of gRPC; what connects and says nothing is the check of its health.
+/// A minimal gRPC server. Health checks connect without sending anything.
 fn serve_grpc(link: GuestStream, _: &AppLog) {
     let Ok(mut h2) = H2Conn::server(link) else { return };
     while let Ok(event) = h2.next_event() {
@@ -141,8 +145,8 @@ fn serve_echo(mut link: GuestStream, _: &AppLog) {
 #[test]
 fn routes_all_ports_to_one_socket() {
     let node = start(SOCKETS_CONFIG);
-    wait_until("the app is looked for", || endpoint_reason(&node) == "guest_refused");
-    assert_eq!(node.stage("u").as_deref(), Some("egress only"), "as if nobody listened on a port yet");
+    wait_until("the first probe fails", || endpoint_reason(&node) == "guest_refused");
+    assert_eq!(node.stage("u").as_deref(), Some("egress only"), "a missing socket should behave like a closed port");
     assert_eq!(explain(&node)["dial"], "absent");
 
     let app = SocketApp::start(&pod_dir(&node), serve_ok);
@@ -155,7 +159,7 @@ fn routes_all_ports_to_one_socket() {
     assert_eq!(denied.status, 403, "{denied:?}");
     drop(app);
 
-    // It starts again, each time as another program, and takes the place of the file that the last one left.
+    // Each restart runs a different server, which replaces the previous socket file.
     let app = SocketApp::start(&pod_dir(&node), serve_grpc);
     let call_grpc = || {
         let mut h2 = H2Conn::client(connect_tls(&node, RPC, "h2"));
@@ -166,27 +170,31 @@ fn routes_all_ports_to_one_socket() {
         h2.data(1, &[0; 5], true);
         h2.read_response(1)
     };
-    wait_until("a call is answered", || call_grpc().body.ends_with(b"ok"));
+    wait_until("the gRPC call succeeds", || call_grpc().body.ends_with(b"ok"));
     drop(app);
 
     let _app = SocketApp::start(&pod_dir(&node), serve_echo);
-    let mut raw = dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(41))).expect("connected");
-    raw.write_all(b"hello").expect("sent");
-    raw.shutdown(std::net::Shutdown::Write).expect("ended");
+    let mut raw = dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(41))).unwrap();
+    raw.write_all(b"hello").unwrap();
+    raw.shutdown(std::net::Shutdown::Write).unwrap();
     let mut echoed = Vec::new();
-    raw.read_to_end(&mut echoed).expect("the app's answer");
+    raw.read_to_end(&mut echoed).unwrap();
     assert_eq!(echoed, b"hello");
-    node.wait_for_records(1, |record| has_fields(record, &[("workload", "u"), ("kind", "request"), ("rule", "x-to-u")]));
-    node.wait_for_records(1, |record| has_fields(record, &[("workload", "u"), ("kind", "close"), ("rule", "outside-to-u-raw")]));
+    node.wait_for_records(1, |record| {
+        has_fields(record, &[("workload", "u"), ("kind", "request"), ("rule", "x-to-u")])
+    });
+    node.wait_for_records(1, |record| {
+        has_fields(record, &[("workload", "u"), ("kind", "close"), ("rule", "outside-to-u-raw")])
+    });
 }
 
 #[test]
 fn explains_unreachable_socket() {
     let node = start(SOCKETS_CONFIG);
     let path = pod_dir(&node).join("app.sock");
-    fs::create_dir_all(path.parent().expect("a folder")).expect("made");
-    fs::write(&path, "").expect("written");
-    wait_until("the app is looked for", || {
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, "").unwrap();
+    wait_until("the probe reports not_a_socket", || {
         node.endpoint("u")
             .is_some_and(|endpoint| endpoint["message"].as_str().is_some_and(|text| text.contains("not_a_socket: ")))
     });
@@ -208,7 +216,7 @@ fn health_check_uses_localhost() {
             link.send("HTTP/1.1 503 Not yet\r\nContent-Length: 0\r\n\r\n");
         }
     });
-    wait_until("it is asked", || !unhealthy.app.requests().is_empty());
+    wait_until("the app receives a health check", || !unhealthy.app.requests().is_empty());
     let probe = unhealthy.app.requests().remove(0);
     assert!(probe.starts_with("GET /live HTTP/1.1\r\n") && probe.contains("host: localhost\r\n"), "{probe}");
     wait_until("the failed check is reported", || {
@@ -225,9 +233,11 @@ fn serves_other_ports_when_one_is_unhealthy() {
     let node = start(SOCKETS_CONFIG);
     let unhealthy = json!({"health": {"grpc": true}});
     node.edit_endpoint("u", json!({"generation": 2, "ports": {"rpc": unhealthy}}));
-    wait_until("that is in force", || node.endpoint("u").is_some_and(|endpoint| endpoint["generation"] == 2));
+    wait_until("the edit is applied", || node.endpoint("u").is_some_and(|endpoint| endpoint["generation"] == 2));
     let _http_only_app = SocketApp::start(&pod_dir(&node), serve_ok);
-    wait_until("that is told", || node.endpoint("u").is_some_and(|endpoint| endpoint["phase"] == "UNHEALTHY"));
+    wait_until("the endpoint is unhealthy", || {
+        node.endpoint("u").is_some_and(|endpoint| endpoint["phase"] == "UNHEALTHY")
+    });
     assert_eq!(get(&node), 200);
 }
 
@@ -237,18 +247,18 @@ fn socket_change_affects_only_its_workload() {
     let _app = SocketApp::start(&pod_dir(&node), serve_ok);
     node.wait_serving(&["u"]);
     let request = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
-    let mut other = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut other = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     assert_eq!(other.round_trip(request).status, 200);
     let mut old_connection = connect_tls(&node, HTTPS_PORT, "http/1.1");
     assert_eq!(old_connection.round_trip(GET).status, 200);
 
-    // Nobody has made that socket: only this workload is without its app.
+    // The new socket does not exist yet, which must affect only this workload.
     node.edit_endpoint("u", json!({"generation": 2, "backend": {"uds": {"file": "other.sock"}}}));
-    assert!(old_connection.is_closed(), "a connection belongs to its generation");
-    wait_until("the new generation looks for its app", || {
+    assert!(old_connection.is_closed(), "connections of the old generation should be closed");
+    wait_until("the new generation probes its socket", || {
         node.endpoint("u").is_some_and(|endpoint| endpoint["generation"] == 2 && endpoint["reason"] == "guest_refused")
     });
-    assert_eq!(other.round_trip(request).status, 200, "on the same connection");
+    assert_eq!(other.round_trip(request).status, 200, "the other workload's connection should survive");
     let _new = SocketApp::bind(&pod_dir(&node).join("other.sock"), serve_ok);
     node.wait_serving(&["u"]);
     assert_eq!(get(&node), 200);
@@ -258,26 +268,26 @@ fn socket_change_affects_only_its_workload() {
 #[test]
 fn rejects_unusable_socket_in_isolation() {
     let disabled_node = start("");
-    wait_until("it is refused", || explain(&disabled_node)["reason"] == "disabled");
+    wait_until("the socket is rejected", || explain(&disabled_node)["reason"] == "disabled");
     assert!(explain(&disabled_node)["message"].as_str().is_some_and(|text| text.contains("[sockets]")));
     assert_eq!(disabled_node.stage("service-a").as_deref(), Some("serving"));
 
     let node = start("[sockets]\nroot = \"sockets\"\n");
     let _app = SocketApp::start(&pod_dir(&node), serve_ok);
-    wait_until("it is dialled", || explain(&node)["dial"] == "not_ours");
-    assert_eq!(node.stage("u").as_deref(), Some("egress only"), "links could lead anywhere in this folder");
+    wait_until("the socket is dialed", || explain(&node)["dial"] == "not_ours");
+    assert_eq!(node.stage("u").as_deref(), Some("egress only"), "a directory that follows symlinks is unsafe");
     node.edit_endpoint("u", json!({"generation": 2, "backend": {"uds": {"file": "f".repeat(108)}}}));
     let metrics = || {
         let mut command = Command::new(nova_testkit::supervisor_binary());
         let output = command.arg("metrics").arg("--socket").arg(node.dir.path().join("admin.sock")).output();
-        String::from_utf8(output.expect("it runs").stdout).expect("UTF-8")
+        String::from_utf8(output.unwrap().stdout).unwrap()
     };
     let is_rejected_once = || metrics().contains("nova_sockets_refused{reason=\"path_too_long\"} 1\n");
-    wait_until("it is refused", is_rejected_once);
+    wait_until("the socket is rejected", is_rejected_once);
     for drain_timeout in [7000, 6000, 5000] {
         node.edit_endpoint("u", json!({"drain_timeout_ms": drain_timeout}));
     }
-    wait_until("it is refused again, and counts once", is_rejected_once);
+    wait_until("repeated rejections are counted once", is_rejected_once);
     let metrics = metrics();
     for series in [
         "nova_sockets_refused{reason=\"disabled\"} 0\n",
@@ -290,7 +300,8 @@ fn rejects_unusable_socket_in_isolation() {
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
 
-/// Mounts a tmpfs as the carrier does: writable at `$1` for the app, and read-only at `$2` for the supervisor.
+/// Mounts a tmpfs as the CSI driver does: writable at `$1` for the app and read-only at `$2` for
+/// the supervisor.
 const MOUNT_SCRIPT: &str = r#"mount -t tmpfs -o mode=755,nosuid,nodev,noexec,nosymfollow none "$1" &&
     mount --bind "$1" "$2" && mount -o remount,bind,ro "$2""#;
 
@@ -300,8 +311,8 @@ fn accepts_read_only_csi_mount() {
     if !nova_testkit::unshared::enter_mountns(&accepts_read_only_csi_mount) {
         return;
     }
-    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-    let [writable, root] = dirs.each_ref().map(|dir| dir.path().to_str().expect("UTF-8"));
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [writable, root] = dirs.each_ref().map(|dir| dir.path().to_str().unwrap());
     let mounted = nova_testkit::unshared::run("sh", &["-c", MOUNT_SCRIPT, "sh", writable, root]);
     assert!(mounted.status.success(), "{mounted:?}");
     let node = start(&format!("[sockets]\nroot = \"{root}\"\n"));
@@ -310,9 +321,9 @@ fn accepts_read_only_csi_mount() {
     assert_eq!(get(&node), 200);
     let mut command = Command::new(nova_testkit::supervisor_binary());
     let output = command.args(["explain", "uds", POD, "--socket"]).arg(node.dir.path().join("admin.sock")).output();
-    let stdout = String::from_utf8(output.expect("it runs").stdout).expect("UTF-8");
+    let stdout = String::from_utf8(output.unwrap().stdout).unwrap();
     assert!(stdout.contains("connected") && stdout.contains(&format!("{root}/pod-u/app.sock")), "{stdout}");
     drop((app, node));
-    // A mount point cannot be removed.
+    // Unmount so that the temporary directories can be removed.
     nova_testkit::unshared::run("umount", &["--lazy", root, writable]);
 }

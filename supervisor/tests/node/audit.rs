@@ -1,4 +1,4 @@
-//! Every connection and every request has exactly one record, however it ends.
+//! Every connection and request produces exactly one audit record, however it ends.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use nova_testkit::{
-    POD_A, POD_B, HTTPS_PORT, Node, NodeOptions, RAW_PORT, Upstream, POD_X, encode_hello, has_fields, read_response, read_head, read_request, boot_token, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RAW_PORT, Upstream, boot_token, encode_hello, has_fields,
+    read_head, read_request, read_response, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -14,12 +15,12 @@ fn count(records: &[Value], fields: &[(&str, &str)]) -> usize {
     records.iter().filter(|record| has_fields(record, fields)).count()
 }
 
-/// No two lines about one thing: a decision id stands once, or twice as `open` and `close`.
+/// Asserts that each decision id appears once, or exactly twice as an `open` and `close` pair.
 fn assert_unique_ids(records: &[Value]) {
     let mut kinds_by_id = std::collections::HashMap::<&str, Vec<&str>>::new();
     for record in records {
-        let id = record["decision_id"].as_str().expect("an id");
-        kinds_by_id.entry(id).or_default().push(record["kind"].as_str().expect("a kind"));
+        let id = record["decision_id"].as_str().unwrap();
+        kinds_by_id.entry(id).or_default().push(record["kind"].as_str().unwrap());
     }
     for (id, kinds) in kinds_by_id {
         assert!(kinds.len() == 1 && kinds[0] != "open" || kinds == ["open", "close"], "{id}: {kinds:?}");
@@ -33,7 +34,7 @@ fn records_all_connections_and_requests() {
     let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.write_all(b"hi")));
     let x = node.svid("x");
     for _ in 0..7 {
-        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         for path in ["/v1/orders/1", "/v1/orders/2", "/admin"] {
             tls.round_trip(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"));
         }
@@ -42,19 +43,23 @@ fn records_all_connections_and_requests() {
         let mut link = node.connect_proxy(POD_X);
         for port in [8080, 8080, 8081] {
             link.send(format!("GET http://plain.test:{port}/ HTTP/1.1\r\nHost: x\r\n\r\n"));
-            read_response(&mut link).expect("an answer");
+            read_response(&mut link).unwrap();
         }
     }
     for _ in 0..4 {
         let mut link = node.connect_proxy(POD_X);
         link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+        assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         link.finish();
-        assert_eq!(link.read_remaining().expect("a good end"), b"hi");
+        assert_eq!(link.read_remaining().unwrap(), b"hi");
     }
-    wait_until("all connections ended", || node.open_connections("x") == 0 && node.open_connections("service-a") == 0);
-    node.wait_for_records(8, |record| has_fields(record, &[("kind", "open")]) || has_fields(record, &[("kind", "close")]));
-    wait_until("the log is whole", || node.audit_records().len() >= 7 + 21 + 9 + 15 + 8);
+    wait_until("all connections are closed", || {
+        node.open_connections("x") == 0 && node.open_connections("service-a") == 0
+    });
+    node.wait_for_records(8, |record| {
+        has_fields(record, &[("kind", "open")]) || has_fields(record, &[("kind", "close")])
+    });
+    wait_until("all records are written", || node.audit_records().len() >= 7 + 21 + 9 + 15 + 8);
     let records = node.audit_records();
     assert_unique_ids(&records);
     assert_eq!(count(&records, &[("direction", "ingress"), ("kind", "connection")]), 7);
@@ -67,7 +72,7 @@ fn records_all_connections_and_requests() {
     assert_eq!(records.len(), 7 + 21 + 9 + 15 + 8, "{records:#?}");
 }
 
-/// An app or destination that answers with a head and a piece of 100 bytes, and then nothing.
+/// A response that declares a 100-byte body but sends only the first five bytes.
 const PARTIAL_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nbegin";
 
 #[test]
@@ -86,21 +91,22 @@ fn records_disconnect_during_response() {
         let _ = stream.write_all(PARTIAL_RESPONSE.as_bytes());
         let _ = stream.read(&mut [0; 8]);
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
-    read_head(&mut tls).expect("a head");
+    read_head(&mut tls).unwrap();
     drop(tls);
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
-    read_head(&mut link).expect("a head");
+    read_head(&mut link).unwrap();
     drop(link);
     for direction in ["ingress", "egress"] {
-        let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", direction)]));
-        let close = record["close"].as_str().expect("a close");
+        let record =
+            node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", direction)]));
+        let close = record["close"].as_str().unwrap();
         assert!(record["verdict"] == "allow" && ["reset", "aborted"].contains(&close), "{direction}: {record}");
         node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", direction)]));
     }
-    wait_until("the app is told", || closed.load(Ordering::SeqCst));
+    wait_until("the app sees the close", || closed.load(Ordering::SeqCst));
     assert_unique_ids(&node.audit_records());
 }
 
@@ -113,11 +119,11 @@ fn records_disconnect_before_response() {
     });
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
-    wait_until("it is on its way", || node.open_connections("x") == 1 && _plain.accepted() == 1);
+    wait_until("the request is in flight", || node.open_connections("x") == 1 && _plain.accepted() == 1);
     drop(link);
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "egress")]));
     assert!(has_fields(&record, &[("close", "aborted"), ("rule", "x-to-plain")]), "{record}");
-    wait_until("nothing is left open", || node.open_connections("x") == 0 && node.connections().is_empty());
+    wait_until("all connections are closed", || node.open_connections("x") == 0 && node.connections().is_empty());
 }
 
 #[test]
@@ -130,16 +136,16 @@ fn records_upstream_close_during_response() {
             link.send(PARTIAL_RESPONSE);
         }
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(read_response(&mut tls).is_err(), "half an answer does not look whole");
+    assert!(read_response(&mut tls).is_err(), "a truncated response should not appear complete");
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
     assert!(has_fields(&record, &[("verdict", "error"), ("reason", "upstream_closed")]), "{record}");
     assert_eq!(record["bytes_out"], 5);
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
-    raw.write_all(b"x").expect("sent");
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    raw.write_all(b"x").unwrap();
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
-    // The app's end is passed on; the caller's own side is still its own.
+    // The app's close is forwarded as a half-close, so the client must close its own side.
     drop(raw);
     node.wait_for_record(|record| has_fields(record, &[("kind", "open")]));
     node.wait_for_record(|record| has_fields(record, &[("kind", "close")]));
@@ -148,7 +154,7 @@ fn records_upstream_close_during_response() {
 
 #[test]
 fn flushes_all_records_on_shutdown() {
-    // Time enough for a busy machine to finish.
+    // Long enough for a busy machine to finish draining.
     let node = Node::start_with(NodeOptions::default().edit_endpoint("*", json!({"drain_timeout_ms": 16_000})));
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let (release, wait) = std::sync::mpsc::channel::<()>();
@@ -160,7 +166,7 @@ fn flushes_all_records_on_shutdown() {
         while let Ok(request) = read_request(&mut link) {
             if request.contains("/last") {
                 link.send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n");
-                let _ = wait.lock().expect("no panic").recv();
+                let _ = wait.lock().unwrap().recv();
                 link.send("last");
             } else {
                 link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
@@ -168,58 +174,59 @@ fn flushes_all_records_on_shutdown() {
         }
     });
     let x = node.svid("x");
-    let mut idle: Vec<_> = (0..10).map(|_| node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected")).collect();
+    let mut idle: Vec<_> = (0..10).map(|_| node.connect_mtls(Some(&x), HTTPS_PORT).unwrap()).collect();
     let mut links: Vec<_> = (0..10).map(|_| node.connect_proxy(POD_X)).collect();
     for (tls, link) in idle.iter_mut().zip(&mut links) {
         assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
         link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert_eq!(read_response(link).expect("an answer").status, 200);
+        assert_eq!(read_response(link).unwrap().status, 200);
     }
-    // Connections that said nothing yet, and a hello that is not whole.
+    // Connections that have sent nothing yet, and one with a partial hello.
     let _silent: Vec<_> = (0..5).map(|_| node.connect_proxy(POD_X)).collect();
     let mut partial_hello = node.guest(POD_X).connect();
-    partial_hello.write_all(&encode_hello(1, false, boot_token(POD_X), "")[..10]).expect("sent");
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
-    raw.write_all(b"x").expect("sent");
-    let mut last = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    partial_hello.write_all(&encode_hello(1, false, boot_token(POD_X), "")[..10]).unwrap();
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    raw.write_all(b"x").unwrap();
+    let mut last = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     last.send("GET /v1/orders/last HTTP/1.1\r\nHost: a\r\n\r\n");
-    read_head(&mut last).expect("a head");
-    // A hello has two seconds, which may be over by now.
+    read_head(&mut last).unwrap();
+    // The 2 s hello timeout may already have closed the partial hello.
     let hello_timed_out = || node.audit_records().iter().any(|record| record["reason"] == "bad_hello");
-    wait_until("all are counted", || {
+    wait_until("all connections are open", || {
         let open = node.open_connections("x");
         node.open_connections("service-a") == 12 && (open == 16 || open == 15 && hello_timed_out())
     });
     node.terminate();
-    // The raw stream would go on until the drain's end: its caller ends it.
-    assert!(!matches!(idle[0].read(&mut [0; 8]), Ok(1..)), "the drain began");
+    // Close the raw stream, which would otherwise stay open until the drain timeout.
+    assert!(!matches!(idle[0].read(&mut [0; 8]), Ok(1..)), "the drain should close idle connections");
     drop(raw);
-    let open = |workload: &str| node.endpoint(workload).map_or(0, |endpoint| endpoint["connections"].as_u64().expect("a count"));
-    wait_until("only the last answer is open", || open("service-a") == 1 && open("x") == 0);
-    // It ends, and the process with it at once: before any thread's buffer would be handed over by its clock.
-    release.send(()).expect("the app waits");
-    last.read_exact(&mut [0; 4]).expect("the whole answer");
+    let open = |workload: &str| node.endpoint(workload).map_or(0, |endpoint| endpoint["connections"].as_u64().unwrap());
+    wait_until("only the last response is in flight", || open("service-a") == 1 && open("x") == 0);
+    // The process exits as soon as this response ends, before any thread's periodic audit flush.
+    release.send(()).unwrap();
+    last.read_exact(&mut [0; 4]).unwrap();
     node.wait_exit();
     let records = node.audit_records();
     assert_unique_ids(&records);
     assert_eq!(count(&records, &[("kind", "request")]), 21, "{records:#?}");
     assert_eq!(count(&records, &[("kind", "connection"), ("direction", "egress")]), 16, "{records:#?}");
-    // The raw one is a pair.
+    // The raw connection is recorded as an `open` and `close` pair instead.
     assert_eq!(count(&records, &[("kind", "connection"), ("direction", "ingress")]), 11, "{records:#?}");
     assert_eq!(count(&records, &[("kind", "open")]), 1);
     assert_eq!(count(&records, &[("kind", "close")]), 1);
 }
 
-/// Lines by the second in which they were written.
+/// Counts records per second of their timestamps.
 fn count_by_second<'a>(records: impl IntoIterator<Item = &'a Value>) -> std::collections::BTreeMap<String, usize> {
     let mut seconds = std::collections::BTreeMap::new();
     for record in records {
-        *seconds.entry(record["time"].as_str().expect("a time")[..19].to_owned()).or_default() += 1;
+        *seconds.entry(record["time"].as_str().unwrap()[..19].to_owned()).or_default() += 1;
     }
     seconds
 }
 
-/// A guest that keeps knocking with a wrong token: so many lines a second and a sum, exact; its neighbour's are all there.
+/// A guest floods the supervisor with a wrong token. Its records are rate limited, summaries
+/// account for the rest exactly, and its neighbor loses no records.
 #[test]
 fn summarizes_denials_over_endpoint_budget() {
     const FLOOD: u64 = 1000;
@@ -232,16 +239,17 @@ fn summarizes_denials_over_endpoint_budget() {
         if n % 50 == 0 {
             let port = if n == 0 { 8081 } else { 8080 };
             neighbor.send(format!("GET http://plain.test:{port}/{n} HTTP/1.1\r\nHost: plain.test\r\n\r\n"));
-            assert_eq!(read_response(&mut neighbor).expect("an answer").status, if n == 0 { 403 } else { 200 });
+            assert_eq!(read_response(&mut neighbor).unwrap().status, if n == 0 { 403 } else { 200 });
         }
     }
     let flood_records = |kind| {
         let records = node.audit_records();
-        let is_match = move |record: &Value| has_fields(record, &[("workload", "x"), ("reason", "wrong_token"), ("kind", kind)]);
+        let is_match =
+            move |record: &Value| has_fields(record, &[("workload", "x"), ("reason", "wrong_token"), ("kind", kind)]);
         records.into_iter().filter(is_match).collect::<Vec<_>>()
     };
     let summarized = || flood_records("summary").iter().filter_map(|record| record["count"].as_u64()).sum::<u64>();
-    wait_until("every denial is told", || flood_records("connection").len() as u64 + summarized() >= FLOOD);
+    wait_until("every denial is recorded", || flood_records("connection").len() as u64 + summarized() >= FLOOD);
     assert_eq!(flood_records("connection").len() as u64 + summarized(), FLOOD);
     assert!(summarized() > 0);
     assert!(
@@ -249,7 +257,8 @@ fn summarizes_denials_over_endpoint_budget() {
         "{:?}",
         count_by_second(&flood_records("connection"))
     );
-    // A second lies between two sums. A busy thread may take the time of a line late, so that both stand in one second.
+    // Summaries are a second apart, but a busy thread may timestamp one late, so compare against
+    // the total elapsed time.
     let summaries = flood_records("summary").len() as u64;
     assert!(summaries <= start.elapsed().as_secs() + 1, "{:?}", count_by_second(&flood_records("summary")));
     let summary = flood_records("summary").remove(0);
@@ -258,7 +267,8 @@ fn summarizes_denials_over_endpoint_budget() {
     node.wait_for_records(20, |record| has_fields(record, &[("workload", "b"), ("kind", "request")]));
 }
 
-/// Each of them on a connection of its own, all at once; the guest waits for the ends.
+/// Opens `count` concurrent guest connections, sends `payload` on each and waits for all of them to
+/// close.
 fn connect_concurrently(node: &Node, count: usize, kind: u8, target: &str, payload: &[u8]) {
     let links: Vec<_> = (0..count)
         .map(|_| {
@@ -268,7 +278,8 @@ fn connect_concurrently(node: &Node, count: usize, kind: u8, target: &str, paylo
         })
         .collect();
     for mut link in links {
-        // Who says something is told; a request whose sender has gone need not be.
+        // Half-close only silent connections: a request whose client has disconnected may go
+        // unanswered.
         if payload.is_empty() {
             let _ = link.stream.shutdown(std::net::Shutdown::Write);
         }
@@ -298,43 +309,54 @@ fn summarizes_denied_connection_flood() {
         let is_match = |record: &&Value| is_from_x(record, verdict) && kinds.iter().any(|kind| record["kind"] == *kind);
         records.iter().filter(is_match).map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>()
     };
-    wait_until("every denial is told", || total("deny", ["request", "summary"]) >= 3 * PER_KIND as u64);
-    wait_until("every connection is told", || total("allow", ["connection", "summary"]) >= 4 * PER_KIND as u64);
+    wait_until("every denial is recorded", || total("deny", ["request", "summary"]) >= 3 * PER_KIND as u64);
+    wait_until("every connection is recorded", || total("allow", ["connection", "summary"]) >= 4 * PER_KIND as u64);
     assert_eq!(total("deny", ["request", "summary"]), 3 * PER_KIND as u64);
     assert_eq!(total("allow", ["connection", "summary"]), 4 * PER_KIND as u64);
-    let records: Vec<_> =
-        node.audit_records().into_iter().filter(|record| record["workload"] == "x" && record["kind"] != "summary").collect();
+    let records: Vec<_> = node
+        .audit_records()
+        .into_iter()
+        .filter(|record| record["workload"] == "x" && record["kind"] != "summary")
+        .collect();
     assert!(count_by_second(&records).values().all(|count| *count <= 20), "{:?}", count_by_second(&records));
-    // Whatever is allowed has its line and that of its connection.
+    // Allowed requests and their connections are never summarized.
     for _ in 0..PER_KIND {
         let mut link = node.connect_proxy(POD_X);
         link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\nConnection: close\r\n\r\n");
-        assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+        assert_eq!(read_response(&mut link).unwrap().status, 200);
     }
     node.wait_for_records(PER_KIND, |record| is_from_x(record, "allow") && record["kind"] == "request");
     assert_eq!(plain.received().len(), PER_KIND);
-    let is_individual = |record: &&Value| is_from_x(record, "allow") && record["kind"] == "connection" && record["bytes_in"].is_u64();
-    wait_until("their connections are told", || total("allow", ["connection", "summary"]) >= 5 * PER_KIND as u64);
+    let is_individual =
+        |record: &&Value| is_from_x(record, "allow") && record["kind"] == "connection" && record["bytes_in"].is_u64();
+    wait_until("the allowed connections are recorded", || {
+        total("allow", ["connection", "summary"]) >= 5 * PER_KIND as u64
+    });
     let individual = node.audit_records().iter().filter(is_individual).count();
-    assert!(individual >= PER_KIND, "{individual} connections have a line of their own");
+    assert!(individual >= PER_KIND, "only {individual} connections have an individual record");
 }
 
-/// Nothing holds up a presence connection, and it gives its turn under the rate back.
+/// Presence connections are not throttled and return their rate limit token, so only the audit
+/// budget bounds their records.
 #[test]
 fn summarizes_presence_flood() {
     const CONNECTIONS: usize = 120;
     let node = Node::start_with(NodeOptions { audit: "denials_per_second = 20", ..NodeOptions::default() });
     connect_concurrently(&node, CONNECTIONS, 5, "", b"");
-    let records_of_x = || node.audit_records().into_iter().filter(|record| record["workload"] == "x").collect::<Vec<_>>();
-    wait_until("each is told", || records_of_x().iter().map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>() >= CONNECTIONS as u64);
+    let records_of_x =
+        || node.audit_records().into_iter().filter(|record| record["workload"] == "x").collect::<Vec<_>>();
+    wait_until("every connection is recorded", || {
+        records_of_x().iter().map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>() >= CONNECTIONS as u64
+    });
     let records: Vec<_> = records_of_x().into_iter().filter(|record| record["kind"] != "summary").collect();
     assert!(count_by_second(&records).values().all(|count| *count <= 20), "{:?}", count_by_second(&records));
 }
 
-/// Denied calls on one connection come no faster than their lines may be written; then none has to be counted.
+/// Denied requests on one connection are throttled to the audit rate, so none needs to be
+/// summarized.
 #[test]
 fn throttles_only_the_denied_client() {
-    /// Twelve seconds' worth: more than its neighbour needs on a busy machine.
+    /// Twelve seconds' worth, which outlasts the neighbor's requests even on a busy machine.
     const FLOOD: usize = 240;
     let node = Node::start_with(NodeOptions { audit: "denials_per_second = 40", ..NodeOptions::default() });
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
@@ -345,27 +367,31 @@ fn throttles_only_the_denied_client() {
         (0..FLOOD).filter(|_| read_response(&mut responses).is_ok_and(|response| response.status == 403)).count()
     });
     let denied = |record: &Value| has_fields(record, &[("workload", "x"), ("kind", "request"), ("verdict", "deny")]);
-    wait_until("the flood is under way", || node.audit_records().iter().any(denied));
+    wait_until("the flood has started", || node.audit_records().iter().any(denied));
     let mut neighbor = node.connect_proxy(POD_B);
     for _ in 0..20 {
         neighbor.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
-        assert_eq!(read_response(&mut neighbor).expect("an answer").status, 200);
+        assert_eq!(read_response(&mut neighbor).unwrap().status, 200);
     }
-    assert!(!reader.is_finished(), "the flood is held up while the neighbour is served");
-    assert_eq!(reader.join().expect("no panic"), FLOOD);
+    assert!(!reader.is_finished(), "the flood should still be throttled after the neighbor is served");
+    assert_eq!(reader.join().unwrap(), FLOOD);
     let records = node.wait_for_records(FLOOD, denied);
     let max_per_second = 20;
-    assert!(count_by_second(&records).values().all(|count| *count <= max_per_second), "{:?}", count_by_second(&records));
+    assert!(
+        count_by_second(&records).values().all(|count| *count <= max_per_second),
+        "{:?}",
+        count_by_second(&records)
+    );
     assert_eq!(count(&node.audit_records(), &[("kind", "summary")]), 0);
 }
 
-/// A plan in which bodies may not stand still, and few denials have lines.
+/// Returns a plan with a short body timeout and a small denial budget.
 fn small_budget_plan() -> NodeOptions {
     let plan = NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"body_timeout_ms": 500}}));
     NodeOptions { audit: "denials_per_second = 2", ..plan }
 }
 
-/// Refused by the tcp port as often as that goes, until told to stop.
+/// Connects to the TCP port from a denied address in a tight loop until `stop` is set.
 fn flood_with_denials(node: &Node, stop: &AtomicBool) {
     let address = format!("{}:{RAW_PORT}", node.ip(21));
     while !stop.load(Ordering::Relaxed) {
@@ -375,8 +401,9 @@ fn flood_with_denials(node: &Node, stop: &AtomicBool) {
     }
 }
 
-/// The app acts on a head at once, as many do. What comes behind it is wrong each time, and its line does not say that nothing
-/// has happened, nor is it lost among denials.
+/// The app acts as soon as it has the request head, as many apps do, and the body is then
+/// malformed. The request must get its own record, neither marked as denied nor summarized with the
+/// concurrent denials.
 #[test]
 fn records_forwarded_request_with_bad_body() {
     let node = Node::start_with(small_budget_plan());
@@ -388,7 +415,7 @@ fn records_forwarded_request_with_bad_body() {
     let x = node.svid("x");
     let stop = AtomicBool::new(false);
     let chunked = "Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n";
-    // What follows the head, and what follows once the app has acted.
+    // The bytes sent with the head, and the bytes sent after the app has seen it.
     let http1 = [
         (chunked, "ZZ\r\n"),
         (chunked, "2\r\nabc"),
@@ -397,17 +424,21 @@ fn records_forwarded_request_with_bad_body() {
         (chunked, "0\r\nno field\r\n\r\n"),
         (chunked, "0\r\nContent-Length: 5\r\n\r\n"),
         (chunked, "ffffffffffffffffffff\r\n"),
-        // Nothing more comes.
+        // The body stalls.
         (chunked, ""),
         ("Content-Length: 10\r\n\r\nabc", ""),
         ("Content-Length: 10\r\n\r\n", ""),
     ];
-    let wait_for_head = |path: &str| wait_until("the app acts", || node.guest(POD_A).app.requests().iter().any(|head| head.contains(path)));
+    let wait_for_head = |path: &str| {
+        wait_until("the app receives the head", || {
+            node.guest(POD_A).app.requests().iter().any(|head| head.contains(path))
+        })
+    };
     std::thread::scope(|scope| {
         scope.spawn(|| flood_with_denials(&node, &stop));
         for (n, (prefix, suffix)) in http1.iter().enumerate() {
             let path = format!("/v1/orders/h1-{n}-");
-            let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+            let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
             tls.send(format!("POST {path} HTTP/1.1\r\nHost: a\r\n{prefix}"));
             wait_for_head(&path);
             tls.send(suffix);
@@ -417,7 +448,11 @@ fn records_forwarded_request_with_bad_body() {
         for n in 0..4 {
             let path: &'static str = format!("/v1/orders/h2-{n}-").leak();
             let mut h2 = node.connect_h2(&x, HTTPS_PORT);
-            h2.headers(1, &[&nova_testkit::h2::request_headers("POST", path)[..], &[("content-length", "5")]].concat(), false);
+            h2.headers(
+                1,
+                &[&nova_testkit::h2::request_headers("POST", path)[..], &[("content-length", "5")]].concat(),
+                false,
+            );
             wait_for_head(path);
             match n {
                 0 => h2.data(1, b"more than five", true),
@@ -437,7 +472,7 @@ fn records_forwarded_request_with_bad_body() {
         assert!(record["verdict"] == "allow" || record["verdict"] == "error", "{record}");
         assert_eq!(record["rule"], "x-to-a", "{record}");
     }
-    wait_until("there was a flood", || node.audit_records().iter().any(|record| record["kind"] == "summary"));
+    wait_until("denials are summarized", || node.audit_records().iter().any(|record| record["kind"] == "summary"));
 }
 
 #[test]
@@ -445,27 +480,28 @@ fn undelivered_request_is_not_allow() {
     let node = Node::start_with(NodeOptions { workers: 1, ..NodeOptions::default() });
     let x = node.svid("x");
     node.guest(POD_A).stalled.store(true, Ordering::SeqCst);
-    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     let mut h2 = node.connect_h2(&x, HTTPS_PORT);
     h2.request(1, "GET", "/v1/orders/2");
-    // There is one thread: who has an answer to this knows that both of them are on their way.
+    // With a single worker, this response proves that both earlier requests are in flight.
     assert_eq!(h2.round_trip(3, "GET", "/admin").status(), 403);
     drop((tls, h2));
-    let records = node.wait_for_records(2, |record| record["path"].as_str().is_some_and(|path| path.starts_with("/v1/orders/")));
+    let records =
+        node.wait_for_records(2, |record| record["path"].as_str().is_some_and(|path| path.starts_with("/v1/orders/")));
     assert!(records.iter().all(|record| record["verdict"] != "allow" && record["rule"] == "x-to-a"), "{records:#?}");
 }
 
-/// As long as a path may be.
+/// Returns a path close to the maximum length.
 fn long_path() -> String {
     "p".repeat(8_000)
 }
 
-/// Bytes of the log by the second in which they were written.
+/// Sums record sizes in bytes per second of their timestamps.
 fn bytes_by_second(node: &Node) -> std::collections::BTreeMap<String, usize> {
     let mut seconds = std::collections::BTreeMap::new();
     for record in node.audit_records() {
-        *seconds.entry(record["time"].as_str().expect("a time")[..19].to_owned()).or_default() += record.to_string().len();
+        *seconds.entry(record["time"].as_str().unwrap()[..19].to_owned()).or_default() += record.to_string().len();
     }
     seconds
 }
@@ -476,11 +512,13 @@ fn charges_long_denials_by_size() {
     let path = long_path();
     let request = format!("GET http://other.test/{path} HTTP/1.1\r\nHost: other.test\r\nConnection: close\r\n\r\n");
     connect_concurrently(&node, 100, 1, "", request.as_bytes());
-    let denied = |record: &&Value| has_fields(record, &[("workload", "x"), ("verdict", "deny"), ("reason", "no_grant")]);
-    let total = || node.audit_records().iter().filter(denied).map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>();
-    wait_until("every denial is told", || total() >= 100);
+    let denied =
+        |record: &&Value| has_fields(record, &[("workload", "x"), ("verdict", "deny"), ("reason", "no_grant")]);
+    let total =
+        || node.audit_records().iter().filter(denied).map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>();
+    wait_until("every denial is recorded", || total() >= 100);
     assert_eq!(total(), 100);
-    // Twenty lines of 512 bytes, and the rest of the last one of each thread.
+    // The budget is 20 records of 512 bytes, which each thread may overshoot by one record.
     let seconds = bytes_by_second(&node);
     assert!(seconds.values().all(|bytes| *bytes < 20 * 512 + 2 * 9_000 + 2_000), "{seconds:?}");
 }
@@ -490,30 +528,31 @@ fn throttles_endpoint_over_byte_budget() {
     const BUDGET: usize = 2_000_000;
     let node = Node::start_with(NodeOptions { audit: "bytes_per_hour = 2000000", ..NodeOptions::default() });
     let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let size = || std::fs::metadata(node.dir.path().join("audit.jsonl")).expect("the log").len() as usize;
+    let size = || std::fs::metadata(node.dir.path().join("audit.jsonl")).unwrap().len() as usize;
     let get = |n: usize| format!("GET http://plain.test:8080/{}{n} HTTP/1.1\r\nHost: plain.test\r\n\r\n", long_path());
     let mut busy = node.connect_proxy(POD_X);
     let mut sent = 0;
     while sent * 9_000 < BUDGET {
         busy.send(get(sent));
-        assert_eq!(read_response(&mut busy).expect("an answer").status, 200);
+        assert_eq!(read_response(&mut busy).unwrap().status, 200);
         sent += 1;
     }
-    // A few more, and then each line of this length takes 15 seconds of the endpoint's budget.
+    // A few more requests exhaust the budget. After that, each record of this size costs 15 s.
     let mut responses = busy.duplicate();
     busy.send((0..30).map(get).collect::<String>());
     let reader = std::thread::spawn(move || (0..30).take_while(|_| read_response(&mut responses).is_ok()).count());
-    wait_until("it is slowed down", || node.warnings().contains("calls of x wait"));
+    wait_until("x is throttled", || node.warnings().contains("calls of x wait"));
     let mut neighbor = node.connect_proxy(POD_B);
     for n in 0..20 {
         neighbor.send(format!("GET http://plain.test:8080/{n} HTTP/1.1\r\nHost: plain.test\r\n\r\n"));
-        assert_eq!(read_response(&mut neighbor).expect("an answer").status, 200);
+        assert_eq!(read_response(&mut neighbor).unwrap().status, 200);
     }
-    assert!(!reader.is_finished(), "the busy one is held up while its neighbour is served");
+    assert!(!reader.is_finished(), "x should still be throttled after its neighbor is served");
     assert!(size() < BUDGET + 100_000, "{}", size());
-    // What was answered has its line, however long it is: none was counted instead.
-    let is_from_x = |record: &&Value| has_fields(record, &[("workload", "x"), ("kind", "request"), ("verdict", "allow")]);
-    wait_until("each answer has its line", || node.audit_records().iter().filter(is_from_x).count() >= sent);
+    // Every completed request has its own record, however large: none was summarized.
+    let is_from_x =
+        |record: &&Value| has_fields(record, &[("workload", "x"), ("kind", "request"), ("verdict", "allow")]);
+    wait_until("every completed request is recorded", || node.audit_records().iter().filter(is_from_x).count() >= sent);
     assert!(plain.received().len() >= sent + 20);
     drop((busy, neighbor));
 }
@@ -524,28 +563,31 @@ fn replays_decisions_from_compact_records() {
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.write_all(b"hi")));
     let path = long_path();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let mut link = node.connect_proxy(POD_X);
     for path in ["1", "a%2Fb", &path] {
         tls.round_trip(format!("GET /v1/orders/{path} HTTP/1.1\r\nHost: a\r\n\r\n"));
         tls.round_trip(format!("GET /{path}/admin HTTP/1.1\r\nHost: a\r\n\r\n"));
         for port in [8080, 8081] {
             link.send(format!("GET http://plain.test:{port}/{path} HTTP/1.1\r\nHost: x\r\n\r\n"));
-            read_response(&mut link).expect("an answer");
+            read_response(&mut link).unwrap();
         }
     }
     let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-    read_head(&mut tunnel).expect("an answer");
+    read_head(&mut tunnel).unwrap();
     tunnel.finish();
     let _ = tunnel.read_remaining();
-    let _ = nova_testkit::dial(&node.ip(50), &format!("{}:{RAW_PORT}", node.ip(21))).map(|mut tcp| tcp.read(&mut [0; 1]));
+    let _ =
+        nova_testkit::dial(&node.ip(50), &format!("{}:{RAW_PORT}", node.ip(21))).map(|mut tcp| tcp.read(&mut [0; 1]));
     drop((tls, link, tunnel));
-    wait_until("all connections ended", || node.open_connections("x") == 0 && node.open_connections("service-a") == 0);
+    wait_until("all connections are closed", || {
+        node.open_connections("x") == 0 && node.open_connections("service-a") == 0
+    });
     let has_decision = |record: &Value| record["input_hash"].is_string();
     let records = node.wait_for_records(16, has_decision);
     for record in records {
-        let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).expect("an answer");
+        let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
         assert_eq!(replayed["input"], nova_testkit::decision_input(&record), "{record}");
         assert_eq!(replayed["then"]["rule"].as_str(), Some(record["rule"].as_str().unwrap_or_default()), "{record}");
         assert!(record["path"].as_str().is_none_or(|path| record.to_string().matches(path).count() == 1), "{record}");
@@ -556,16 +598,16 @@ fn replays_decisions_from_compact_records() {
 #[test]
 fn exits_nonzero_after_losing_records() {
     let link_to_dev_full = |dir: &std::path::Path, _: &_| {
-        std::os::unix::fs::symlink("/dev/full", dir.join("audit.jsonl")).expect("linked");
+        std::os::unix::fs::symlink("/dev/full", dir.join("audit.jsonl")).unwrap();
     };
     let node = Node::start_with(NodeOptions { prepare: link_to_dev_full, ..NodeOptions::default() });
-    // A caller without a certificate has a line.
+    // A client without a certificate produces a record.
     drop(node.connect_mtls(None, HTTPS_PORT));
-    wait_until("the call ended", || node.open_connections("service-a") == 0);
+    wait_until("the connection is closed", || node.open_connections("service-a") == 0);
     node.terminate();
     assert_eq!(node.wait_exit(), Some(1));
-    assert!(node.log().contains("lines are missing in the audit log"), "{}", node.log());
-    // One that lacks nothing ends well.
+    assert!(node.log().contains("records could not be written to the audit log"), "{}", node.log());
+    // Without lost records, the exit code is 0.
     let node = Node::start();
     node.terminate();
     assert_eq!(node.wait_exit(), Some(0));

@@ -1,4 +1,5 @@
-//! The decision log in OPA's form: one event per decision, nothing secret in it, and the names that real OPA writes.
+//! The OPA-format decision log: one event per decision, no secrets, and the same field names as the
+//! real OPA.
 
 #[allow(dead_code, reason = "shared with the tests of the policy crate")]
 #[path = "../../../policy/compiler/tests/opa/process.rs"]
@@ -8,7 +9,7 @@ use std::collections::BTreeSet;
 use std::io::Read;
 
 use nova_engine::decision::Decision;
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, Upstream, POD_X, has_fields, read_response, read_head, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_X, Upstream, has_fields, read_head, read_response, wait_until};
 use serde_json::{Value, json};
 
 fn start_node() -> Node {
@@ -18,14 +19,14 @@ fn start_node() -> Node {
 fn read_events(node: &Node) -> Vec<Value> {
     let text = std::fs::read_to_string(node.dir.path().join("opa.jsonl")).unwrap_or_default();
     let complete = text.rfind('\n').map_or("", |end| &text[..end]);
-    complete.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    complete.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Calls of every kind, granted and denied; then every connection is over.
+/// Sends allowed and denied traffic of every kind, then waits for all connections to close.
 fn generate_traffic(node: &Node) {
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.read(&mut [0; 16])));
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     for path in ["/v1/orders/1?card=secret-in-query", "/admin"] {
         let secrets = "Authorization: Bearer secret-in-header\r\nCookie: secret-in-header";
         tls.round_trip(format!("GET {path} HTTP/1.1\r\nHost: a\r\n{secrets}\r\n\r\n"));
@@ -35,13 +36,15 @@ fn generate_traffic(node: &Node) {
         let body = "secret-in-body";
         let head = format!("POST http://plain.test:{port}/p?secret-in-query HTTP/1.1\r\nHost: plain.test");
         link.send(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
-        read_response(&mut link).expect("an answer");
+        read_response(&mut link).unwrap();
     }
     let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-    read_head(&mut tunnel).expect("an answer");
+    read_head(&mut tunnel).unwrap();
     drop((tls, link, tunnel));
-    wait_until("all connections ended", || node.open_connections("x") == 0 && node.open_connections("service-a") == 0);
+    wait_until("all connections are closed", || {
+        node.open_connections("x") == 0 && node.open_connections("service-a") == 0
+    });
     node.wait_for_records(1, |record| has_fields(record, &[("kind", "close")]));
 }
 
@@ -61,12 +64,15 @@ fn logs_one_redacted_event_per_decision() {
         assert_eq!(matching.len(), 1, "{record}: {matching:#?}");
         let event = matching[0];
         assert_eq!(event["bundles"], json!({"nova": {"revision": record["revision"]}}));
-        assert_eq!((&event["path"], &event["input"]), (&json!("nova/authz/decision"), &nova_testkit::decision_input(record)));
-        let result: Decision = serde_json::from_value(event["result"].clone()).expect("a decision");
+        assert_eq!(
+            (&event["path"], &event["input"]),
+            (&json!("nova/authz/decision"), &nova_testkit::decision_input(record))
+        );
+        let result: Decision = serde_json::from_value(event["result"].clone()).unwrap();
         assert_eq!(result.allow, record["verdict"] == "allow", "{record}");
         assert_eq!(
             (result.reason.as_str(), &*result.rule_id),
-            (record["reason"].as_str().expect("a reason"), record["rule"].as_str().unwrap_or_default())
+            (record["reason"].as_str().unwrap(), record["rule"].as_str().unwrap_or_default())
         );
         assert_eq!(
             (&event["labels"]["node"], &event["labels"]["version"]),
@@ -74,33 +80,41 @@ fn logs_one_redacted_event_per_decision() {
         );
         let requested_by = if record["direction"] == "ingress" { record["src"].clone() } else { json!(node.ip(11)) };
         assert_eq!(event["requested_by"], requested_by);
-        assert!(event["timestamp"].as_str() <= record["time"].as_str(), "decided before it was written: {event}");
+        assert!(
+            event["timestamp"].as_str() <= record["time"].as_str(),
+            "the decision should precede its audit record: {event}"
+        );
     }
-    assert_eq!(events.len(), records.iter().filter(|record| is_decision(record)).count(), "nothing else is an event");
-    let request_ids: BTreeSet<_> = events.iter().map(|event| event["req_id"].as_u64().expect("a number")).collect();
+    assert_eq!(
+        events.len(),
+        records.iter().filter(|record| is_decision(record)).count(),
+        "only decisions should be logged"
+    );
+    let request_ids: BTreeSet<_> = events.iter().map(|event| event["req_id"].as_u64().unwrap()).collect();
     assert_eq!(request_ids.len(), events.len());
     let ids: BTreeSet<_> = events.iter().map(|event| event["labels"]["id"].to_string()).collect();
-    assert_eq!(ids.len(), 1, "one process");
-    let text = std::fs::read_to_string(node.dir.path().join("opa.jsonl")).expect("the log");
+    assert_eq!(ids.len(), 1, "all events should carry the same instance id");
+    let text = std::fs::read_to_string(node.dir.path().join("opa.jsonl")).unwrap();
     assert!(!text.contains("secret") && text.contains("/v1/orders/1"), "{text}");
     use std::os::unix::fs::PermissionsExt;
-    let mode = std::fs::metadata(node.dir.path().join("opa.jsonl")).expect("the log").permissions().mode();
+    let mode = std::fs::metadata(node.dir.path().join("opa.jsonl")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 }
 
-/// A full disk under the copy stops nothing: the audit log is the record.
+/// The decision log is only a copy of the audit log, so failing to write it must not affect
+/// traffic.
 #[test]
 fn only_warns_when_log_is_unwritable() {
     let node = Node::start_with(NodeOptions { audit: "opa_file = \"/dev/full\"", ..NodeOptions::default() });
     generate_traffic(&node);
-    let ready = || node.admin(&json!({"op": "ready"})).expect("an answer");
+    let ready = || node.admin(&json!({"op": "ready"})).unwrap();
     wait_until("the node warns", || ready()["warnings"].to_string().contains("opa_file cannot be written"));
     assert_eq!(ready()["ready"], true);
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
 }
 
-/// Names of our events and of those that real OPA writes about the same input, on the same bundle.
+/// Compares our field names with those that the real OPA logs for the same input and bundle.
 #[test]
 #[ignore = "interop: needs OPA"]
 fn event_fields_match_real_opa() {
@@ -109,30 +123,30 @@ fn event_fields_match_real_opa() {
     generate_traffic(&node);
     wait_until("events are written", || read_events(&node).len() >= 6);
     let ours = read_events(&node);
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    std::fs::copy(node.dir.path().join("bundle.tar.gz"), dir.path().join("nova.tar.gz")).expect("copied");
-    // A bundle beside it, which erases something, as operators of OPA do.
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::copy(node.dir.path().join("bundle.tar.gz"), dir.path().join("nova.tar.gz")).unwrap();
+    // A second bundle with a mask policy, as OPA operators commonly use, so that OPA logs `erased`.
     let mask = dir.path().join("mask");
-    std::fs::create_dir(&mask).expect("created");
-    std::fs::write(mask.join(".manifest"), r#"{"roots": ["system"]}"#).expect("written");
-    std::fs::write(mask.join("mask.rego"), "package system.log\n\nmask contains \"/input/source\"\n").expect("written");
+    std::fs::create_dir(&mask).unwrap();
+    std::fs::write(mask.join(".manifest"), r#"{"roots": ["system"]}"#).unwrap();
+    std::fs::write(mask.join("mask.rego"), "package system.log\n\nmask contains \"/input/source\"\n").unwrap();
     let arguments = ["-b", "nova.tar.gz", "--skip-verify", "--set", "decision_logs.console=true", "mask"];
-    let server = opa::OpaServer::start(&program, dir.path(), &arguments).expect("OPA serves our bundle");
-    let our_event = ours.iter().find(|event| event["input"]["direction"] == "egress").expect("an event of x");
-    let result: Value = server.client().query(&our_event["input"]).expect("OPA answers").expect("a decision");
+    let server = opa::OpaServer::start(&program, dir.path(), &arguments).unwrap();
+    let our_event = ours.iter().find(|event| event["input"]["direction"] == "egress").unwrap();
+    let result: Value = server.client().query(&our_event["input"]).unwrap().unwrap();
     let mut opa_event = Value::Null;
-    wait_until("OPA has logged it", || {
+    wait_until("OPA logs the decision", || {
         let text = std::fs::read_to_string(dir.path().join("opa.log")).unwrap_or_default();
         let mut logged = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         opa_event = logged.rfind(|line| line["decision_id"].is_string()).unwrap_or_default();
         opa_event.is_object()
     });
-    let names = |value: &Value| value.as_object().expect("an object").keys().cloned().collect::<BTreeSet<_>>();
-    // What the logger of the console adds to every line, and what we do not measure.
+    let names = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
+    // Fields added by OPA's console logger, and `metrics`, which we do not collect.
     let console = ["level", "metrics", "msg", "time", "type"].map(str::to_owned);
     let mut expected: BTreeSet<_> = names(&opa_event).into_iter().filter(|name| !console.contains(name)).collect();
     assert!(expected.contains("erased"), "{opa_event}");
-    // Over its Unix socket OPA knows no client and numbers no request.
+    // On a Unix socket, OPA logs neither a client address nor a request id.
     expected.extend(["requested_by", "req_id"].map(str::to_owned));
     for event in &ours {
         let mut actual = names(event);
@@ -141,7 +155,7 @@ fn event_fields_match_real_opa() {
     }
     assert_eq!(opa_event["path"], our_event["path"]);
     assert_eq!(names(&opa_event["result"]), names(&our_event["result"]));
-    assert_eq!(result, our_event["result"], "and the same answer");
+    assert_eq!(result, our_event["result"], "OPA should reach the same decision");
     assert!(opa_event["labels"]["id"].is_string() && opa_event["labels"]["version"].is_string(), "{opa_event}");
-    assert_eq!(opa_event["bundles"]["nova.tar.gz"], our_event["bundles"]["nova"], "one more bundle is the mask");
+    assert_eq!(opa_event["bundles"]["nova.tar.gz"], our_event["bundles"]["nova"], "the bundle revision should match");
 }

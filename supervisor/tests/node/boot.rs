@@ -1,4 +1,4 @@
-//! A guest whose machine still boots while its endpoint is there.
+//! Endpoints whose guest VM is still booting.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -6,26 +6,29 @@ use std::path::Path;
 use std::time::Duration;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::{POD_A, Node, TIMEOUT, NodeOptions, RAW_PORT, POD_X, dial, has_fields, wait_until, wait_until_within};
+use nova_testkit::{
+    Node, NodeOptions, POD_A, POD_X, RAW_PORT, TIMEOUT, dial, has_fields, wait_until, wait_until_within,
+};
 
-/// As long as the supervisor needs to ask twice.
+/// Long enough for the supervisor to probe twice.
 const REFUSE_DURATION: Duration = Duration::from_secs(1);
 
-/// In the place of guest A: its socket refuses, then takes connections and drops them, then belongs to a muxer whose answer
-/// comes in two pieces and to an app that speaks first.
+/// Replaces guest A with a slow boot. Its socket first refuses connections, then accepts and drops
+/// them, and finally acts as a vsock muxer that splits its reply in two, in front of a server-first
+/// app.
 fn boot_slowly(dir: &Path, _: &DevCa) {
     let socket = dir.join("guests").join(POD_A).join("v.sock");
-    std::fs::remove_file(&socket).expect("the emulated guest's");
-    drop(UnixListener::bind(&socket).expect("bound"));
+    std::fs::remove_file(&socket).unwrap();
+    drop(UnixListener::bind(&socket).unwrap());
     std::thread::spawn(move || {
         std::thread::sleep(REFUSE_DURATION);
-        std::fs::remove_file(&socket).expect("the refusing one");
-        let listener = UnixListener::bind(&socket).expect("bound");
+        std::fs::remove_file(&socket).unwrap();
+        let listener = UnixListener::bind(&socket).unwrap();
         for stream in listener.incoming().take(2).flatten() {
             drop(stream);
         }
         for stream in listener.incoming().flatten() {
-            // An error is the end of that connection.
+            // An error only ends this connection.
             std::thread::spawn(move || greet(stream));
         }
     });
@@ -45,35 +48,35 @@ fn greet(mut stream: UnixStream) -> io::Result<()> {
     let mut head = [0; 24];
     stream.read_exact(&mut head)?;
     stream.read_exact(&mut vec![0; usize::from(head[7])])?;
-    // Status and the app's first words in one write.
+    // Send the relay status byte and the app's greeting in one write.
     stream.write_all(b"\x00220 hi\r\n")?;
     stream.read_exact(&mut [0])
 }
 
 #[test]
 fn waits_for_boot_and_preserves_greeting() {
-    // Waits until service-a serves.
+    // Blocks until service-a is serving.
     let node = Node::start_with(NodeOptions { prepare: boot_slowly, ..NodeOptions::default() });
-    let mut client = dial(&node.ip(97), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
-    client.set_read_timeout(Some(TIMEOUT)).expect("set");
+    let mut client = dial(&node.ip(97), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut greeting = [0; 8];
-    client.read_exact(&mut greeting).expect("the app's first words");
+    client.read_exact(&mut greeting).unwrap();
     assert_eq!(&greeting, b"220 hi\r\n");
     drop(client);
     node.wait_for_records(1, |record| has_fields(record, &[("kind", "close"), ("workload", "service-a")]));
-    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
 }
 
 #[test]
 fn warns_until_guest_first_connects() {
     let node = Node::start();
     let has_warning = || node.warnings().contains(&format!("({POD_X}): its guest has never called this instance"));
-    // A guest has half a minute to find an instance.
-    wait_until_within(TIMEOUT + Duration::from_secs(60), "an operator is told", has_warning);
-    let missing = || node.endpoint("x").expect("there")["lacks"].to_string();
+    // The warning appears after a 30 s grace period.
+    wait_until_within(TIMEOUT + Duration::from_secs(60), "the warning appears", has_warning);
+    let missing = || node.endpoint("x").unwrap()["lacks"].to_string();
     assert_eq!(missing(), r#"["guest"]"#);
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://nowhere.test/ HTTP/1.1\r\nHost: a\r\n\r\n");
-    wait_until("it has called", || !has_warning());
+    wait_until("the warning clears", || !has_warning());
     assert_eq!(missing(), "[]");
 }

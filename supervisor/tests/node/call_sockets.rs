@@ -1,4 +1,5 @@
-//! Apps of the node itself that call out on the sockets in the folder of their pod, which a real broker makes.
+//! Egress from apps that run directly on the node, through Unix sockets that a real CSI broker
+//! creates in the pod's directory.
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -16,14 +17,14 @@ use nova_testkit::h2::H2Conn;
 use nova_testkit::pair::SecondSupervisor;
 use nova_testkit::programs::{GrpcApp, go_clients, run};
 use nova_testkit::{
-    HttpResponse, GuestStream, Node, TIMEOUT, NodeOptions, RULES, Upstream, has_fields, read_response, read_request, svids, unshared, wait_until,
-    wait_until_within,
+    GuestStream, HttpResponse, Node, NodeOptions, RULES, TIMEOUT, Upstream, has_fields, read_request, read_response,
+    svids, unshared, wait_until, wait_until_within,
 };
 use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-/// `MS_NOSYMFOLLOW` of `linux/mount.h`.
+/// `MS_NOSYMFOLLOW` from `linux/mount.h`.
 const NOSYMFOLLOW: u64 = 0x100;
 const EXTRA_RULES: &str = "
   - id: u-to-plain
@@ -45,13 +46,13 @@ const EXTRA_RULES: &str = "
     grpc: {services: [grpc.testing.TestService], methods: [EmptyCall, UnaryCall, StreamingInputCall, StreamingOutputCall, FullDuplexCall]}
 ";
 
-/// A node with a broker, and the folder of a pod on it whose app runs without a guest.
+/// A node with a socket broker and the directory of one pod, whose app runs without a guest.
 struct BrokerFixture {
     node: Node,
     dir: PathBuf,
-    #[allow(dead_code, reason = "the broker serves while it lives")]
+    #[allow(dead_code, reason = "keeps the broker running")]
     runtime: Runtime,
-    #[allow(dead_code, reason = "holds the folders")]
+    #[allow(dead_code, reason = "keeps the directories alive")]
     root: tempfile::TempDir,
 }
 
@@ -61,14 +62,14 @@ impl BrokerFixture {
     }
 
     fn with_plan(plan: NodeOptions, drain_timeout_ms: u64) -> Self {
-        let root = tempfile::tempdir().expect("a folder");
+        let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("pod-u");
-        fs::create_dir(&dir).expect("made");
+        fs::create_dir(&dir).unwrap();
         let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::from_bits_retain(NOSYMFOLLOW);
-        mount(Some("tmpfs"), &dir, Some("tmpfs"), flags, Some("mode=2770,nr_inodes=64")).expect("mounted");
+        mount(Some("tmpfs"), &dir, Some("tmpfs"), flags, Some("mode=2770,nr_inodes=64")).unwrap();
         let broker = root.path().join("broker.sock");
-        let socket = BrokerSocket::bind(&broker, None).expect("bound");
-        let runtime = Runtime::new().expect("a runtime");
+        let socket = BrokerSocket::bind(&broker, None).unwrap();
+        let runtime = Runtime::new().unwrap();
         let service = Arc::new(Broker::new(root.path().to_owned(), vec![0], ClientIds::DANGEROUS_ROOT));
         runtime.spawn(async move { serve(&socket, service).await });
         let sections = format!("[sockets]\nroot = {:?}\nbroker = {broker:?}\n", root.path());
@@ -84,9 +85,11 @@ impl BrokerFixture {
         node.edit_endpoint("u", endpoint);
         node.publish(&format!("{RULES}{EXTRA_RULES}"));
         let fixture = Self { node, dir, runtime, root };
-        wait_until("the app can call out", || {
-            let sockets = ["mesh.sock", PLAIN_SOCKET, WORKLOAD_SOCKET, GRPC_SOCKET].map(|name| fixture.dir.join(name).exists());
-            // From then on another instance knows that its calls are served here.
+        wait_until("the egress sockets are served", || {
+            let sockets =
+                ["mesh.sock", PLAIN_SOCKET, WORKLOAD_SOCKET, GRPC_SOCKET].map(|name| fixture.dir.join(name).exists());
+            // Once the endpoint is serving, a second instance can tell that this one handles its
+            // egress.
             sockets == [true; 4] && fixture.node.stage("u").as_deref() == Some("serving")
         });
         fixture
@@ -102,19 +105,19 @@ impl BrokerFixture {
 }
 
 fn connect(socket: &Path) -> GuestStream {
-    let stream = UnixStream::connect(socket).expect("somebody accepts");
-    stream.set_read_timeout(Some(TIMEOUT)).expect("set");
+    let stream = UnixStream::connect(socket).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     GuestStream::new(stream, false)
 }
 
 fn get(socket: &Path, target: &str, host: &str) -> HttpResponse {
     let mut link = connect(socket);
     link.send(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    read_response(&mut link).expect("an answer")
+    read_response(&mut link).unwrap()
 }
 
 impl Drop for BrokerFixture {
-    /// Without its mount, the folder can be removed.
+    /// Unmounts the pod directory so that it can be removed.
     fn drop(&mut self) {
         let _ = umount2(&self.dir, MntFlags::MNT_DETACH);
     }
@@ -132,22 +135,27 @@ fn serves_egress_on_pod_sockets() {
     }
     let fixture = BrokerFixture::start();
     let upstream = Upstream::http(&format!("{}:8080", fixture.node.ip(80)));
-    // As curl does with --unix-socket, and as a client that knows a proxy.
+    // Origin form, as sent by `curl --unix-socket`, and absolute form, as sent to a proxy.
     assert_eq!(fixture.get("mesh.sock", "/v1/one", "plain.test:8080").status, 200);
     assert_eq!(fixture.get("mesh.sock", "http://plain.test:8080/v1/two", "plain.test:8080").status, 200);
-    assert_eq!(fixture.get("mesh.sock", "/secret", "plain.test:8080").status, 403, "each request is decided");
+    assert_eq!(fixture.get("mesh.sock", "/secret", "plain.test:8080").status, 403, "each request should be authorized");
     assert_eq!(fixture.get("mesh.sock", "/v1/three", "other.test:8080").status, 403);
     let no_host = fixture.get("mesh.sock", "/v1/four", "localhost");
     assert_eq!(no_host.status, 400);
-    assert!(no_host.text().contains("names no host"), "{no_host:?}");
+    assert!(no_host.text().contains("request has no host"), "{no_host:?}");
 
-    // The socket of a dependency leads there, whatever its client knows.
+    // A dependency's socket implies the destination, so a placeholder host is accepted.
     assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/five", "localhost").status, 200);
     assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/six", "plain.test:8080").status, 200);
-    assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/seven", "other.test").status, 400, "a host that it does not lead to");
-    assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/eight", "docker").status, 200, "a name that only fills the URL");
+    assert_eq!(
+        fixture.get(PLAIN_SOCKET, "/v1/seven", "other.test").status,
+        400,
+        "a conflicting host should be rejected"
+    );
+    assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/eight", "docker").status, 200, "a placeholder host should be accepted");
     assert_eq!(fixture.get(PLAIN_SOCKET, "http://unix/v1/nine", "unix").status, 200);
-    // In HTTP/2 too. Hosts outside without TLS are then called in HTTP/2, workloads as their port says.
+    // The same holds for HTTP/2. The target is a workload because a plaintext external host would
+    // be dialed with HTTP/2 too.
     let names = ["/run/app/mesh.sock", "%2Frun%2Fapp%2Fmesh.sock", "localhost", "unix"];
     for authority in names.map(Some).into_iter().chain([None]) {
         let mut h2 = H2Conn::client(fixture.connect(WORKLOAD_SOCKET));
@@ -159,11 +167,13 @@ fn serves_egress_on_pod_sockets() {
     let requests = upstream.received();
     assert_eq!(requests.len(), 6, "{requests:?}");
     let has_real_host = |request: &String| request.to_ascii_lowercase().contains("\r\nhost: plain.test:8080\r\n");
-    assert!(requests.iter().all(has_real_host), "the destination reads its own name: {requests:?}");
-    fixture.node.wait_for_records(11, |record| has_fields(record, &[("workload", "u"), ("kind", "request"), ("reason", "rule")]));
+    assert!(requests.iter().all(has_real_host), "the upstream should see its own host name: {requests:?}");
+    fixture.node.wait_for_records(11, |record| {
+        has_fields(record, &[("workload", "u"), ("kind", "request"), ("reason", "rule")])
+    });
 
     fixture.node.remove_endpoint("u");
-    wait_until_within(3 * TIMEOUT, "the sockets go with the endpoint", || !fixture.dir.join("mesh.sock").exists());
+    wait_until_within(3 * TIMEOUT, "the sockets are removed", || !fixture.dir.join("mesh.sock").exists());
 }
 
 #[test]
@@ -175,14 +185,18 @@ fn shares_socket_between_instances() {
     let fixture = BrokerFixture::start();
     let _upstream = Upstream::http(&format!("{}:8080", fixture.node.ip(80)));
     let second = SecondSupervisor::start_serving(&fixture.node);
-    wait_until("the second serves the app", || second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting"));
+    wait_until("the second instance serves the app", || {
+        second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting")
+    });
     let assert_ok = || assert_eq!(fixture.get("mesh.sock", "/v1/one", "plain.test:8080").status, 200);
-    let is_allowed_request = |record: &serde_json::Value| has_fields(record, &[("workload", "u"), ("kind", "request"), ("verdict", "allow")]);
-    wait_until("the second has its share", || {
+    let is_allowed_request = |record: &serde_json::Value| {
+        has_fields(record, &[("workload", "u"), ("kind", "request"), ("verdict", "allow")])
+    };
+    wait_until("the second instance handles a request", || {
         assert_ok();
         second.audit_records().iter().any(is_allowed_request)
     });
-    // Who accepts nothing keeps nobody waiting.
+    // A frozen instance must not delay connections.
     fixture.node.freeze();
     (0..20).for_each(|_| assert_ok());
     fixture.node.signal(Signal::SIGCONT);
@@ -190,7 +204,7 @@ fn shares_socket_between_instances() {
     (0..20).for_each(|_| assert_ok());
 }
 
-/// SVIDs of all workloads. The second instance has none of u.
+/// Writes SVIDs for all workloads, except that the second instance gets none for u.
 fn write_svids(dir: &Path, ca: &DevCa) {
     svids::write_all(dir, ca);
     if !dir.ends_with("b") {
@@ -207,30 +221,30 @@ fn unready_instance_defers_to_peer() {
     let fixture = BrokerFixture::with_plan(NodeOptions { prepare: write_svids, ..svids::node_config() }, 10_000);
     let _upstream = Upstream::http(&format!("{}:8080", fixture.node.ip(80)));
     let status = || fixture.get("mesh.sock", "/v1/one", "plain.test:8080").status;
-    // The first one goes on with the bundle that it has.
+    // The first instance keeps its active bundle.
     fixture.node.write_bundle(b"no bundle");
     let second = SecondSupervisor::start(&fixture.node);
     let is_waiting = || second.endpoint("u").is_some_and(|endpoint| endpoint["reason"] == "waiting_for_svid");
-    wait_until("the second has no SVID for the app", is_waiting);
+    wait_until("the second instance waits for the SVID", is_waiting);
     assert!((0..20).all(|_| status() == 200));
     svids::write_pair(&second.dir, "u", &svids::issue_for(&fixture.node.ca, "u"));
-    wait_until("it has one, and no policy", || second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting"));
+    wait_until("the SVID is loaded", || second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting"));
     assert!((0..20).all(|_| status() == 200));
     fixture.node.kill();
-    assert_eq!(status(), 503, "an answer that says why is better than none");
+    assert_eq!(status(), 503, "the last instance should return an error rather than hang");
 }
 
-/// Does `work` while apps call without a pause. Each of their calls must be answered.
+/// Runs `work` while apps send requests continuously, and asserts that every request succeeds.
 fn with_background_traffic(fixture: &mut BrokerFixture, work: impl FnOnce(&mut Node)) {
     let _upstream = Upstream::start(&format!("{}:8080", fixture.node.ip(80)), |mut stream| {
         while read_request(&mut stream).is_ok() {
-            // So that some calls are open at any time.
+            // Delay responses so that some requests are always in flight.
             thread::sleep(Duration::from_millis(100));
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
     });
     let (socket, stop) = (fixture.dir.join("mesh.sock"), AtomicBool::new(false));
-    // Also when the work fails.
+    // The deadline stops the apps if `work` panics.
     let deadline = Instant::now() + 5 * TIMEOUT;
     let app = || {
         while !stop.load(Ordering::Relaxed) && Instant::now() < deadline {
@@ -254,9 +268,13 @@ fn hands_over_to_peer_on_shutdown() {
     }
     let mut fixture = BrokerFixture::with_plan(NodeOptions::default(), 600_000);
     let second = SecondSupervisor::start_serving(&fixture.node);
-    wait_until("the second serves the app", || second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting"));
+    wait_until("the second serves the app", || {
+        second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting")
+    });
     with_background_traffic(&mut fixture, |node| {
-        wait_until("both have calls", || node.open_connections("u") > 0 && second.open_connections("u") > 0);
+        wait_until("both instances have connections", || {
+            node.open_connections("u") > 0 && second.open_connections("u") > 0
+        });
         node.terminate();
         assert_eq!(node.wait_exit(), Some(0));
     });
@@ -269,11 +287,11 @@ fn queues_connections_during_restart() {
         return;
     }
     with_background_traffic(&mut BrokerFixture::with_plan(NodeOptions::default(), 4_000), |node| {
-        wait_until("there are calls", || node.open_connections("u") > 0);
+        wait_until("the apps connect", || node.open_connections("u") > 0);
         node.terminate();
         assert_eq!(node.wait_exit(), Some(0));
         node.restart();
-        wait_until("there are calls again", || node.open_connections("u") > 0);
+        wait_until("the apps reconnect", || node.open_connections("u") > 0);
     });
 }
 

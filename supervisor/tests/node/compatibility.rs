@@ -1,11 +1,13 @@
-//! Requests and responses that stock clients and servers send, and the limits of what is accepted for their sake.
+//! Compatibility with the requests and responses of stock clients and servers, and the limits of
+//! that leniency.
 
 use std::io::{Read, Write};
 
 use base64::Engine as _;
-use nova_testkit::secure::{TlsUpstream, LeafCert, dns};
+use nova_testkit::secure::{LeafCert, TlsUpstream, dns};
 use nova_testkit::{
-    POD_A, HTTPS_PORT, Node, NodeOptions, Upstream, POD_X, header, has_fields, issue_cert, read_response, read_head, read_raw_head, read_request,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, Upstream, has_fields, header, issue_cert, read_head, read_raw_head,
+    read_request, read_response,
 };
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa};
 use rustls::ClientConnection;
@@ -22,9 +24,9 @@ fn plain_address(node: &Node) -> String {
 }
 
 fn client_hello(name: &str) -> Vec<u8> {
-    let name = name.to_owned().try_into().expect("a name");
+    let name = name.to_owned().try_into().unwrap();
     let mut hello = Vec::new();
-    ClientConnection::new(nova_testkit::client_config(None), name).expect("a client").write_tls(&mut hello).expect("written");
+    ClientConnection::new(nova_testkit::client_config(None), name).unwrap().write_tls(&mut hello).unwrap();
     hello
 }
 
@@ -36,7 +38,7 @@ fn echo_server(node: &Node) -> Upstream {
 fn is_echoed(node: &Node, host: &str, messages: &[&[u8]]) -> bool {
     let mut link = node.connect_proxy(POD_X);
     link.send(format!("CONNECT {host}:5432 HTTP/1.1\r\n\r\n"));
-    assert!(read_head(&mut link).expect("a response").starts_with("HTTP/1.1 200"));
+    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     messages.iter().all(|message| {
         link.send(message);
         let mut echo = vec![0; message.len()];
@@ -73,7 +75,8 @@ fn missing_sni_needs_rule_option() {
     assert!(is_echoed(&node, "dep.test", &[&hello_without_sni]));
     assert!(!is_echoed(&node, "dep.test", &[&client_hello("evil.test")]));
     assert!(!is_echoed(&node, "tcp.test", &[&hello_without_sni]));
-    let record = node.wait_for_record(|record| has_fields(record, &[("reason", "sni_mismatch"), ("detail", "no_name")]));
+    let record =
+        node.wait_for_record(|record| has_fields(record, &[("reason", "sni_mismatch"), ("detail", "no_name")]));
     assert!(record["fault"].as_str().is_some_and(|fault| fault.contains("sni: optional")), "{record}");
 }
 
@@ -81,14 +84,14 @@ fn missing_sni_needs_rule_option() {
 fn preserves_header_name_case() {
     let node = Node::start();
     let _upstream = Upstream::start(&plain_address(&node), |mut stream| {
-        let request = read_raw_head(&mut stream).expect("a request");
+        let request = read_raw_head(&mut stream).unwrap();
         let head =
             format!("HTTP/1.1 200 OK\r\nx-amz-meta-sha256: 1\r\nETag: 2\r\nContent-Length: {}\r\n\r\n", request.len());
-        stream.write_all((head + &request).as_bytes()).expect("written");
+        stream.write_all((head + &request).as_bytes()).unwrap();
     });
     let mut link = node.connect_proxy(POD_X);
     link.send(plain_request("PUT", "/", "x-amz-meta-userId: 1\r\nSOAPAction: 2\r\ncontent-LENGTH: 0\r\n"));
-    let [response, request] = [(); 2].map(|()| read_raw_head(&mut link).expect("a head"));
+    let [response, request] = [(); 2].map(|()| read_raw_head(&mut link).unwrap());
     assert!(response.contains("\r\nx-amz-meta-sha256: 1\r\nETag: 2\r\n"), "{response}");
     for line in ["x-amz-meta-userId: 1", "SOAPAction: 2", "Content-Length: 0"] {
         assert!(request.lines().any(|actual| actual == line), "{line} in {request}");
@@ -99,13 +102,13 @@ fn preserves_header_name_case() {
 fn client_cannot_respell_framing_or_identity_headers() {
     let node = Node::start();
     node.guest(POD_A).serve(|mut link, _| {
-        let request = read_raw_head(&mut link).expect("a request");
+        let request = read_raw_head(&mut link).unwrap();
         link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{request}", request.len()));
         let _ = link.read_remaining();
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send("POST /v1/orders/1 HTTP/1.1\r\nhOST: a\r\nx-FORWARDED-client-cert: me\r\ntRANSFER-encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n");
-    let forwarded = read_response(&mut tls).expect("a response").text();
+    let forwarded = read_response(&mut tls).unwrap().text();
     for start in ["Host: a", "X-Forwarded-Client-Cert: By=", "Transfer-Encoding: chunked"] {
         assert!(forwarded.lines().any(|line| line.starts_with(start)), "{start} in {forwarded}");
     }
@@ -117,14 +120,14 @@ fn forwards_204_with_length_and_drops_connection() {
     let responses = ["Content-Length: 2\r\n\r\n", "Content-Length: 2\r\n\r\n{}", "Transfer-Encoding: chunked\r\n\r\n"];
     let upstream = Upstream::start(&plain_address(&node), move |mut stream| {
         while let Ok(request) = read_request(&mut stream) {
-            let index: usize = request["GET /".len()..][..1].parse().expect("an index");
+            let index: usize = request["GET /".len()..][..1].parse().unwrap();
             let _ = stream.write_all(format!("HTTP/1.1 204 No Content\r\n{}", responses[index]).as_bytes());
         }
     });
     let mut link = node.connect_proxy(POD_X);
     for index in [0, 1, 2, 0] {
         link.send(plain_request("GET", &format!("/{index}"), ""));
-        let response = read_response(&mut link).expect("a response");
+        let response = read_response(&mut link).unwrap();
         assert_eq!(
             (response.status, response.header("content-length"), response.header("transfer-encoding")),
             (204, None, None)
@@ -152,7 +155,8 @@ fn method_override_needs_both_methods() {
     assert_eq!(send_request(&node, &plain_request("DELETE", "/", "X-HTTP-Method-Override: GET\r\n")).status, 403);
     let requests = upstream.received();
     assert_eq!((requests.len(), header(&requests[0], "x-http-method-override").as_deref()), (2, Some("GET")));
-    let record = node.wait_for_record(|record| record["verdict"] == "allow" && record["input"]["method_override"] == "PUT");
+    let record =
+        node.wait_for_record(|record| record["verdict"] == "allow" && record["input"]["method_override"] == "PUT");
     assert_eq!(nova_testkit::decision_input(&record)["method_override"], "PUT");
 }
 
@@ -230,7 +234,8 @@ fn accepts_self_signed_upstream_named_as_ca() {
 
 #[test]
 fn response_header_timeout_is_configurable() {
-    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"answer_timeout_ms": 200}})));
+    let node =
+        Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"answer_timeout_ms": 200}})));
     let _upstream = Upstream::start(&plain_address(&node), |mut stream| drop(stream.read_to_end(&mut Vec::new())));
     assert_eq!(send_request(&node, &plain_request("GET", "/", "")).status, 504);
 }

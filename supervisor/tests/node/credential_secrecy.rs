@@ -1,19 +1,23 @@
-//! What is logged, recorded, answered and told, with everything turned on: never a part of a secret.
+//! No part of a credential may appear in logs, audit records or responses, even with all logging
+//! enabled.
 
 use std::fs;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_testkit::{Node, NodeOptions, Upstream, POD_X, has_fields, read_head, read_request, server_config, wait_until};
+use nova_testkit::{
+    Node, NodeOptions, POD_X, Upstream, has_fields, read_head, read_request, server_config, wait_until,
+};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
 use crate::credentials_support::{
-    CREDENTIALS, AWS, BASIC, BEARER, PLACEHOLDER_SECRET, HEADER, QUERY, SESSION, address, send_request, get, plan, post, write_secret, is_egress_request, upstream,
+    AWS, BASIC, BEARER, CREDENTIALS, HEADER, PLACEHOLDER_SECRET, QUERY, SESSION, address, get, is_egress_request, plan,
+    post, send_request, upstream, write_secret,
 };
 use crate::secrecy::contains_secret;
 
-/// Nothing of any credential may be in `text`: no whole value, however it is spelled, and no telling part of one.
+/// Asserts that `text` contains no credential, in any encoding, and no distinctive fragment of one.
 fn assert_no_secret(source: &str, text: &str) {
     for secret in [BEARER, HEADER, BASIC, QUERY, AWS, SESSION, PLACEHOLDER_SECRET] {
         assert!(!contains_secret(text.as_bytes(), secret.as_bytes()), "{secret} in {source}");
@@ -38,12 +42,15 @@ fn environment_contains_no_credential() {
 fn assert_no_credential_leaks(proc_name: &str) {
     let node = Node::start_with(NodeOptions { log: "trace", audit: "opa_file = \"opa.jsonl\"", ..plan() });
     let mut responses = Vec::new();
-    // All forms, granted, denied by path, and with a placeholder too many; a destination that is not there, and one that is.
+    // Exercise every form with the upstream down and then up: allowed, denied by path, and with a
+    // stray placeholder.
     for (name, ..) in CREDENTIALS {
         responses.push(send_request(&node, &get(&format!("{name}.test"), "/v1/x?key=1", "")));
         let upstream = upstream(&node, name);
-        // A destination that was not there is not dialled again at once.
-        wait_until("it is dialled", || send_request(&node, &get(&format!("{name}.test"), "/v1/x?key=2", "")).status == 200);
+        // The circuit breaker delays redialing an upstream that was down.
+        wait_until("the upstream is dialed", || {
+            send_request(&node, &get(&format!("{name}.test"), "/v1/x?key=2", "")).status == 200
+        });
         for target in ["/v1/x?key=1&a=b", "/other", "/v1/x?a=nova_credential_filled"] {
             responses.push(send_request(&node, &get(&format!("{name}.test"), target, "Authorization: Bearer own\r\n")));
         }
@@ -57,20 +64,20 @@ fn assert_no_credential_leaks(proc_name: &str) {
                 upstream.received()
             );
         }
-        assert!(!upstream.received().is_empty(), "{name} was really sent");
+        assert!(!upstream.received().is_empty(), "no request reached the upstream for {name}");
     }
-    // Files that cannot be used, and are reported.
+    // Invalid secret files produce warnings, which must not quote them.
     write_secret(node.dir.path(), "bearer", "hidden-a\r\nEvil: 1");
     write_secret(
         node.dir.path(),
         "aws",
         "{\"access_key_id\": \"a\", \"secret_access_key\": \"hidden-b\\n\",\n\"more\": \"hidden-c\"}",
     );
-    wait_until("they are reported", || {
+    wait_until("the invalid files are reported", || {
         ["bearer", "aws"].iter().all(|name| node.warnings().contains(&format!("credential {name}: ")))
     });
     write_secret(node.dir.path(), "query", "hidden-query-rotated");
-    wait_until("the new value goes out", || {
+    wait_until("the rotated secret is injected", || {
         let response = send_request(&node, &get("query.test", "/v1/x", ""));
         response.status == 502 || response.status == 200
     });
@@ -82,27 +89,33 @@ fn assert_no_credential_leaks(proc_name: &str) {
         json!({"op": "explain_pair", "pair": "x -> bearer.test:9443 GET /v1/x"}),
         json!({"op": "replay", "decision_id": responses[0].decision_id()}),
     ] {
-        assert_no_secret(&request.to_string(), &node.admin(&request).expect("an answer").to_string());
+        assert_no_secret(&request.to_string(), &node.admin(&request).unwrap().to_string());
     }
-    node.wait_for_records(CREDENTIALS.len(), |record| is_egress_request(record) && has_fields(record, &[("detail", "placeholder")]));
+    node.wait_for_records(CREDENTIALS.len(), |record| {
+        is_egress_request(record) && has_fields(record, &[("detail", "placeholder")])
+    });
     for (index, response) in responses.iter().enumerate().filter(|(_, response)| response.status != 200) {
-        assert_no_secret(&format!("answer {index}"), &format!("{}{}", response.head, response.text()));
+        assert_no_secret(&format!("response {index}"), &format!("{}{}", response.head, response.text()));
     }
     for file in ["audit.jsonl", "opa.jsonl", "stderr"] {
-        let text = fs::read_to_string(node.dir.path().join(file)).expect("written");
-        assert!(text.len() > 1000, "{file} says something: {text}");
+        let text = fs::read_to_string(node.dir.path().join(file)).unwrap();
+        assert!(text.len() > 1000, "{file} is unexpectedly short: {text}");
         assert_no_secret(file, &text);
     }
     assert!(
-        fs::read_to_string(node.dir.path().join("stderr")).expect("written").contains("TRACE"),
-        "everything was turned on"
+        fs::read_to_string(node.dir.path().join("stderr")).unwrap().contains("TRACE"),
+        "trace logging should be enabled"
     );
-    assert_no_secret(proc_name, &fs::read_to_string(format!("/proc/{}/{proc_name}", node.pid)).expect("permission to read it"));
+    assert_no_secret(proc_name, &fs::read_to_string(format!("/proc/{}/{proc_name}", node.pid)).unwrap());
 }
 
-/// A destination that answers each request with what `answer` makes of it.
+/// Starts a TLS upstream that responds with `respond(request)`.
 fn start_upstream(node: &Node, name: &str, respond: impl Fn(&str) -> String + Send + Sync + 'static) -> Upstream {
-    let tls_config = server_config(&nova_testkit::issue_cert(&node.web_ca, &format!("spiffe://web/{name}"), &format!("{name}.test")));
+    let tls_config = server_config(&nova_testkit::issue_cert(
+        &node.web_ca,
+        &format!("spiffe://web/{name}"),
+        &format!("{name}.test"),
+    ));
     let listen_address = if name == "echo" { format!("{}:9443", node.ip(91)) } else { address(node, name) };
     Upstream::start(&listen_address, move |stream| {
         let Ok(server) = ServerConnection::new(Arc::clone(&tls_config)) else { return };
@@ -113,7 +126,8 @@ fn start_upstream(node: &Node, name: &str, respond: impl Fn(&str) -> String + Se
     })
 }
 
-/// An answer that says the fields and the target of its request in fields of its own, as debugging endpoints do.
+/// Builds a response that echoes the request's headers and target in its own headers, as debugging
+/// endpoints do.
 fn echo_in_headers(request: &str) -> String {
     let target = request.split(' ').nth(1).unwrap_or_default();
     let fields: String =
@@ -128,15 +142,19 @@ fn withholds_secret_echoed_in_headers() {
     for (name, ..) in CREDENTIALS {
         let fields = if name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { "" };
         let response = send_request(&node, &get(&format!("{name}.test"), "/v1/x", fields));
-        // What AWS gets is no secret, but for the token of a session.
+        // An AWS signature is not secret; only a session token would be.
         let expected = if name == "aws" { 307 } else { 502 };
         assert_eq!(response.status, expected, "{name}: {response:?}");
         if expected == 502 {
             assert_no_secret(name, &format!("{}{}", response.head, response.text()));
-            assert!(response.text().contains("may not be shown to an app"), "{response:?}");
-            let record = node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("credential", name)]));
+            assert!(response.text().contains("withheld because it echoes data"), "{response:?}");
+            let record =
+                node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("credential", name)]));
             assert!(
-                has_fields(&record, &[("reason", "credential_echoed"), ("verdict", "error"), ("close", "credential_echoed")]),
+                has_fields(
+                    &record,
+                    &[("reason", "credential_echoed"), ("verdict", "error"), ("close", "credential_echoed")]
+                ),
                 "{record}"
             );
         }
@@ -175,7 +193,7 @@ fn aborts_on_secret_in_trailers() {
     });
     let mut link = node.connect_proxy(POD_X);
     link.send(get("bearer.test", "/v1/x", "TE: trailers\r\n"));
-    assert!(read_head(&mut link).expect("a head").starts_with("HTTP/1.1 200"));
+    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     let mut body = Vec::new();
     let _ = link.read_to_end(&mut body);
     let body = String::from_utf8_lossy(&body);
@@ -183,7 +201,7 @@ fn aborts_on_secret_in_trailers() {
     node.wait_for_record(|record| has_fields(record, &[("credential", "bearer"), ("reason", "credential_echoed")]));
 }
 
-/// The request as JSON, as services for debugging answer it; Basic credentials also taken apart.
+/// Renders the request as JSON, as debugging services do.
 fn request_as_json(request: &str) -> String {
     let (head, body) = request.split_once("\r\n\r\n").unwrap_or((request, ""));
     let target = head.split(' ').nth(1).unwrap_or_default();
@@ -196,11 +214,11 @@ fn request_as_json(request: &str) -> String {
     json!({"headers": fields, "url": format!("https://here{target}"), "data": body}).to_string()
 }
 
-/// What is in the chunks of a body that may have broken off.
+/// Decodes a chunked body that may be truncated.
 fn decode_chunked(mut body: &str) -> String {
     let mut text = String::new();
     while let Some((size, rest)) = body.split_once("\r\n") {
-        let size = usize::from_str_radix(size, 16).expect("a size").min(rest.len());
+        let size = usize::from_str_radix(size, 16).unwrap().min(rest.len());
         text += &rest[..size];
         body = rest[size..].strip_prefix("\r\n").unwrap_or_default();
     }
@@ -239,32 +257,37 @@ fn aborts_body_before_echoed_secret() {
                 &format!("{placeholder}Accept-Encoding: gzip, br\r\nX-How: {framing}\r\n"),
             ));
             let mut received = Vec::new();
-            link.stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+            link.stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
             if name == "aws" {
-                assert_eq!(nova_testkit::read_response(&mut link).expect("a signature is no secret").status, 200);
+                assert_eq!(nova_testkit::read_response(&mut link).unwrap().status, 200);
                 continue;
             }
             let _ = link.read_to_end(&mut received);
             let received = String::from_utf8_lossy(&received).into_owned();
-            // Nothing at all, if it is found before the head has gone.
+            // The client receives nothing if the secret is detected before the head is sent.
             let Some((head, body)) = received.split_once("\r\n\r\n") else {
                 assert!(received.is_empty() && framing == "length", "{name}: {received}");
                 continue;
             };
             assert!(
                 head.starts_with("HTTP/1.1 200") && !body.ends_with("0\r\n\r\n"),
-                "{name}: it does not look whole: {received}"
+                "{name}: the response should be visibly truncated: {received}"
             );
             let body = if framing == "chunked" { decode_chunked(body) } else { body.to_owned() };
-            // What came together with it does not pass either.
+            // Data that arrived in the same read as the secret is withheld too.
             let is_aborted_immediately = body.is_empty() && framing == "length";
-            assert!(is_aborted_immediately || body.starts_with("{\"data\""), "{name}: what is before it passes: {received}");
+            assert!(
+                is_aborted_immediately || body.starts_with("{\"data\""),
+                "{name}: data before the secret should be forwarded: {received}"
+            );
             for secret in [BEARER, HEADER, "basic-value", "YmFzaWMtdm", "query-value", SESSION, "filled-\\\"value"] {
                 assert!(!body.contains(secret), "{secret} in {body}");
             }
         }
     }
-    let records = node.wait_for_records(2 * (CREDENTIALS.len() - 1), |record| is_egress_request(record) && has_fields(record, &[("reason", "credential_echoed")]));
+    let records = node.wait_for_records(2 * (CREDENTIALS.len() - 1), |record| {
+        is_egress_request(record) && has_fields(record, &[("reason", "credential_echoed")])
+    });
     assert!(records.iter().all(|record| record["status"] == 200), "{records:#?}");
 }
 
@@ -278,6 +301,6 @@ fn forwards_large_scanned_body_intact() {
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..2 {
         link.send(get("bearer.test", "/v1/x", ""));
-        assert!(nova_testkit::read_response(&mut link).expect("an answer").text() == text);
+        assert!(nova_testkit::read_response(&mut link).unwrap().text() == text);
     }
 }

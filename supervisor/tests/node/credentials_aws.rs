@@ -1,21 +1,22 @@
-//! Requests to AWS as they arrive there, checked as a server checks them: the signature is made again from the bytes that came.
+//! AWS Signature Version 4 injection, verified by recomputing the signature from the bytes the
+//! upstream received.
 
 use aws_lc_rs::{digest, hmac};
-use nova_testkit::{Node, header, has_fields};
+use nova_testkit::{Node, has_fields, header};
 
-use crate::credentials_support::{AWS, SESSION, send_request, get, plan, post, upstream};
+use crate::credentials_support::{AWS, SESSION, get, plan, post, send_request, upstream};
 
 fn sha256(text: &str) -> String {
     hex::encode(digest::digest(&digest::SHA256, text.as_bytes()))
 }
 
-/// What `Authorization` must say of this request, in the words of the documentation of Signature Version 4.
+/// Computes the expected `Authorization` header for `request`, following the SigV4 specification.
 fn expected_authorization(request: &str, payload: &str, service: &str, path: &str, query: &str) -> String {
     let field = |name: &str| header(request, name).unwrap_or_default();
     let authorization = field("authorization");
-    let signed_headers = authorization.split("SignedHeaders=").nth(1).and_then(|rest| rest.split(',').next()).expect("a list");
+    let signed_headers = authorization.split("SignedHeaders=").nth(1).and_then(|rest| rest.split(',').next()).unwrap();
     let canonical_headers: String = signed_headers.split(';').map(|name| format!("{name}:{}\n", field(name))).collect();
-    let method = request.split(' ').next().expect("a method");
+    let method = request.split(' ').next().unwrap();
     let canonical = format!("{method}\n{path}\n{query}\n{canonical_headers}\n{signed_headers}\n{payload}");
     let (time, scope) =
         (field("x-amz-date"), format!("{}/eu-west-1/{service}/aws4_request", &field("x-amz-date")[..8]));
@@ -43,15 +44,15 @@ fn streams_s3_upload_with_unsigned_payload() {
         "PUT http://aws.test:9443/v1/a%20b?x=1&b=%2f HTTP/1.1\r\nHost: aws.test:9443\r\nAuthorization: AWS4-HMAC-SHA256 own\r\n\
          X-Amz-Meta-A:  two   words \r\nX-Amz-Security-Token: own\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
     );
-    assert_eq!(nova_testkit::read_response(&mut link).expect("an answer").status, 200);
+    assert_eq!(nova_testkit::read_response(&mut link).unwrap().status, 200);
     let request = upstream.received().remove(0);
-    let authorization = header(&request, "authorization").expect("signed");
+    let authorization = header(&request, "authorization").unwrap();
     assert!(
         authorization.contains("SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-meta-a,"),
         "{authorization}"
     );
     assert_eq!(header(&request, "x-amz-content-sha256").as_deref(), Some("UNSIGNED-PAYLOAD"));
-    assert_eq!(header(&request, "x-amz-security-token"), None, "the app's own token goes");
+    assert_eq!(header(&request, "x-amz-security-token"), None, "the app's session token should be removed");
     let trimmed = request.replace("two   words", "two words");
     assert_eq!(authorization, expected_authorization(&trimmed, "UNSIGNED-PAYLOAD", "s3", "/v1/a%20b", "b=%2F&x=1"));
 }
@@ -75,7 +76,9 @@ fn signs_buffered_body_for_other_services() {
     }
     let events = "X-Amz-Content-Sha256: STREAMING-AWS4-HMAC-SHA256-EVENTS\r\n";
     assert_eq!(send_request(&node, &post("db.test", events, "x")).status, 403);
-    node.wait_for_record(|record| has_fields(record, &[("detail", "credential_chunk_signatures"), ("credential", "db")]));
+    node.wait_for_record(|record| {
+        has_fields(record, &[("detail", "credential_chunk_signatures"), ("credential", "db")])
+    });
     assert_eq!(upstream.received().len(), 2);
 }
 
@@ -86,7 +89,10 @@ fn signs_large_bodies_up_to_the_limit() {
     let image = "x".repeat(2 << 20);
     assert_eq!(send_request(&node, &post("db.test", "", &image)).status, 200);
     let request = upstream.received().remove(0);
-    assert_eq!(header(&request, "authorization"), Some(expected_authorization(&request, &sha256(&image), "dynamodb", "/v1/x", "")));
+    assert_eq!(
+        header(&request, "authorization"),
+        Some(expected_authorization(&request, &sha256(&image), "dynamodb", "/v1/x", ""))
+    );
     let response = send_request(&node, &post("db.test", "", "").replace("Length: 0", "Length: 40000000"));
     assert!(response.status == 413 && response.text().contains("max_buffered_body_bytes"), "{response:?}");
     node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "body_too_large")]));
@@ -97,8 +103,8 @@ fn announced_length_allocates_nothing() {
     let node = Node::start_with(plan());
     let mut link = node.connect_proxy(nova_testkit::POD_X);
     link.send(post("db.test", "Expect: 100-continue\r\n", "").replace("Length: 0", "Length: 30000000"));
-    assert!(nova_testkit::read_head(&mut link).expect("a response").starts_with("HTTP/1.1 100"));
-    let memory = node.endpoint("x").and_then(|endpoint| endpoint["memory"].as_u64()).expect("a size");
+    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 100"));
+    let memory = node.endpoint("x").and_then(|endpoint| endpoint["memory"].as_u64()).unwrap();
     assert!(memory < 4 << 20, "{memory} bytes");
 }
 
@@ -111,7 +117,7 @@ fn replaces_presigned_url_signature() {
         "versionId=1&AWSAccessKeyId=dummy&Signature=00&Expires=1",
     ] {
         assert_eq!(send_request(&node, &get("aws.test", &format!("/v1/a?{query}"), "")).status, 200);
-        let request = upstream.received().pop().expect("a request");
+        let request = upstream.received().pop().unwrap();
         assert!(request.starts_with("GET /v1/a?versionId=1 "), "{request}");
         assert_eq!(
             header(&request, "authorization"),
@@ -132,7 +138,7 @@ fn replaces_chunk_signatures() {
     let request = upstream.received().remove(0);
     let authorization = expected_authorization(&request, PAYLOAD, "s3", "/v1/x", "");
     assert_eq!(header(&request, "authorization").as_ref(), Some(&authorization));
-    let time = header(&request, "x-amz-date").expect("a date");
+    let time = header(&request, "x-amz-date").unwrap();
     let scope = format!("{}/eu-west-1/s3/aws4_request", &time[..8]);
     let chunk = |previous: &str, data: &str| {
         sign(

@@ -1,16 +1,20 @@
-//! Credentials over HTTP/2: towards hosts that pick it, and from apps that speak it inside a tunnel.
+//! Credential injection over HTTP/2, both to upstreams that negotiate h2 and from apps that use it
+//! inside a tunnel.
 
 use std::sync::{Arc, Mutex};
 
 use nova_testkit::h2::{END_STREAM, Event, H2Conn, HEADERS};
-use nova_testkit::{Node, NodeOptions, Upstream, POD_X, has_fields, read_head, server_config};
+use nova_testkit::{Node, NodeOptions, POD_X, Upstream, has_fields, read_head, server_config};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::credentials_support::{CREDENTIALS, AWS, PLACEHOLDER_SECRET, SESSION, address, round_trip, send_request, get, plan, post};
+use crate::credentials_support::{
+    AWS, CREDENTIALS, PLACEHOLDER_SECRET, SESSION, address, get, plan, post, round_trip, send_request,
+};
 
 type Fields = Vec<(String, String)>;
 
-/// What a host saw of a request: its fields, the names that must never be indexed, and whether it could remember a value.
+/// A request as received by the upstream, with its never-indexed header names and whether the
+/// secret entered the HPACK dynamic table.
 #[derive(Clone, Debug, Default)]
 struct ReceivedRequest {
     fields: Fields,
@@ -25,7 +29,7 @@ impl ReceivedRequest {
     }
 }
 
-/// A host of `name` that picks HTTP/2 and answers 200.
+/// Starts an HTTP/2 upstream for credential `name` that responds with 200.
 fn start_h2_upstream(node: &Node, name: &str, secret: &'static str) -> (Upstream, Arc<Mutex<Vec<ReceivedRequest>>>) {
     let identity = nova_testkit::issue_cert(&node.web_ca, &format!("spiffe://web/{name}"), &format!("{name}.test"));
     let mut config = ServerConfig::clone(&server_config(&identity));
@@ -40,7 +44,12 @@ fn start_h2_upstream(node: &Node, name: &str, secret: &'static str) -> (Upstream
             let (stream, is_complete) = match event {
                 Event::Headers { stream, fields, end } => {
                     let never_indexed = std::mem::take(&mut h2.decoder.never_indexed);
-                    current = ReceivedRequest { fields, never_indexed, is_secret_indexed: h2.decoder.table_contains(secret), body: String::new() };
+                    current = ReceivedRequest {
+                        fields,
+                        never_indexed,
+                        is_secret_indexed: h2.decoder.table_contains(secret),
+                        body: String::new(),
+                    };
                     (stream, end)
                 }
                 Event::Data { stream, bytes, end } => {
@@ -50,7 +59,7 @@ fn start_h2_upstream(node: &Node, name: &str, secret: &'static str) -> (Upstream
                 _ => continue,
             };
             if is_complete {
-                received.lock().expect("no panic").push(std::mem::take(&mut current));
+                received.lock().unwrap().push(std::mem::take(&mut current));
                 h2.send(HEADERS, 4 | END_STREAM, stream, &[0x88]);
             }
         }
@@ -62,16 +71,21 @@ fn start_h2_upstream(node: &Node, name: &str, secret: &'static str) -> (Upstream
 fn never_indexes_or_logs_secrets() {
     let node = Node::start_with(NodeOptions { log: "trace", ..plan() });
     for (name, value, _) in CREDENTIALS {
-        let (upstream, requests) = start_h2_upstream(&node, name, if value.is_empty() { "AKIDEXAMPLE" } else { &value[..8] });
+        let (upstream, requests) =
+            start_h2_upstream(&node, name, if value.is_empty() { "AKIDEXAMPLE" } else { &value[..8] });
         let placeholder = "Authorization: Bearer nova_credential_filled\r\n";
         let fields = if name == "filled" { placeholder } else { "Authorization: Bearer own\r\nX-Api-Key: own\r\n" };
-        // On one connection of the app, which stays on one thread.
+        // Reuse one app connection so that all requests are served by the same worker thread.
         let mut link = node.connect_proxy(POD_X);
         for _ in 0..3 {
-            assert_eq!(round_trip(&mut link, &get(&format!("{name}.test"), "/v1/x?key=1", fields)).status, 200, "{name}");
+            assert_eq!(
+                round_trip(&mut link, &get(&format!("{name}.test"), "/v1/x?key=1", fields)).status,
+                200,
+                "{name}"
+            );
         }
-        let requests = requests.lock().expect("no panic").clone();
-        assert_eq!((upstream.accepted(), requests.len()), (1, 3), "{name}: one connection for all");
+        let requests = requests.lock().unwrap().clone();
+        assert_eq!((upstream.accepted(), requests.len()), (1, 3), "{name}: requests should share one connection");
         for request in &requests {
             let header_name = match name {
                 "query" => ":path",
@@ -79,14 +93,21 @@ fn never_indexes_or_logs_secrets() {
                 _ => "authorization",
             };
             let sent = request.get(header_name);
-            assert!(!sent.is_empty() && !sent.contains("own") && !sent.contains("nova_credential"), "{name}: {request:?}");
+            assert!(
+                !sent.is_empty() && !sent.contains("own") && !sent.contains("nova_credential"),
+                "{name}: {request:?}"
+            );
             assert!(!request.is_secret_indexed, "{name}: {request:?}");
-            assert!(name == "query" || request.never_indexed.iter().any(|never_indexed_name| never_indexed_name == header_name), "{name}: {request:?}");
+            assert!(
+                name == "query"
+                    || request.never_indexed.iter().any(|never_indexed_name| never_indexed_name == header_name),
+                "{name}: {request:?}"
+            );
             assert_eq!(request.get(":authority"), format!("{name}.test:9443"));
         }
     }
     let log = node.log();
-    assert!(log.contains("TRACE h2") || log.contains("TRACE hyper"), "everything is turned on");
+    assert!(log.contains("TRACE h2") || log.contains("TRACE hyper"), "trace logging should be enabled");
     for value in ["bearer-value", "header-value", "cm9ib3Q6", "query-value", "filled-", "Signature=", AWS, SESSION] {
         assert!(!log.contains(value), "{value}");
     }
@@ -98,7 +119,7 @@ fn injects_and_denies_per_stream() {
     let (_upstream, requests) = start_h2_upstream(&node, "filled", "filled-");
     let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT filled.test:9443 HTTP/1.1\r\nHost: filled.test:9443\r\n\r\n");
-    assert!(read_head(&mut link).expect("a head").starts_with("HTTP/1.1 200"));
+    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     let mut app = H2Conn::client(link);
     let head = |method, extra: &[(&'static str, &'static str)]| {
         let mut fields =
@@ -114,9 +135,12 @@ fn injects_and_denies_per_stream() {
     app.data(5, b"{\"k\": \"nova_cred", false);
     app.data(5, b"ential_filled\"}", true);
     assert_eq!(app.read_response(5).status(), 200);
-    let requests = requests.lock().expect("no panic").clone();
+    let requests = requests.lock().unwrap().clone();
     assert_eq!(requests[0].get("authorization"), format!("Bearer {PLACEHOLDER_SECRET}"));
-    assert_eq!((requests[1].body.as_str(), requests[1].get("content-length")), (r#"{"k": "filled-\"value\"-2b6d90"}"#, "32"));
+    assert_eq!(
+        (requests[1].body.as_str(), requests[1].get("content-length")),
+        (r#"{"k": "filled-\"value\"-2b6d90"}"#, "32")
+    );
     assert!(!requests.iter().any(|request| request.body.contains("nova_credential")), "{requests:?}");
     let denial = [("reason", "credential_not_granted"), ("detail", "placeholder")];
     node.wait_for_record(|record| has_fields(record, &denial));
@@ -130,5 +154,5 @@ fn substitutes_placeholder_in_large_body() {
     let response = send_request(&node, &post("filled.test", "Content-Type: application/json\r\n", &body));
     assert_eq!(response.status, 200, "{response:?}");
     let expected = body.replace("nova_credential_filled", r#"filled-\"value\"-2b6d90"#);
-    assert!(requests.lock().expect("no panic")[0].body == expected);
+    assert!(requests.lock().unwrap()[0].body == expected);
 }

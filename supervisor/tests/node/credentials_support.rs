@@ -1,14 +1,15 @@
-//! A node with one credential of each form, and a destination for each.
+//! Fixtures for the credential tests: a node with one credential of each form and an upstream for
+//! each.
 
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use nova_testkit::{self, HttpResponse, GuestStream, Node, NodeOptions, Upstream, POD_X, has_fields, read_response};
+use nova_testkit::{self, GuestStream, HttpResponse, Node, NodeOptions, POD_X, Upstream, has_fields, read_response};
 use serde_json::{Value, json};
 
-/// Values that are nowhere else in any test, so that finding one means that it leaked.
+/// Secret values are unique across the test suite, so any occurrence indicates a leak.
 pub(crate) const BEARER: &str = "bearer-value-7f3a9c";
 pub(crate) const HEADER: &str = "header-value-51bd02";
 pub(crate) const BASIC: &str = "robot:basic-value-88e1aa";
@@ -17,7 +18,7 @@ pub(crate) const AWS: &str = "aws-value-wJalrXUtnFEMI-41";
 pub(crate) const SESSION: &str = "session-value-99ab17";
 pub(crate) const PLACEHOLDER_SECRET: &str = "filled-\"value\"-2b6d90";
 
-/// Name of a credential, what its file holds, and its form in the rules.
+/// Name, file contents and rule form of each credential.
 pub(crate) const CREDENTIALS: [(&str, &str, &str); 7] = [
     ("bearer", BEARER, "form: bearer"),
     ("header", HEADER, "form: header, header: x-api-key"),
@@ -28,13 +29,15 @@ pub(crate) const CREDENTIALS: [(&str, &str, &str); 7] = [
     ("filled", PLACEHOLDER_SECRET, "form: placeholder, header: authorization, parameter: key, body: [json]"),
 ];
 
-/// `<credential>.test` is at `NET.81` and following.
+/// Returns the address of `<name>.test`. Addresses are assigned from `NET.81` upwards.
 pub(crate) fn address(node: &Node, name: &str) -> String {
-    let index = CREDENTIALS.iter().position(|(known, ..)| *known == name).expect("a credential");
-    format!("{}:9443", node.ip(81 + u8::try_from(index).expect("few")))
+    let index = CREDENTIALS.iter().position(|(known, ..)| *known == name).unwrap();
+    format!("{}:9443", node.ip(81 + u8::try_from(index).unwrap()))
 }
 
-/// Rules for all of them, and `more` rows. `echo.test` is granted without a credential, `audit.test` only audits.
+/// Returns rules for all credentials, followed by `extra_rules`.
+///
+/// `echo.test` is allowed without a credential, and the rule for `audit.test` is audit-only.
 pub(crate) fn rules(extra_rules: &str) -> String {
     let mut text = "external_cas: [{name: web-ca, pem_file: web-ca.pem}]\ncredentials:\n".to_owned();
     for (name, _, form) in CREDENTIALS {
@@ -59,19 +62,20 @@ pub(crate) fn rules(extra_rules: &str) -> String {
     text + extra_rules
 }
 
-/// x may use all of them.
+/// Returns a node configuration in which workload x may use every credential.
 pub(crate) fn plan() -> NodeOptions {
     let mut hosts: Vec<(String, String)> =
         CREDENTIALS.iter().zip(81..).map(|((name, ..), n)| (format!("{name}.test"), format!("NET.{n}"))).collect();
     hosts.extend([("echo.test".to_owned(), "NET.91".to_owned()), ("audit.test".to_owned(), "NET.92".to_owned())]);
     let dependency = json!({"host": "bearer.test", "port": 9443, "guest_ip": "127.0.1.3"});
-    let overrides = json!({"credentials": CREDENTIALS.map(|(name, ..)| name), "dependencies": {"bearer.test": dependency}});
+    let overrides =
+        json!({"credentials": CREDENTIALS.map(|(name, ..)| name), "dependencies": {"bearer.test": dependency}});
     NodeOptions {
         rules: rules(""),
         hosts,
         sections: "[credentials]\ndir = \"secrets\"\n".to_owned(),
         prepare: |dir, _| {
-            fs::create_dir(dir.join("secrets")).expect("made");
+            fs::create_dir(dir.join("secrets")).unwrap();
             for (name, value, _) in CREDENTIALS {
                 if !value.is_empty() {
                     write_secret(dir, name, value);
@@ -85,21 +89,21 @@ pub(crate) fn plan() -> NodeOptions {
     }
 }
 
-/// x may use all of them but one.
+/// Returns a node configuration in which workload x may use every credential except `credential`.
 pub(crate) fn plan_without(credential: &str) -> NodeOptions {
     let others: Vec<_> = CREDENTIALS.iter().map(|(name, ..)| *name).filter(|name| *name != credential).collect();
     plan().edit_endpoint("x", json!({"credentials": others}))
 }
 
-/// Writes a value in one step.
+/// Atomically writes a secret file.
 pub(crate) fn write_secret(dir: &Path, name: &str, value: &str) {
     let (temp_file, file) = (dir.join("secrets/.new"), dir.join("secrets").join(name));
-    fs::write(&temp_file, value).expect("written");
-    fs::set_permissions(&temp_file, fs::Permissions::from_mode(0o400)).expect("allowed");
-    fs::rename(temp_file, file).expect("renamed");
+    fs::write(&temp_file, value).unwrap();
+    fs::set_permissions(&temp_file, fs::Permissions::from_mode(0o400)).unwrap();
+    fs::rename(temp_file, file).unwrap();
 }
 
-/// The destination of a credential, with a good certificate.
+/// Starts the HTTPS upstream for a credential, with a valid certificate.
 pub(crate) fn upstream(node: &Node, name: &str) -> Upstream {
     let host = format!("{name}.test");
     let identity = nova_testkit::issue_cert(&node.web_ca, &format!("spiffe://web/{name}"), &host);
@@ -127,18 +131,18 @@ pub(crate) fn send_request(node: &Node, request: &str) -> HttpResponse {
 }
 
 pub(crate) fn round_trip(link: &mut GuestStream, request: &str) -> HttpResponse {
-    // The rest of a body that is refused is read for a second only.
+    // Ignore write errors: the body of a denied request is drained for only one second.
     let _ = link.write_all(request.as_bytes());
-    read_response(link).expect("an answer")
+    read_response(link).unwrap()
 }
 
 pub(crate) fn is_egress_request(record: &Value) -> bool {
     has_fields(record, &[("direction", "egress"), ("kind", "request")])
 }
 
-/// What is told of a refusal, without what may differ.
+/// Renders a denial response without the parts that vary between requests.
 pub(crate) fn normalize_denial(response: &HttpResponse, request_text: &str) -> String {
-    // The length is that of the caller's own words.
+    // Content-Length varies because the body echoes the request.
     let is_variable =
         |line: &str| ["date:", "content-length:"].iter().any(|name| line.to_ascii_lowercase().starts_with(name));
     let head: String = response.head.lines().filter(|line| !is_variable(line)).collect();

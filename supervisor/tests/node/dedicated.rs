@@ -1,4 +1,4 @@
-//! A workload with a supervisor of its own, beside the one that all others share.
+//! Key isolation between a dedicated supervisor and the shared supervisor.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -10,20 +10,22 @@ use serde_json::json;
 
 use crate::svids;
 
-/// Memory that is looked at in one go.
+/// Number of bytes of process memory scanned per read.
 const CHUNK_SIZE: usize = 1 << 20;
 
-/// A supervisor, and an agent of SPIRE that would give it the SVID of every workload.
+/// A supervisor and a SPIRE agent that would issue it any workload's SVID.
 struct Fixture {
     node: Node,
     agent: FakeSpireAgent,
-    /// The private numbers of the keys of service-a and b. Whoever has one has the key, in whatever form.
+    /// Private scalars of the keys of service-a and b. The scalar identifies a key regardless of
+    /// its encoding.
     key_a: Vec<u8>,
     key_b: Vec<u8>,
     _socket: tempfile::TempDir,
 }
 
-/// A node on which `service-a` is dedicated, as seen by the supervisor of `dedicated`, or by the shared one.
+/// Starts the supervisor dedicated to `dedicated`, or the shared one for `None`, on a node where
+/// `service-a` has dedicated isolation.
 fn start_supervisor(dedicated: Option<&'static str>) -> Fixture {
     let (agent, socket, identity) = svids::start_agent();
     let [key_a, key_b] = [("service-a", "pod-a"), ("b", "pod-b")].map(|(workload, pod)| {
@@ -37,7 +39,8 @@ fn start_supervisor(dedicated: Option<&'static str>) -> Fixture {
     Fixture { node, agent, key_a, key_b, _socket: socket }
 }
 
-/// Whether a process has the number anywhere in its memory, as it is written or as the machine calculates with it.
+/// Returns whether the supervisor's memory contains `scalar` in big-endian or little-endian byte
+/// order.
 fn memory_contains(node: &Node, scalar: &[u8]) -> bool {
     let reversed: Vec<u8> = scalar.iter().rev().copied().collect();
     let finders = [Finder::new(scalar), Finder::new(&reversed)];
@@ -46,10 +49,10 @@ fn memory_contains(node: &Node, scalar: &[u8]) -> bool {
     let mut chunk = vec![0; CHUNK_SIZE + scalar.len()];
     let mut bytes_scanned = 0;
     for (mut offset, end) in maps.lines().filter_map(readable_range) {
-        // Each piece has the beginning of the next, so that nothing is missed between two.
+        // Chunks overlap so that a match spanning a boundary is not missed.
         while offset < end {
             let len = usize::try_from(end - offset).map_or(chunk.len(), |remaining| remaining.min(chunk.len()));
-            // Some pages are the kernel's, and cannot be read.
+            // Some kernel-provided pages cannot be read.
             let Some(read) = memory.read_at(&mut chunk[..len], offset).ok().filter(|read| *read > 0) else { break };
             if finders.iter().any(|finder| finder.find(&chunk[..read]).is_some()) {
                 return true;
@@ -62,7 +65,7 @@ fn memory_contains(node: &Node, scalar: &[u8]) -> bool {
     false
 }
 
-/// The addresses of a line of `/proc/<pid>/maps`, if they can be read.
+/// Returns the address range of a `/proc/<pid>/maps` line if the mapping is readable.
 fn readable_range(line: &str) -> Option<(u64, u64)> {
     let (range, permissions) = line.split_once(' ')?;
     let (start, end) = range.split_once('-').filter(|_| permissions.starts_with('r'))?;
@@ -74,19 +77,23 @@ fn readable_range(line: &str) -> Option<(u64, u64)> {
 fn isolates_keys_between_supervisors() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let (shared, dedicated) = (start_supervisor(None), start_supervisor(Some("service-a")));
-    wait_until("each refuses what the other serves", || {
+    wait_until("each supervisor rejects the other's endpoints", || {
         let count_rejected = |node: &Node, reason: &str| {
             let rows = node.admin(&json!({"op": "endpoints"})).unwrap_or_default().to_string();
             rows.matches(reason).count()
         };
-        count_rejected(&shared.node, "dedicated_not_here") == 1 && count_rejected(&dedicated.node, "only_one_workload") == 2
+        count_rejected(&shared.node, "dedicated_not_here") == 1
+            && count_rejected(&dedicated.node, "only_one_workload") == 2
     });
-    // What is found shows that the search finds keys.
+    // Positive control: the search does find keys.
     assert!(memory_contains(&dedicated.node, &dedicated.key_a));
     assert!(memory_contains(&shared.node, &shared.key_b));
-    assert!(!memory_contains(&shared.node, &shared.key_a), "the shared supervisor has a key that is not its own");
-    assert!(!memory_contains(&dedicated.node, &dedicated.key_b), "the dedicated supervisor has a key that is not its own");
-    // Nobody has even asked.
+    assert!(!memory_contains(&shared.node, &shared.key_a), "the shared supervisor holds the dedicated workload's key");
+    assert!(
+        !memory_contains(&dedicated.node, &dedicated.key_b),
+        "the dedicated supervisor holds another workload's key"
+    );
+    // Neither supervisor even requested the other's SVIDs.
     assert!(!shared.agent.requests().contains(&"nova:pod_uid:pod-a".to_owned()));
     assert!(dedicated.agent.requests().iter().all(|selector| selector == "nova:pod_uid:pod-a"));
 }

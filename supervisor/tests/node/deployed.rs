@@ -1,9 +1,11 @@
-//! What `deploy` makes of a machine after a boot. Its mounts and networks are the test's own, and end with it.
+//! Runs the files in `deploy` as on a freshly booted machine, in private mount and network
+//! namespaces.
 
 use std::path::Path;
 use std::process::Command;
 
-/// The machine: nothing is in `/run`, and there is a user `nova`. `$1` is the supervisor.
+/// Shell prelude that simulates a boot, with an empty `/run` and a `nova` user. `$1` is the
+/// supervisor binary.
 const BOOT: &str = r#"
 # Open the binary first, because target/ may be under /run.
 exec 9< "$1"
@@ -26,7 +28,8 @@ make_folders() {
 }
 "#;
 
-/// Two instances as docs/upgrade.md describes them, which do not run.
+/// Shell snippet that installs two instances as described in docs/upgrade.md, without starting
+/// them.
 const INSTANCES: &str = r#"
 touch /run/supervisor
 mount --no-canonicalize --bind /proc/self/fd/9 /run/supervisor
@@ -60,7 +63,7 @@ END
 done
 "#;
 
-/// What a script says on such a machine.
+/// Runs `script` after the simulated boot and returns its output.
 fn run_after_boot(script: &str) -> String {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let output = Command::new("unshare")
@@ -68,7 +71,7 @@ fn run_after_boot(script: &str) -> String {
         .arg(nova_testkit::supervisor_binary())
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .output();
-    String::from_utf8(output.expect("unshare runs").stdout).expect("UTF-8")
+    String::from_utf8(output.expect("failed to run unshare").stdout).unwrap()
 }
 
 #[test]
@@ -87,6 +90,6 @@ fn upgrade_checks_config_as_service_user() {
     let upgrade =
         "deploy/upgrade/upgrade.sh --config /run/%.toml --installed /run/%/nova-supervisor --patience 0 /run/new || :";
     let output = run_after_boot(&format!("make_network; make_folders\n{INSTANCES}{upgrade}"));
-    assert_eq!(output.matches("no mistakes\n").count(), 2, "{output}");
-    assert!(output.contains("a was not touched, because b could not take over"), "nobody runs: {output}");
+    assert_eq!(output.matches("configuration is valid\n").count(), 2, "{output}");
+    assert!(output.contains("a was not touched, because b could not take over"), "no instance is running: {output}");
 }

@@ -1,17 +1,20 @@
-//! Calls to a workload that are on their way when nobody vouches for the workload any more.
+//! In-flight calls to a workload are aborted when its CA is removed from the trust bundle.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::secure::{TlsUpstream, TlsServer, server_tls_config};
+use nova_testkit::secure::{TlsServer, TlsUpstream, server_tls_config};
 use nova_testkit::{
-    HTTPS_PORT, GuestStream, Node, NodeOptions, POD_X, has_fields, read_response, read_response_with, read_head, read_request, svids, wait_until,
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, has_fields, read_head, read_request, read_response,
+    read_response_with, svids, wait_until,
 };
 
 const TUNNEL_PORT: u16 = 7443;
-const STALLED_REQUEST: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
-const COMPLETE_REQUEST: &str = "GET http://service-a.t.nova:8443/v1/orders/whole HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
+const STALLED_REQUEST: &str =
+    "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
+const COMPLETE_REQUEST: &str =
+    "GET http://service-a.t.nova:8443/v1/orders/whole HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
 const WEBSOCKET_RULE: &str = "
   - id: sockets
     tenant: t
@@ -25,7 +28,7 @@ const UPGRADE_REQUEST: &str = "GET http://service-a.t.nova:8443/ws/room HTTP/1.1
 const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\nfirst";
 
-/// Answers with `first`, and only those that ask for the whole get the rest.
+/// Responds with `first`. Only requests for `/whole` receive the remainder of the body.
 fn serve(tls: &mut TlsServer) {
     while let Ok(request) = read_request(tls) {
         let suffix = if request.contains("whole") { "-last" } else { "" };
@@ -41,10 +44,10 @@ fn serve(tls: &mut TlsServer) {
 
 fn read_partial_response(link: &mut GuestStream, request: &str) {
     link.send(request);
-    let head = read_head(link).expect("a head");
+    let head = read_head(link).unwrap();
     assert!(head.starts_with("HTTP/1.1 200") || head.starts_with("HTTP/1.1 101"), "{head}");
     let mut prefix = [0; 5];
-    link.read_exact(&mut prefix).expect("half of an answer");
+    link.read_exact(&mut prefix).unwrap();
     assert_eq!(&prefix, b"first");
 }
 
@@ -53,32 +56,37 @@ fn aborts_calls_when_callee_ca_is_removed() {
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
     let plan = svids::node_config();
     let node = Node::start_with(NodeOptions { hosts, rules: format!("{}{WEBSOCKET_RULE}", plan.rules), ..plan });
-    // On another node, which has not heard of it yet and ends nothing by itself.
+    // The callee simulates another node that has not seen the new bundle yet, so it never closes
+    // connections itself.
     let server_config = server_tls_config(&svids::issue_for(&node.ca, "service-a"), &[]);
     let [host, _tunnel_host] = [HTTPS_PORT, TUNNEL_PORT].map(|port| {
         let address = format!("{}:{port}", node.ip(70));
         TlsUpstream::start(&address, Arc::clone(&server_config), |_, mut tls| serve(&mut tls))
     });
-    let (mut http, mut websocket, mut tunnel) = (node.connect_proxy(POD_X), node.connect_proxy(POD_X), node.connect_proxy(POD_X));
+    let (mut http, mut websocket, mut tunnel) =
+        (node.connect_proxy(POD_X), node.connect_proxy(POD_X), node.connect_proxy(POD_X));
     read_partial_response(&mut http, STALLED_REQUEST);
     read_partial_response(&mut websocket, UPGRADE_REQUEST);
     tunnel.send("CONNECT service-a.t.nova:7443 HTTP/1.1\r\nHost: service-a.t.nova:7443\r\n\r\n");
-    assert_eq!(read_response_with(&mut tunnel, true).expect("an answer").status, 200);
+    assert_eq!(read_response_with(&mut tunnel, true).unwrap().status, 200);
     read_partial_response(&mut tunnel, "GET / HTTP/1.1\r\nHost: a\r\n\r\n");
 
-    let new_ca = DevCa::generate().expect("a CA");
+    let new_ca = DevCa::generate().unwrap();
     svids::write_file(node.dir.path(), "bundle.pem", new_ca.certificate_pem().as_bytes());
-    assert!(http.is_closed() && websocket.is_closed() && tunnel.is_closed(), "cut without another byte");
+    assert!(
+        http.is_closed() && websocket.is_closed() && tunnel.is_closed(),
+        "all three connections should close without further data"
+    );
     for (kind, count) in [("request", 1), ("close", 2)] {
         node.wait_for_records(count, |record| {
             has_fields(record, &[("kind", kind), ("direction", "egress"), ("close", "upstream_identity")])
         });
     }
 
-    // Both have SVIDs of the new CA.
+    // Give both workloads SVIDs from the new CA.
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&new_ca, "x"));
     host.set_config(server_tls_config(&svids::issue_for(&new_ca, "service-a"), &[]));
-    wait_until("a new call works", || {
+    wait_until("a new request succeeds", || {
         let mut link = node.connect_proxy(POD_X);
         link.send(COMPLETE_REQUEST);
         read_response(&mut link).is_ok_and(|response| response.status == 200 && response.text() == "first-last")

@@ -1,11 +1,16 @@
-//! What the log says of how things ended.
+//! Close reasons recorded in the audit log.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
 use std::time::Duration;
 
-use nova_testkit::h2::{CANCEL, DATA, END_HEADERS, END_STREAM, HEADERS, PING, PROTOCOL_ERROR, RST_STREAM, encode_frame, request_headers};
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RULES, Upstream, POD_X, has_fields, read_response, read_head, read_request, rows, wait_until};
+use nova_testkit::h2::{
+    CANCEL, DATA, END_HEADERS, END_STREAM, HEADERS, PING, PROTOCOL_ERROR, RST_STREAM, encode_frame, request_headers,
+};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, Upstream, has_fields, read_head, read_request, read_response,
+    rows, wait_until,
+};
 use serde_json::json;
 use socket2::SockRef;
 
@@ -15,11 +20,11 @@ fn audits_bad_chunk_as_upstream_malformed() {
     node.guest(POD_A).serve(|mut link, _| {
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n");
-        // The caller has the first part by then or not: the log is the same.
+        // The audit record is the same whether or not the client has received the first chunk.
         link.send("+5\r\nworld\r\n0\r\n\r\n");
         let _ = link.read_remaining();
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     let _ = tls.read_to_end(&mut Vec::new());
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
@@ -34,11 +39,14 @@ fn audits_truncated_body_as_upstream_closed() {
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhello");
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     let _ = tls.read_to_end(&mut Vec::new());
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "upstream_closed"), ("close", "upstream_closed")]), "{record}");
+    assert!(
+        has_fields(&record, &[("verdict", "error"), ("reason", "upstream_closed"), ("close", "upstream_closed")]),
+        "{record}"
+    );
 }
 
 #[test]
@@ -46,50 +54,53 @@ fn audits_egress_close_reason() {
     let node = Node::start();
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let closed_with = |reason: &'static str| {
-        move |record: &serde_json::Value| has_fields(record, &[("kind", "connection"), ("direction", "egress"), ("close", reason)])
+        move |record: &serde_json::Value| {
+            has_fields(record, &[("kind", "connection"), ("direction", "egress"), ("close", reason)])
+        }
     };
     let mut graceful = node.connect_proxy(POD_X);
     graceful.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(read_response(&mut graceful).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut graceful).unwrap().status, 200);
     graceful.finish();
     node.wait_for_record(closed_with("done"));
     drop(graceful);
 
-    let server = TcpListener::bind(format!("{}:5432", node.ip(80))).expect("bound");
+    let server = TcpListener::bind(format!("{}:5432", node.ip(80))).unwrap();
     let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test\r\n\r\n");
-    read_head(&mut tunnel).expect("connected");
+    read_head(&mut tunnel).unwrap();
     tunnel.send("hello");
-    let (mut peer, _) = server.accept().expect("a caller");
-    peer.read_exact(&mut [0; 5]).expect("the app's word");
-    socket2::SockRef::from(&peer).set_linger(Some(std::time::Duration::ZERO)).expect("set");
+    let (mut peer, _) = server.accept().unwrap();
+    peer.read_exact(&mut [0; 5]).unwrap();
+    socket2::SockRef::from(&peer).set_linger(Some(std::time::Duration::ZERO)).unwrap();
     drop(peer);
     node.wait_for_record(closed_with("reset"));
     drop(tunnel);
 
     let mut stream = node.connect_proxy(POD_X);
     stream.send([5, 2]);
-    stream.write_all(&[9; 3]).expect("sent");
+    stream.write_all(&[9; 3]).unwrap();
     node.wait_for_record(closed_with("malformed"));
-    wait_until("nothing is left open", || node.open_connections("x") == 0);
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
 }
 
 #[test]
 fn closes_idle_tunnel() {
     let limits = json!({"limits": {"stream_idle_timeout_ms": 4_000, "bytes_per_second": 50_000}});
     let node = Node::start_with(NodeOptions::default().edit_endpoint("x", limits));
-    let server = TcpListener::bind(format!("{}:5432", node.ip(80))).expect("bound");
+    let server = TcpListener::bind(format!("{}:5432", node.ip(80))).unwrap();
     let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test\r\n\r\n");
-    read_head(&mut tunnel).expect("connected");
-    let (mut peer, _) = server.accept().expect("a caller");
-    // A server that speaks first is slowed like any other: 50,000 at once, and 250,000 in five seconds.
+    read_head(&mut tunnel).unwrap();
+    let (mut peer, _) = server.accept().unwrap();
+    // The bandwidth limit also applies to a server that speaks first: a 50,000-byte burst, then
+    // 250,000 bytes over five seconds.
     let start = std::time::Instant::now();
-    peer.write_all(&[7; 300_000]).expect("sent");
+    peer.write_all(&[7; 300_000]).unwrap();
     let mut body = vec![0; 300_000];
-    tunnel.read_exact(&mut body).expect("slowed, not cut");
+    tunnel.read_exact(&mut body).unwrap();
     assert!(start.elapsed() >= std::time::Duration::from_millis(4_990), "{:?}", start.elapsed());
-    assert!(tunnel.is_closed(), "silent for too long");
+    assert!(tunnel.is_closed(), "the idle tunnel should be closed");
     let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "egress")]));
     assert!(has_fields(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 300_000, "{close}");
 }
@@ -98,19 +109,27 @@ fn closes_idle_tunnel() {
 fn audits_actual_port_not_host_header() {
     let node = Node::start();
     let x = node.svid("x");
-    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     for (index, host) in ["service-a.t.nova", "service-a.t.nova:8443", "service-a.t.nova:9"].into_iter().enumerate() {
-        assert_eq!(tls.round_trip(format!("GET /v1/orders/{index} HTTP/1.1\r\nHost: {host}\r\n\r\n")).status, 200, "{host}");
+        assert_eq!(
+            tls.round_trip(format!("GET /v1/orders/{index} HTTP/1.1\r\nHost: {host}\r\n\r\n")).status,
+            200,
+            "{host}"
+        );
     }
     let mut h2 = node.connect_h2(&x, HTTPS_PORT);
     assert_eq!(h2.round_trip(1, "GET", "/v1/orders/3").status(), 200);
-    let records = node.wait_for_records(4, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    let records =
+        node.wait_for_records(4, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
     for record in records {
-        assert!(has_fields(&record, &[("dest_host", "service-a.t.nova")]) && record["dest_port"] == HTTPS_PORT, "{record}");
+        assert!(
+            has_fields(&record, &[("dest_host", "service-a.t.nova")]) && record["dest_port"] == HTTPS_PORT,
+            "{record}"
+        );
     }
 }
 
-/// Each test's app takes requests and never answers them.
+/// Installs an app that reads requests and never responds.
 fn serve_unresponsive_app(node: &Node) {
     node.guest(POD_A).serve(|mut link, app| {
         while let Ok(head) = read_head(&mut link) {
@@ -133,10 +152,11 @@ fn audits_cause_of_aborted_request() {
     let node = Node::start();
     serve_unresponsive_app(&node);
     let x = node.svid("x");
-    let wait_for_requests = |count: usize| wait_until("the app has it", || node.guest(POD_A).app.requests().len() == count);
+    let wait_for_requests =
+        |count: usize| wait_until("the app receives the requests", || node.guest(POD_A).app.requests().len() == count);
     let get = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n");
-    // The caller goes away.
-    let mut disconnected = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    // The client disconnects or resets the stream.
+    let mut disconnected = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     disconnected.send(get("/v1/orders/gone"));
     let mut h2_disconnected = node.connect_h2(&x, HTTPS_PORT);
     h2_disconnected.request(1, "GET", "/v1/orders/h2-gone");
@@ -148,8 +168,8 @@ fn audits_cause_of_aborted_request() {
     for path in ["gone", "h2-gone", "h2-reset"] {
         assert_allowed_close(&node, &format!("/v1/orders/{path}"), "aborted");
     }
-    // The policy takes the call away.
-    let mut revoked = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    // A policy update revokes the grant.
+    let mut revoked = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     revoked.send(get("/v1/orders/revoked"));
     let mut h2_revoked = node.connect_h2(&x, HTTPS_PORT);
     h2_revoked.request(1, "GET", "/v1/orders/h2-revoked");
@@ -158,8 +178,8 @@ fn audits_cause_of_aborted_request() {
     node.publish(&rows::edit(RULES, json!({"rules": {"x-to-a": narrowed, "partner-to-a": narrowed}})));
     assert_allowed_close(&node, "/v1/orders/revoked", "policy_revoked");
     assert_allowed_close(&node, "/v1/orders/h2-revoked", "policy_revoked");
-    // The endpoint does not wait for it any longer.
-    let mut drained = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    // The drain timeout expires.
+    let mut drained = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     drained.send(get("/v1/orders/drained"));
     let mut h2_drained = node.connect_h2(&x, HTTPS_PORT);
     h2_drained.request(1, "GET", "/v1/orders/h2-drained");
@@ -174,28 +194,30 @@ fn audits_cause_of_aborted_request() {
 fn audits_abandoned_upload_as_aborted() {
     let node = Node::start();
     node.guest(POD_A).serve(|mut link, app| {
-        app.record(&read_head(&mut link).expect("a head"));
+        app.record(&read_head(&mut link).unwrap());
         let _ = link.read_remaining();
     });
     let framings = ["Content-Length: 100\r\n\r\nx", "Transfer-Encoding: chunked\r\n\r\n5\r\nab"];
     for (n, framing) in framings.iter().enumerate() {
         for teardown in ["close", "reset", "fin"] {
             let path = format!("/v1/orders/{teardown}{n}");
-            let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+            let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
             tls.send(format!("POST {path} HTTP/1.1\r\nHost: a\r\n{framing}"));
-            wait_until("the app has the head", || node.guest(POD_A).app.requests().iter().any(|head| head.contains(&path)));
+            wait_until("the app receives the head", || {
+                node.guest(POD_A).app.requests().iter().any(|head| head.contains(&path))
+            });
             match teardown {
-                "reset" => SockRef::from(tls.tcp()).set_linger(Some(Duration::ZERO)).expect("set"),
+                "reset" => SockRef::from(tls.tcp()).set_linger(Some(Duration::ZERO)).unwrap(),
                 "fin" => {
-                    tls.tcp().shutdown(Shutdown::Write).expect("shut");
-                    assert!(tls.read_response().is_err(), "an answer to half a request");
+                    tls.tcp().shutdown(Shutdown::Write).unwrap();
+                    assert!(tls.read_response().is_err(), "a truncated request should get no response");
                 }
                 _ => {}
             }
             drop(tls);
             let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", &path)]));
             assert!(has_fields(&record, &[("verdict", "allow"), ("reason", "rule"), ("close", "aborted")]), "{record}");
-            assert!(record["status"].is_null(), "nobody got one: {record}");
+            assert!(record["status"].is_null(), "no status should be recorded: {record}");
         }
     }
 }
@@ -204,19 +226,22 @@ fn audits_abandoned_upload_as_aborted() {
 fn audits_immediate_reset_as_aborted() {
     let node = Node::start();
     serve_unresponsive_app(&node);
-    let get = |path: &str| encode_frame(HEADERS, END_HEADERS | END_STREAM, 1, &nova_testkit::hpack_of(&request_headers("GET", path)));
+    let get = |path: &str| {
+        encode_frame(HEADERS, END_HEADERS | END_STREAM, 1, &nova_testkit::hpack_of(&request_headers("GET", path)))
+    };
     let reset = encode_frame(RST_STREAM, 0, 1, &CANCEL.to_be_bytes());
-    // A fault of the whole connection: a PING is of eight bytes.
+    // A PING payload must be eight bytes, so this is a connection error.
     let bad_ping = encode_frame(PING, 0, 0, &[0; 7]);
     for (path, terminator) in [("/v1/orders/reset", reset), ("/v1/orders/fault", bad_ping)] {
         let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
         h2.bytes(&[get(path), terminator].concat());
-        let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", path), ("close", "aborted")]));
-        assert!(record["status"].is_null(), "nobody got one: {record}");
-        // Whether it had gone by then.
+        let record = node
+            .wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", path), ("close", "aborted")]));
+        assert!(record["status"].is_null(), "no status should be recorded: {record}");
+        // The verdict depends on whether the request had already been forwarded.
         let app_received = || node.guest(POD_A).app.requests().iter().any(|head| head.contains(path));
         let reason = if record["verdict"] == "allow" {
-            wait_until("the app has it", app_received);
+            wait_until("the app receives the request", app_received);
             "rule"
         } else {
             assert!(record["verdict"] == "error" && !app_received(), "{record}");
@@ -249,10 +274,15 @@ fn audits_h2_stream_errors() {
     assert_eq!(h2.round_trip(stream, "GET", "/v1/orders/1").status(), 200);
     let malformed = [("kind", "request"), ("verdict", "deny"), ("reason", "malformed"), ("detail", "h2_stream_error")];
     let records = node.wait_for_records(invalid_heads.len(), |record| has_fields(record, &malformed));
-    assert!(records.iter().all(|record| record["peer"].as_str().is_some_and(|peer| peer.ends_with("/x"))), "{records:?}");
+    assert!(
+        records.iter().all(|record| record["peer"].as_str().is_some_and(|peer| peer.ends_with("/x"))),
+        "{records:?}"
+    );
     drop(h2);
     node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
-    node.wait_for_records(invalid_heads.len() + 1, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    node.wait_for_records(invalid_heads.len() + 1, |record| {
+        has_fields(record, &[("kind", "request"), ("direction", "ingress")])
+    });
 }
 
 #[test]
@@ -265,21 +295,28 @@ fn audits_length_mismatch_as_malformed() {
     h2.bytes(&[headers, encode_frame(DATA, END_STREAM, 1, b"hello and more")].concat());
     assert_eq!(h2.read_response(1).reset, Some(PROTOCOL_ERROR));
     h2.headers(3, &post("/v1/orders/later"), false);
-    wait_until("the app has it", || node.guest(POD_A).app.requests().iter().any(|head| head.contains("/later ")));
+    wait_until("the app receives the request", || {
+        node.guest(POD_A).app.requests().iter().any(|head| head.contains("/later "))
+    });
     h2.data(3, b"hel", true);
     assert_eq!(h2.read_response(3).reset, Some(PROTOCOL_ERROR));
     assert_close(&node, "/v1/orders/at-once", "deny", "malformed");
     assert_close(&node, "/v1/orders/later", "error", "malformed");
 }
 
-/// As often as it takes to hit the moment in which a connection ends: each try has its line, whether it was served or not.
+/// Enough attempts to hit the race with connection teardown. Each must be audited, whether or not
+/// it was served.
 const ATTEMPTS: usize = 25;
 
 fn assert_each_attempt_audited(node: &Node, direction: &str) {
     node.wait_for_records(ATTEMPTS, |record| has_fields(record, &[("kind", "connection"), ("direction", direction)]));
-    let records = node.wait_for_records(ATTEMPTS, |record| has_fields(record, &[("kind", "request"), ("direction", direction)]));
+    let records =
+        node.wait_for_records(ATTEMPTS, |record| has_fields(record, &[("kind", "request"), ("direction", direction)]));
     let (unserved, served): (Vec<_>, Vec<_>) = records.iter().partition(|record| record["detail"] == "unserved");
-    assert!(unserved.iter().all(|record| has_fields(record, &[("verdict", "deny"), ("reason", "aborted")])), "{unserved:#?}");
+    assert!(
+        unserved.iter().all(|record| has_fields(record, &[("verdict", "deny"), ("reason", "aborted")])),
+        "{unserved:#?}"
+    );
     assert!(served.iter().all(|record| has_fields(record, &[("rule", "x-to-a")])), "{served:#?}");
 }
 
@@ -288,9 +325,9 @@ fn audits_http1_request_racing_close() {
     let node = Node::start();
     let x = node.svid("x");
     for _ in 0..ATTEMPTS {
-        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
-        tls.tcp().shutdown(Shutdown::Write).expect("shut");
+        tls.tcp().shutdown(Shutdown::Write).unwrap();
         let _ = tls.read_to_end(&mut Vec::new());
     }
     assert_each_attempt_audited(&node, "ingress");
@@ -303,7 +340,7 @@ fn audits_http2_request_racing_close() {
     for _ in 0..ATTEMPTS {
         let mut h2 = node.connect_h2(&x, HTTPS_PORT);
         h2.request(1, "GET", "/v1/orders/1");
-        h2.io.tcp().shutdown(Shutdown::Write).expect("shut");
+        h2.io.tcp().shutdown(Shutdown::Write).unwrap();
         while h2.read_frame().is_ok() {}
     }
     assert_each_attempt_audited(&node, "ingress");
@@ -328,7 +365,8 @@ fn audits_heads_rejected_by_h2() {
     let x = node.svid("x");
     let large_value = "x".repeat(8000);
     let mut h2 = node.connect_h2(&x, HTTPS_PORT);
-    let fields: Vec<_> = request_headers("GET", "/v1/orders/1").into_iter().chain((0..9).map(|_| ("x", large_value.as_str()))).collect();
+    let fields: Vec<_> =
+        request_headers("GET", "/v1/orders/1").into_iter().chain((0..9).map(|_| ("x", large_value.as_str()))).collect();
     let block = nova_testkit::hpack_of(&fields);
     let (first, rest) = block.split_at(16_000);
     h2.send(HEADERS, END_STREAM, 1, first);
@@ -338,12 +376,17 @@ fn audits_heads_rejected_by_h2() {
     }
     assert_eq!(h2.read_response(1).status(), 431);
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(has_fields(&record, &[("reason", "malformed"), ("detail", "head_too_large")]) && record["status"] == 431, "{record}");
-    // A name of HTTP/2's own that there is not: to h2 that is a fault of the whole connection.
+    assert!(
+        has_fields(&record, &[("reason", "malformed"), ("detail", "head_too_large")]) && record["status"] == 431,
+        "{record}"
+    );
+    // h2 treats an unknown pseudo-header as a connection error.
     h2.headers(3, &[&request_headers("GET", "/v1/orders/1")[..], &[(":nonsense", "x")]].concat(), true);
     assert!(h2.read_goaway().is_some());
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("detail", "unserved")]));
     assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "aborted"), ("close", "malformed")]), "{record}");
     let connection = [("kind", "connection"), ("direction", "ingress"), ("reason", "malformed")];
-    node.wait_for_record(|record| has_fields(record, &connection) && record["detail"].as_str().is_some_and(|detail| detail.starts_with("h2_")));
+    node.wait_for_record(|record| {
+        has_fields(record, &connection) && record["detail"].as_str().is_some_and(|detail| detail.starts_with("h2_"))
+    });
 }

@@ -1,4 +1,4 @@
-//! The peer suite of HTTP/2 against a port of the real supervisor.
+//! Runs the h2spec conformance suite against a supervisor port.
 
 use std::process::Command;
 
@@ -25,7 +25,7 @@ fn passes_h2spec() {
     let output = Command::new(h2spec)
         .args(["--timeout", "30", "--strict", "--port", &PLAIN_PORT.to_string(), "--host", &node.ip(21)])
         .output()
-        .expect("h2spec runs");
+        .expect("failed to run h2spec");
     let stdout = String::from_utf8_lossy(&output.stdout);
     let failures: Vec<&str> = stdout.lines().filter(|line| line.contains('\u{d7}')).map(str::trim).collect();
     let totals = stdout.lines().rev().find(|line| line.contains(" passed, ")).unwrap_or_default();
@@ -35,8 +35,9 @@ fn passes_h2spec() {
     assert!(unexpected.is_empty(), "{unexpected:#?}\n{stdout}");
 }
 
-/// Cases that fail, and why that is right.
+/// Cases that are expected to fail, each with its justification.
 const EXPECTED_FAILURES: &[(&str, &str)] = &[(
     "2: Sends invalid connection preface",
-    "the port speaks both versions: what is no preface is HTTP/1, answered 400 in HTTP/1.1 and closed",
+    "the port also serves HTTP/1, so an invalid preface gets an HTTP/1.1 400 response before the connection \
+     is closed",
 )];

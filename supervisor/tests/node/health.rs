@@ -1,4 +1,4 @@
-//! Health checks, answered by a real server of gRPC in a guest, and by apps of all manners.
+//! Health checks against a real gRPC server and a range of misbehaving apps.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -19,7 +19,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-/// A guest with one port, whose app is what a test makes of it.
+/// A guest with one port, whose app each test installs.
 struct Fixture {
     guest: FakeGuest,
     connector: AppConnector,
@@ -30,9 +30,9 @@ struct Fixture {
 
 impl Fixture {
     fn new(half_close: bool) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let port = Port {
-            name: PortName::new("rpc").expect("a name"),
+            name: PortName::new("rpc").unwrap(),
             port: 50051,
             target: PortTarget::Tcp(18051),
             mode: Mode::Mtls,
@@ -48,21 +48,21 @@ impl Fixture {
         let guest = FakeGuest::start(&dir.path().join(spec.pod_uid.as_str()), !half_close);
         let connector = AppConnector { root: dir.path().to_owned(), guest_port: 15_000, sockets: Arc::default() };
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        Self { guest, connector, spec, runtime: runtime.expect("a runtime"), dir }
+        Self { guest, connector, spec, runtime: runtime.unwrap(), dir }
     }
 
-    /// The same port, asked for `/ready`.
+    /// Creates a fixture whose port has an HTTP health check on `/ready`.
     fn with_http_check(half_close: bool) -> Self {
         let mut fixture = Self::new(half_close);
         fixture.spec.workload.ports[0].health = HealthCheck::Http("/ready".to_owned());
         fixture
     }
 
-    /// Takes the muxer's place.
+    /// Replaces the vsock muxer's socket with a listener that the test controls.
     fn replace_muxer(&self) -> UnixListener {
         let path = self.dir.path().join(self.spec.pod_uid.as_str()).join("v.sock");
-        std::fs::remove_file(&path).expect("the muxer's");
-        UnixListener::bind(path).expect("bound")
+        std::fs::remove_file(&path).unwrap();
+        UnixListener::bind(path).unwrap()
     }
 
     fn check(&self) -> Result<(), Reason> {
@@ -74,16 +74,16 @@ impl Fixture {
         self.runtime.block_on(check).map_err(|failure| failure.reason)
     }
 
-    /// A server of gRPC in the guest, with the health service that tonic brings along.
+    /// Starts a gRPC server with the tonic health service as the guest's app.
     fn start_grpc_server(&self) -> HealthReporter {
         self.start_filtered_grpc_server(|_| true)
     }
 
-    /// The same, for connections that `admit` lets through.
+    /// Like `start_grpc_server`, but forwards only the connections that `admit` accepts.
     fn start_filtered_grpc_server(&self, admit: fn(&mut GuestStream) -> bool) -> HealthReporter {
         let (reporter, service) = tonic_health::server::health_reporter();
-        let listener = self.runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("loopback");
-        let address = listener.local_addr().expect("bound");
+        let listener = self.runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let address = listener.local_addr().unwrap();
         let incoming = TcpListenerStream::new(listener);
         self.runtime.spawn(async move {
             let _result = tonic::transport::Server::builder().serve_with_incoming(service, incoming).await;
@@ -100,7 +100,7 @@ impl Fixture {
         self.runtime.block_on(reporter.set_service_status(service, status));
     }
 
-    /// An app that answers each call with this head, this body and these trailers.
+    /// Installs an app that responds to every call with `head`, `body` and `trailers`.
     fn serve_grpc_response(
         &self,
         head: &'static [(&'static str, &'static str)],
@@ -126,10 +126,10 @@ impl Fixture {
     }
 }
 
-/// What the relay in a guest does: bytes both ways, each with its own end.
+/// Copies bytes in both directions with half-close, like the guest's relay.
 fn relay(link: GuestStream, address: SocketAddr) {
-    let mut app = TcpStream::connect(address).expect("the server listens");
-    let (mut from_app, mut from_link, mut to_link) = (app.try_clone().expect("a descriptor"), link.duplicate(), link);
+    let mut app = TcpStream::connect(address).unwrap();
+    let (mut from_app, mut from_link, mut to_link) = (app.try_clone().unwrap(), link.duplicate(), link);
     let reverse_copy = std::thread::spawn(move || {
         let _ = std::io::copy(&mut from_app, &mut to_link);
         to_link.finish();
@@ -142,9 +142,9 @@ fn relay(link: GuestStream, address: SocketAddr) {
 const OK_HEAD: &[(&str, &str)] = &[(":status", "200"), ("content-type", "application/grpc")];
 const OK_TRAILERS: &[(&str, &str)] = &[("grpc-status", "0")];
 
-/// A message as gRPC frames it.
+/// Adds the gRPC length prefix to `message`.
 fn framed(message: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(message.len()).expect("short").to_be_bytes();
+    let length = u32::try_from(message.len()).unwrap().to_be_bytes();
     [&[0], &length[..], message].concat()
 }
 
@@ -154,7 +154,7 @@ fn grpc_check_requires_serving_status() {
         let fixture = Fixture::new(half_close);
         let mut reporter = fixture.start_grpc_server();
         assert_eq!(fixture.check(), Ok(()));
-        // What one of its services says is not what the server says.
+        // Only the overall server status counts, not that of an individual service.
         fixture.set_status(&reporter, "orders.v1.Orders", ServingStatus::NotServing);
         assert_eq!(fixture.check(), Ok(()));
         fixture.set_status(&reporter, "", ServingStatus::NotServing);
@@ -163,7 +163,7 @@ fn grpc_check_requires_serving_status() {
         assert_eq!(fixture.check(), Err(Reason::GuestRefused));
         fixture.set_status(&reporter, "", ServingStatus::Serving);
         assert_eq!(fixture.check(), Ok(()));
-        // UNIMPLEMENTED or NOT_FOUND: nobody says that it is well.
+        // UNIMPLEMENTED or NOT_FOUND counts as unhealthy.
         fixture.runtime.block_on(reporter.clear_service_status(""));
         assert_eq!(fixture.check(), Err(Reason::GuestRefused));
     }
@@ -174,7 +174,7 @@ fn grpc_check_rejects_invalid_responses() {
     let fixture = Fixture::new(true);
     let serving = || framed(&[8, 1]);
     fixture.serve_grpc_response(OK_HEAD, serving(), OK_TRAILERS);
-    assert_eq!(fixture.check(), Ok(()), "the app of this test can answer rightly");
+    assert_eq!(fixture.check(), Ok(()), "a valid response should pass");
     let mut compressed = serving();
     compressed[0] = 1;
     let invalid_responses: [(&'static [_], Vec<u8>, &'static [_]); 11] = [
@@ -195,7 +195,7 @@ fn grpc_check_rejects_invalid_responses() {
         fixture.serve_grpc_response(head, body, trailers);
         assert_eq!(fixture.check(), Err(Reason::GuestRefused), "{context}");
     }
-    // Apps that speak something else, say nothing true, or are not there.
+    // Apps that speak another protocol, send garbage or close immediately.
     fixture.guest.serve(nova_testkit::serve_ok);
     assert_eq!(fixture.check(), Err(Reason::GuestRefused));
     fixture.guest.serve(|mut link, _| link.send([0xff; 4096]));
@@ -214,7 +214,8 @@ fn times_out_on_stalled_app() {
         assert!(start.elapsed() < nova_testkit::TIMEOUT, "{:?}", start.elapsed());
         outcome == Err(Reason::UpstreamTimeout)
     };
-    // Silent from the first byte, after its settings, and in the middle of an answer that never ends.
+    // The app stalls before its first byte, after its SETTINGS frame, and in the middle of a
+    // response.
     fixture.guest.serve(|mut link, _| drop(link.read_remaining()));
     assert!(times_out());
     fixture.guest.serve(|link, _| {
@@ -231,7 +232,7 @@ fn times_out_on_stalled_app() {
         }
     });
     assert!(times_out());
-    // Frames without end are no answer either.
+    // An endless stream of frames does not count as a response either.
     fixture.guest.serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         while h2.try_send_raw(&nova_testkit::h2::encode_frame(nova_testkit::h2::PING, 0, 0, &[7; 8])).is_ok() {}
@@ -239,19 +240,20 @@ fn times_out_on_stalled_app() {
     assert_ne!(fixture.check_within(deadline), Ok(()));
 }
 
-/// Answers a request with these bytes, and then does what `then` says.
+/// Installs an app that writes `response` after reading a request, then passes the connection to
+/// `then`.
 fn serve_response(fixture: &Fixture, response: impl Into<Vec<u8>>, then: fn(GuestStream)) {
     let response = response.into();
     fixture.guest.serve(move |mut link, app| {
         let Ok(request) = nova_testkit::read_request(&mut link) else { return };
         app.record(&request);
-        // Whoever has seen enough may be gone.
+        // The checker may close the connection once it has read the status line.
         let _ = link.write_all(&response);
         then(link);
     });
 }
 
-/// Holds the connection for as long as the other side does.
+/// Keeps the connection open until the peer closes it.
 fn hold_open(mut link: GuestStream) {
     link.wait_closed();
 }
@@ -311,7 +313,7 @@ fn reads_fragmented_status_line() {
     assert_eq!(fixture.check(), Ok(()));
 }
 
-/// Takes the PROXY header of a connection away; `false`: it has none.
+/// Reads a PROXY v2 LOCAL header and returns whether it was present.
 fn read_local_header(link: &mut GuestStream) -> bool {
     let mut header = [0; 16];
     link.read_exact(&mut header).is_ok() && header == *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"
@@ -332,21 +334,22 @@ fn sends_proxy_header_with_every_check() {
         let reporter = fixture.start_filtered_grpc_server(read_local_header);
         assert_eq!(fixture.check(), Ok(()), "gRPC");
         drop(reporter);
-        // An app that is asked by connecting sees one as well.
+        // A connect-only check sends the header too.
         fixture.spec.workload.ports[0].health = HealthCheck::Connect;
         let (result_tx, result_rx) = std::sync::mpsc::channel();
         let result_tx = std::sync::Mutex::new(result_tx);
         fixture.guest.serve(move |mut link, _| {
-            let _ = result_tx.lock().expect("no panic").send(read_local_header(&mut link));
+            let _ = result_tx.lock().unwrap().send(read_local_header(&mut link));
         });
-        assert_eq!(fixture.check(), Ok(()), "connecting");
+        assert_eq!(fixture.check(), Ok(()), "connect");
         assert_eq!(result_rx.recv_timeout(nova_testkit::TIMEOUT), Ok(true), "half_close {half_close}");
     }
 }
 
-/// What is asked of the muxer, up to its line feed; nothing if the caller has gone before.
+/// Reads the muxer handshake line, including its newline. Returns an empty string if the client has
+/// already closed.
 fn read_handshake(stream: &mut UnixStream) -> String {
-    stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+    stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
     let (mut line, mut byte) = (String::new(), [0]);
     while !line.ends_with('\n') && matches!(stream.read(&mut byte), Ok(1)) {
         line.push(char::from(byte[0]));
@@ -360,15 +363,15 @@ fn keeps_handshake_open_for_late_reply() {
     let muxer = fixture.replace_muxer();
     for round in 0..3 {
         let timeout = Duration::from_millis(50);
-        assert_ne!(fixture.check_within(timeout), Ok(()), "nobody has answered");
-        // Whether it is there at all is asked in the same way.
+        assert_ne!(fixture.check_within(timeout), Ok(()), "the check should fail without a reply");
+        // The check for a vanished guest uses the same handshake.
         let liveness_check = async { tokio::time::timeout(timeout, fixture.connector.is_gone(&fixture.spec)).await };
         assert!(!fixture.runtime.block_on(liveness_check).unwrap_or(false));
-        let mut streams: Vec<_> = (0..2).map(|_| muxer.accept().expect("a connection").0).collect();
+        let mut streams: Vec<_> = (0..2).map(|_| muxer.accept().unwrap().0).collect();
         for stream in &mut streams {
             assert_eq!(read_handshake(stream), "CONNECT 15000\n", "round {round}");
-            stream.write_all(b"OK 1073741824\n").expect("who asked is there");
-            assert!(matches!(stream.read(&mut [0]), Ok(0)), "and leaves in good order");
+            stream.write_all(b"OK 1073741824\n").expect("the client should still be connected");
+            assert!(matches!(stream.read(&mut [0]), Ok(0)), "the client should close cleanly");
         }
     }
 }
@@ -380,17 +383,17 @@ fn limits_pending_handshakes() {
     for _ in 0..40 {
         assert_ne!(fixture.check_within(Duration::from_millis(5)), Ok(()));
     }
-    muxer.set_nonblocking(true).expect("set");
+    muxer.set_nonblocking(true).unwrap();
     let mut pending: Vec<_> = muxer.incoming().map_while(Result::ok).collect();
     assert_eq!(pending.len(), 32);
-    // One answer is enough.
-    pending[0].set_nonblocking(false).expect("set");
+    // A single reply allows new attempts.
+    pending[0].set_nonblocking(false).unwrap();
     assert_eq!(read_handshake(&mut pending[0]), "CONNECT 15000\n");
-    pending[0].write_all(b"OK 1\n").expect("who asked is there");
+    pending[0].write_all(b"OK 1\n").unwrap();
     assert!(matches!(pending[0].read(&mut [0]), Ok(0)));
     let connects_again = || {
         let _ = fixture.check_within(Duration::from_millis(5));
         muxer.accept().is_ok()
     };
-    nova_testkit::wait_until("it is asked again", connects_again);
+    nova_testkit::wait_until("the checker connects again", connects_again);
 }

@@ -1,4 +1,4 @@
-//! A guest that does its worst harms itself.
+//! A hostile guest can harm only itself.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_testkit::{
-    POD_A, POD_B, HTTPS_PORT, Node, NodeOptions, Upstream, POD_X, encode_hello, has_fields, raise_fd_limit, read_response, wait_for_cleanup, boot_token, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, boot_token, encode_hello, has_fields, raise_fd_limit,
+    read_response, wait_for_cleanup, wait_until,
 };
 use serde_json::json;
 
 const ALLOWED_REQUEST: &str = "GET http://plain.test:8080/b HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
 
-/// Another endpoint that goes on calling while the hostile one does its worst.
+/// A well-behaved endpoint that keeps sending requests during the attack.
 struct Bystander {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<Vec<Duration>>,
@@ -28,7 +29,7 @@ impl Bystander {
                 let start = Instant::now();
                 let mut link = node.connect_proxy(POD_B);
                 link.send(ALLOWED_REQUEST);
-                let response = read_response(&mut link).expect("the bystander is served");
+                let response = read_response(&mut link).unwrap();
                 assert_eq!(response.status, 200, "{response:?}");
                 latencies.push(start.elapsed());
             }
@@ -40,11 +41,11 @@ impl Bystander {
     /// Stops the client, checks that every request succeeded, and reports the latency.
     fn finish(self, scenario: &str) {
         self.stop.store(true, Ordering::SeqCst);
-        let mut latencies = self.thread.join().expect("the bystander is served");
+        let mut latencies = self.thread.join().unwrap();
         latencies.sort_unstable();
         let p99 = latencies[latencies.len() * 99 / 100];
         // Waiting for one of the hostile guest's slots would take ten seconds.
-        nova_testkit::latency::report(&format!("p99 beside {scenario}"), p99, Duration::from_secs(9));
+        nova_testkit::latency::report(&format!("p99 during {scenario}"), p99, Duration::from_secs(9));
     }
 }
 
@@ -55,9 +56,9 @@ fn start_node_and_upstream(plan: NodeOptions) -> (Arc<Node>, Upstream) {
 }
 
 fn resident_kib(node: &Node) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).expect("it runs");
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("a size");
-    line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a number")
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).unwrap();
+    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
+    line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).unwrap()
 }
 
 #[test]
@@ -72,33 +73,35 @@ fn isolates_connection_flood() {
         let mut streams = Vec::new();
         for number in 0..1000 {
             let mut stream = node.guest(POD_X).connect();
-            // Most say hello and then nothing, enough to fill the cap; the others say nothing at all.
+            // Most connections send a hello and then stall, enough to reach the limit. The others
+            // send nothing.
             if number % 20 != 0 {
                 let _ = stream.write_all(&encode_hello(1, false, boot_token(POD_X), ""));
             }
             streams.push(stream);
         }
         if batch == 0 {
-            // However slow the machine: the connections stay until the cap has been reached.
+            // Keep the connections open until the limit is reached, however slow the machine is.
             wait_until("the cap is reached", || node.open_connections("x") >= 900);
         }
         let open = node.open_connections("x");
         assert!(open <= 900, "batch {batch}: {open} connections");
     }
     bystander.finish("10,000 connections");
-    // Who came when all places were taken waited for one.
+    // Connections over the limit were queued, so all of them are audited.
     node.wait_for_records(10_000, |record| has_fields(record, &[("kind", "connection"), ("workload", "x")]));
     wait_for_cleanup(&node, before);
-    // The guest itself is served again.
+    // The hostile guest is served again afterwards.
     let mut link = node.connect_proxy(POD_X);
     link.send(ALLOWED_REQUEST);
-    assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut link).unwrap().status, 200);
 }
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
 fn audits_and_isolates_denial_flood() {
-    let (node, plain) = start_node_and_upstream(NodeOptions { audit: "denials_per_second = 2000", ..NodeOptions::default() });
+    let (node, plain) =
+        start_node_and_upstream(NodeOptions { audit: "denials_per_second = 2000", ..NodeOptions::default() });
     let before = node.fd_count();
     let bystander = Bystander::start(&node);
     let floods: Vec<_> = (0..4)
@@ -119,18 +122,20 @@ fn audits_and_isolates_denial_flood() {
         })
         .collect();
     for (reader_thread, writer_thread) in floods {
-        assert_eq!(reader_thread.join().expect("no panic"), 2500);
-        drop(writer_thread.join().expect("no panic"));
+        assert_eq!(reader_thread.join().unwrap(), 2500);
+        drop(writer_thread.join().unwrap());
     }
     bystander.finish("10,000 denied requests");
-    // By a line of its own or in a sum: four connections that end a second together are more than the budget.
+    // Four concurrent connections can exceed the audit rate limit, so count summary records as well
+    // as individual ones.
     let audited_denials = || {
         let records = node.audit_records();
-        let denied =
-            records.iter().filter(|record| has_fields(record, &[("workload", "x"), ("verdict", "deny"), ("reason", "no_grant")]));
+        let denied = records
+            .iter()
+            .filter(|record| has_fields(record, &[("workload", "x"), ("verdict", "deny"), ("reason", "no_grant")]));
         denied.map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>()
     };
-    wait_until("every denial is told", || audited_denials() >= 10_000);
+    wait_until("every denial is recorded", || audited_denials() >= 10_000);
     assert_eq!(audited_denials(), 10_000);
     assert!(plain.received().iter().all(|request| request.starts_with("GET /b ")));
     wait_for_cleanup(&node, before);
@@ -153,17 +158,19 @@ fn closes_on_invalid_or_slow_hello() {
         let _ = stream.write_all(bytes);
         assert!(matches!(stream.read(&mut [0; 8]), Ok(0) | Err(_)), "{bytes:?}");
     }
-    // One byte at a time, fast enough to look alive, too slow to be done in time.
+    // Send the hello one byte at a time, too slowly to meet the deadline.
     let mut slow = node.guest(POD_X).connect();
-    slow.set_read_timeout(Some(Duration::from_millis(300))).expect("set");
+    slow.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
     let is_closed =
         valid_hello.iter().any(|byte| slow.write_all(&[*byte]).is_err() || matches!(slow.read(&mut [0; 8]), Ok(0)));
-    assert!(is_closed, "a hello may take seven seconds");
-    node.wait_for_records(invalid_hellos.len() + 1, |record| has_fields(record, &[("workload", "x"), ("reason", "bad_hello")]));
-    // A kind that is served on another port.
+    assert!(is_closed, "a slow hello should time out");
+    node.wait_for_records(invalid_hellos.len() + 1, |record| {
+        has_fields(record, &[("workload", "x"), ("reason", "bad_hello")])
+    });
+    // This connection kind is served on a different port.
     assert!(node.guest(POD_X).dial(7, boot_token(POD_X), "").is_closed());
     node.wait_for_record(|record| has_fields(record, &[("workload", "x"), ("reason", "unsupported")]));
-    wait_until("nothing is left open", || node.open_connections("x") == 0);
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
 }
 
 #[test]
@@ -178,23 +185,24 @@ fn rejects_endless_or_stalled_header() {
     ] {
         let mut link = node.connect_proxy(POD_X);
         link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nX: ");
-        link.stream.set_write_timeout(Some(Duration::from_secs(5))).expect("set");
+        link.stream.set_write_timeout(Some(Duration::from_secs(5))).unwrap();
         let mut sent = 0;
         while sent < 64 * 1024 * 1024 && link.write_all(chunk).is_ok() {
             sent += chunk.len();
         }
-        // After the refusal up to 8 MiB are read and forgotten, so that the answer is not lost to a reset.
-        assert!(sent < 16 * 1024 * 1024, "{sent} bytes of one header were taken");
+        // After rejecting the request, the supervisor discards up to 8 MiB so that a reset does not
+        // destroy the response.
+        assert!(sent < 16 * 1024 * 1024, "the supervisor accepted {sent} bytes of one header");
         let response = read_response(&mut link).map(|response| response.status);
         assert!(matches!(response, Ok(431 | 400) | Err(_)), "{response:?}");
     }
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: ");
-    assert_eq!(read_response(&mut link).expect("an answer").status, 408);
+    assert_eq!(read_response(&mut link).unwrap().status, 408);
     bystander.finish("endless headers");
     let after = resident_kib(&node);
     assert!(after < before + 32 * 1024, "{before} KiB before, {after} KiB after");
-    wait_until("nothing is left open", || node.open_connections("x") == 0);
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
 }
 
 #[test]
@@ -228,12 +236,14 @@ fn bounds_buffering_for_stalled_reader() {
                 link
             })
             .collect();
-        wait_until("all are under way", || node.open_connections("x") == 20);
+        wait_until("all requests are in flight", || node.open_connections("x") == 20);
         bystander.finish("stalled readers");
         let after = resident_kib(&node);
         assert!(after < before + 64 * 1024, "{before} KiB before, {after} KiB after");
         drop(stalled);
-        node.wait_for_records(20, |record| has_fields(record, &[("kind", "request"), ("workload", "x"), ("verdict", "allow")]));
+        node.wait_for_records(20, |record| {
+            has_fields(record, &[("kind", "request"), ("workload", "x"), ("verdict", "allow")])
+        });
         wait_for_cleanup(&node, descriptors);
     }
 }
@@ -250,13 +260,13 @@ fn stalled_app_does_not_block_neighbor() {
     let x = node.svid("x");
     let stuck: Vec<_> = (0..10)
         .map(|_| {
-            let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+            let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
             tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
             tls
         })
         .collect();
     let mut tls =
-        nova_testkit::TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&x)).expect("connected");
+        nova_testkit::TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&x)).unwrap();
     assert_eq!(tls.round_trip("GET /anything HTTP/1.1\r\nHost: b\r\n\r\n").status, 200);
     drop(tls);
     assert!(
@@ -264,18 +274,18 @@ fn stalled_app_does_not_block_neighbor() {
         "the neighbour was served only after the stuck requests timed out"
     );
     for mut tls in stuck {
-        let response = tls.read_response().expect("an answer");
+        let response = tls.read_response().unwrap();
         assert_eq!(response.status, 503, "{response:?}");
     }
     node.wait_for_records(10, |record| {
         has_fields(record, &[("kind", "request"), ("workload", "service-a"), ("reason", "guest_unreachable")])
     });
     node.guest(POD_A).stalled.store(false, Ordering::SeqCst);
-    wait_until("the app is found again", || {
+    wait_until("the app is reachable again", || {
         let Ok(mut tls) = node.connect_mtls(Some(&x), HTTPS_PORT) else { return false };
         tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status == 200
     });
-    wait_until("descriptors come back", || node.fd_count() <= before + 8);
+    wait_until("file descriptors are released", || node.fd_count() <= before + 8);
 }
 
 #[test]
@@ -285,7 +295,7 @@ fn invalid_record_closes_only_its_link() {
     for bytes in [&[9, 9, 9][..], &[0, 0, 0], &[1, 0, 5], &[2, 0, 0], &[0, 0xff, 0xff, b'G'], &[0, 0, 1, 5, 3, 3, 3]] {
         for at_start in [true, false] {
             let mut stream = node.guest(POD_X).connect();
-            stream.write_all(&encode_hello(1, true, boot_token(POD_X), "")).expect("sent");
+            stream.write_all(&encode_hello(1, true, boot_token(POD_X), "")).unwrap();
             if !at_start {
                 let _ = stream.write_all(&[0, 0, 4]).and_then(|()| stream.write_all(b"GET "));
             }
@@ -294,8 +304,8 @@ fn invalid_record_closes_only_its_link() {
             let _ = stream.read_to_end(&mut Vec::new());
         }
     }
-    bystander.finish("broken records");
-    wait_until("nothing is left open", || node.open_connections("x") == 0);
+    bystander.finish("invalid records");
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
     assert!(plain.received().iter().all(|request| request.starts_with("GET /b ")));
     node.wait_for_records(12, |record| has_fields(record, &[("kind", "connection"), ("workload", "x")]));
 }
@@ -309,30 +319,38 @@ fn rejects_endless_interim_responses() {
     });
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(read_response(&mut link).expect("an answer").status, 502);
+    assert_eq!(read_response(&mut link).unwrap().status, 502);
     node.wait_for_record(|record| has_fields(record, &[("reason", "upstream_malformed")]));
 }
 
 #[test]
 fn rejects_and_audits_clients_over_limit() {
-    let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}})));
+    let node =
+        Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}})));
     let x = node.svid("x");
-    // Streams of bytes: nobody can say that nothing goes on over them.
+    // Use opaque TCP streams, which can never be considered idle and evicted.
     let connect_raw =
-        || nova_testkit::dial(&node.ip(99), &format!("{}:{}", node.ip(21), nova_testkit::RAW_PORT)).expect("connected");
+        || nova_testkit::dial(&node.ip(99), &format!("{}:{}", node.ip(21), nova_testkit::RAW_PORT)).unwrap();
     let held: Vec<_> = (0..8).map(|_| connect_raw()).collect();
     wait_until("the cap is reached", || node.open_connections("service-a") == 8);
     let waiting: Vec<_> = (0..3).map(|_| connect_raw()).collect();
-    assert!(waiting.into_iter().all(|mut tcp| !matches!(tcp.read(&mut [0]), Ok(1..))), "nobody goes in time");
-    let records = node.wait_for_records(3, |record| has_fields(record, &[("reason", "limit_connections"), ("direction", "ingress")]));
+    assert!(
+        waiting.into_iter().all(|mut tcp| !matches!(tcp.read(&mut [0]), Ok(1..))),
+        "queued clients should time out"
+    );
+    let records = node
+        .wait_for_records(3, |record| has_fields(record, &[("reason", "limit_connections"), ("direction", "ingress")]));
     assert!(
         records.iter().all(|record| record["src"].as_str().is_some_and(|src| src.starts_with(&node.ip(99)))),
         "{records:#?}"
     );
     drop(held);
-    wait_until("the places are free", || node.open_connections("service-a") == 0);
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
     assert_eq!(
-        node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected").round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status,
+        node.connect_mtls(Some(&x), HTTPS_PORT)
+            .unwrap()
+            .round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n")
+            .status,
         200
     );
 }
@@ -342,17 +360,19 @@ fn times_out_stalled_handshakes() {
     let node = Node::start();
     let mut silent = Vec::new();
     for n in 0..40 {
-        let mut tcp = nova_testkit::dial(&node.ip(96 + n % 4), &format!("{}:{HTTPS_PORT}", node.ip(21))).expect("connected");
-        tcp.write_all(&[0x16]).expect("sent");
+        let mut tcp = nova_testkit::dial(&node.ip(96 + n % 4), &format!("{}:{HTTPS_PORT}", node.ip(21))).unwrap();
+        tcp.write_all(&[0x16]).unwrap();
         silent.push(tcp);
     }
-    // A good caller is served meanwhile.
-    let response =
-        node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected").round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
+    // A well-behaved client is served in the meantime.
+    let response = node
+        .connect_mtls(Some(&node.svid("x")), HTTPS_PORT)
+        .unwrap()
+        .round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert_eq!(response.status, 200);
     for tcp in &mut silent {
         assert!(!matches!(tcp.read(&mut [0; 8]), Ok(1..)));
     }
     node.wait_for_records(40, |record| has_fields(record, &[("kind", "connection"), ("reason", "handshake_timeout")]));
-    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
 }

@@ -1,4 +1,5 @@
-//! A guest that does its worst with connections: too many, unread, with two names in one, and with a link to another guest.
+//! Connection-level attacks by a guest: floods, unread responses, a changed SNI, and a symlink to
+//! another guest's socket.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -8,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_testkit::{
-    POD_A, POD_B, HTTPS_PORT, Node, NodeOptions, RULES, Shared, TlsClient, Upstream, POD_X, encode_hello, has_fields, raise_fd_limit, muxer, read_response, wait_for_cleanup,
-    guest_socket, boot_token, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RULES, Shared, TlsClient, Upstream, boot_token, encode_hello,
+    guest_socket, has_fields, muxer, raise_fd_limit, read_response, wait_for_cleanup, wait_until,
 };
 use serde_json::json;
 
@@ -21,14 +22,14 @@ fn start_node_and_upstream(plan: NodeOptions) -> (Node, Upstream) {
     (node, plain)
 }
 
-/// What one in a hundred of `calls` calls of B takes at least.
+/// Sends `calls` requests from workload b and returns the p99 latency.
 fn p99(node: &Node, calls: usize) -> Duration {
     let mut latencies: Vec<_> = (0..calls)
         .map(|_| {
             let start = Instant::now();
             let mut link = node.connect_proxy(POD_B);
             link.send(ALLOWED_REQUEST);
-            assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+            assert_eq!(read_response(&mut link).unwrap().status, 200);
             start.elapsed()
         })
         .collect();
@@ -43,7 +44,7 @@ fn call_during_flood(node: &Node, before: usize) {
         let flood = scope.spawn(|| {
             let (mut connections, mut peak_fds) = (0, 0);
             while connections <= 1000 || !stop.load(Ordering::Relaxed) {
-                // A hello and the end at once: nobody waits for it.
+                // Send a hello and close immediately, without waiting for the supervisor.
                 let _ = node.guest(POD_X).connect().write_all(&encode_hello(1, false, boot_token(POD_X), ""));
                 connections += 1;
                 if connections % 500 == 0 {
@@ -54,15 +55,15 @@ fn call_during_flood(node: &Node, before: usize) {
         });
         let under_load = p99(node, 200);
         stop.store(true, Ordering::Relaxed);
-        let (peak_fds, connections) = flood.join().expect("no panic");
+        let (peak_fds, connections) = flood.join().unwrap();
         (under_load, peak_fds, connections)
     });
     nova_testkit::latency::report(
-        &format!("p99 beside {connections} connections"),
+        &format!("p99 during a flood of {connections} connections"),
         under_load,
         (baseline * 2).max(baseline + Duration::from_millis(50)),
     );
-    // Its cap, the one that is being accepted, and what B's calls have open.
+    // The allowance covers x's connection limit, one connection being accepted, and b's requests.
     assert!(peak_fds <= before + 60, "{peak_fds} descriptors, {before} before");
 }
 
@@ -81,10 +82,10 @@ fn serves_neighbour_during_connection_flood() {
 #[test]
 #[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
 fn accounts_for_fds_of_unread_links() {
-    // On a framed link an end is a record, which has room or not.
+    // On a framed link, EOF is a record, which may not fit into a full socket buffer.
     let (node, _plain) = start_node_and_upstream(NodeOptions { half_close: false, ..NodeOptions::default() });
     let before = node.fd_count();
-    // Where the kernel's buffer is full with the last answer, and where it is not yet or was before.
+    // These response counts bracket the point at which the kernel's socket buffer fills up.
     let unread: Vec<_> = (274..=280)
         .flat_map(|responses| [responses; 4])
         .map(|responses| {
@@ -94,9 +95,9 @@ fn accounts_for_fds_of_unread_links() {
             link
         })
         .collect();
-    // Pooled connections to the destination go after some seconds.
+    // Pooled upstream connections expire after a few seconds.
     wait_until("every descriptor is counted", || {
-        let open = usize::try_from(node.open_connections("x")).expect("few");
+        let open = usize::try_from(node.open_connections("x")).unwrap();
         node.fd_count() <= before + open + 2
     });
     drop(unread);
@@ -105,16 +106,17 @@ fn accounts_for_fds_of_unread_links() {
 
 const CHANGE_CIPHER_SPEC: [u8; 6] = [0x14, 3, 3, 0, 1, 1];
 
-/// The begin of TLS to a host of this name.
+/// Returns a ClientHello with `name` as its SNI.
 fn client_hello(name: &str) -> Vec<u8> {
-    let name = name.to_owned().try_into().expect("a name");
-    let mut client = rustls::ClientConnection::new(nova_testkit::client_config(None), name).expect("a client");
+    let name = name.to_owned().try_into().unwrap();
+    let mut client = rustls::ClientConnection::new(nova_testkit::client_config(None), name).unwrap();
     let mut bytes = Vec::new();
-    client.write_tls(&mut bytes).expect("writes to memory");
+    client.write_tls(&mut bytes).unwrap();
     bytes
 }
 
-/// A server of TLS that asks for a second ClientHello, and keeps what came.
+/// Starts a TLS echo server that forces a HelloRetryRequest and appends its raw input to
+/// `received`.
 fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::SECP384R1];
@@ -122,23 +124,23 @@ fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(identity.key_der().to_vec());
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(identity.chain.clone(), key.into())
-        .expect("a usable key");
+        .unwrap();
     let (config, received) = (Arc::new(config), Arc::clone(received));
     Upstream::start(&format!("{}:5432", node.ip(80)), move |mut stream| {
-        let mut server = rustls::ServerConnection::new(Arc::clone(&config)).expect("a server");
+        let mut server = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
         let mut buf = [0; 4096];
         while let Ok(read @ 1..) = stream.read(&mut buf) {
-            received.lock().expect("no panic").extend_from_slice(&buf[..read]);
+            received.lock().unwrap().extend_from_slice(&buf[..read]);
             let mut rest = &buf[..read];
             while !rest.is_empty() && server.read_tls(&mut rest).is_ok() {
                 let _ = server.process_new_packets();
             }
             let mut plaintext = [0; 16];
             if let Ok(read @ 1..) = server.reader().read(&mut plaintext) {
-                server.writer().write_all(&plaintext[..read]).expect("kept");
+                server.writer().write_all(&plaintext[..read]).unwrap();
             }
             while server.wants_write() && server.write_tls(&mut stream).is_ok() {}
         }
@@ -153,34 +155,39 @@ fn checks_sni_of_second_client_hello() {
     let tunnel = || {
         let mut link = node.connect_proxy(POD_X);
         link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-        assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+        assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         link
     };
     let evil = [&CHANGE_CIPHER_SPEC[..], &client_hello("evil.test")].concat();
     let mut after_retry = tunnel();
     after_retry.send(client_hello("tcp.test"));
     let mut retry = [0; 11 + 32];
-    after_retry.read_exact(&mut retry).expect("an answer");
-    assert_eq!(retry[11..15], [0xcf, 0x21, 0xad, 0x74], "a HelloRetryRequest");
+    after_retry.read_exact(&mut retry).unwrap();
+    assert_eq!(retry[11..15], [0xcf, 0x21, 0xad, 0x74], "expected a HelloRetryRequest");
     after_retry.send(&evil);
     after_retry.wait_closed();
-    // It need not wait to be asked.
+    // The second ClientHello is also checked when it is sent without waiting for the
+    // HelloRetryRequest.
     let mut pipelined = tunnel();
     pipelined.send([client_hello("tcp.test"), evil].concat());
     pipelined.wait_closed();
-    let closes = node.wait_for_records(2, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
-    assert!(closes.iter().all(|record| has_fields(record, &[("detail", "another_name"), ("sni", "evil.test")])), "{closes:#?}");
-    let mut verdicts: Vec<_> = closes.iter().map(|record| record["verdict"].as_str().expect("a verdict")).collect();
+    let closes =
+        node.wait_for_records(2, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
+    assert!(
+        closes.iter().all(|record| has_fields(record, &[("detail", "another_name"), ("sni", "evil.test")])),
+        "{closes:#?}"
+    );
+    let mut verdicts: Vec<_> = closes.iter().map(|record| record["verdict"].as_str().unwrap()).collect();
     verdicts.sort_unstable();
-    assert_eq!(verdicts, ["deny", "error"], "the host had the first hello of one of them");
-    let received = || String::from_utf8_lossy(&received.lock().expect("no panic")).into_owned();
+    assert_eq!(verdicts, ["deny", "error"], "only one tunnel should have forwarded its first ClientHello");
+    let received = || String::from_utf8_lossy(&received.lock().unwrap()).into_owned();
     assert!(received().contains("tcp.test") && !received().contains("evil.test"));
-    // A client that means it is served.
-    let client = rustls::ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().expect("a name"));
-    let mut tls = rustls::StreamOwned::new(client.expect("a client"), tunnel());
-    tls.write_all(b"x").and_then(|()| tls.flush()).expect("sent");
+    // An honest client completes the retried handshake.
+    let client = rustls::ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().unwrap());
+    let mut tls = rustls::StreamOwned::new(client.unwrap(), tunnel());
+    tls.write_all(b"x").and_then(|()| tls.flush()).unwrap();
     let mut echo = [0];
-    tls.read_exact(&mut echo).expect("an answer");
+    tls.read_exact(&mut echo).unwrap();
     assert_eq!(&echo, b"x");
     assert_eq!(tls.conn.handshake_kind(), Some(rustls::HandshakeKind::FullWithHelloRetryRequest));
 }
@@ -188,23 +195,27 @@ fn checks_sni_of_second_client_hello() {
 #[test]
 fn symlinked_socket_cannot_reach_other_guest() {
     let app = Upstream::http("127.0.0.1:0");
-    let port = app.address.parse::<SocketAddr>().expect("an address").port();
+    let port = app.address.parse::<SocketAddr>().unwrap().port();
     let port_override = json!({"ports": {"*": {"target_port": port}}});
-    let plan = NodeOptions::default().edit_endpoint("service-a", port_override.clone()).edit_endpoint("b", port_override);
+    let plan =
+        NodeOptions::default().edit_endpoint("service-a", port_override.clone()).edit_endpoint("b", port_override);
     let rule = "  - {id: x-to-b, tenant: t, from: {workload: x}, to: {workload: b, port: https}}\n";
     let rules = format!("{RULES}{rule}");
-    let node = Node::start_with(NodeOptions { rules, half_close: false, prepare: |dir, _| muxer::replace_guest(dir), ..plan });
+    let node =
+        Node::start_with(NodeOptions { rules, half_close: false, prepare: |dir, _| muxer::replace_guest(dir), ..plan });
     let x = node.svid("x");
     let request_status = |host: u8| {
         let tls = TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(host)), Some(&x));
-        tls.expect("connected").round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: app\r\n\r\n").status
+        tls.unwrap().round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: app\r\n\r\n").status
     };
-    assert_eq!(request_status(21), 200, "the relay of service-a leads to its app");
+    assert_eq!(request_status(21), 200, "service-a's relay should reach its app");
     let link = node.dir.path().join("link");
-    symlink(guest_socket(&node.dir, POD_A), &link).expect("made");
-    std::fs::rename(link, guest_socket(&node.dir, POD_B)).expect("planted");
+    symlink(guest_socket(&node.dir, POD_A), &link).unwrap();
+    std::fs::rename(link, guest_socket(&node.dir, POD_B)).unwrap();
     assert_eq!(request_status(31), 503);
-    // It was that relay that refused: the call had the token of b.
-    node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("workload", "b"), ("reason", "guest_refused")]));
+    // service-a's relay rejected the connection because it carried b's token.
+    node.wait_for_record(|record| {
+        has_fields(record, &[("kind", "request"), ("workload", "b"), ("reason", "guest_refused")])
+    });
     assert_eq!(app.received().len(), 1);
 }

@@ -1,4 +1,5 @@
-//! Whatever a guest says of itself, it is decided as the endpoint of its socket.
+//! Workload identity: a guest is identified by its socket, never by its own claims. Also covers
+//! file-based SVIDs.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -7,48 +8,55 @@ use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
-use nova_testkit::{POD_A, Node, NodeOptions, RULES, TlsClient, Upstream, POD_X, encode_hello, has_fields, read_response, rows, svids, boot_token, wait_until};
+use nova_testkit::{
+    Node, NodeOptions, POD_A, POD_X, RULES, TlsClient, Upstream, boot_token, encode_hello, has_fields, read_response,
+    rows, svids, wait_until,
+};
 use serde_json::json;
 
 #[test]
 fn ignores_identity_claimed_by_guest() {
     let node = Node::start();
-    // Only b may call port 8080 now; x asks for it.
+    // Only b may call port 8080 now, but x tries to.
     node.publish(&rows::edit_rule(RULES, "x-to-plain", json!({"to": {"port": 8081}})));
     let upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
     let claims = "X-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/b\r\nX-Forwarded-For: NET.31\r\nForwarded: for=b\r\n\
         X-Nova-Workload: b\r\nX-Spiffe-Id: spiffe://dev.invalid/t/t/w/b\r\nProxy-Authorization: Basic Yjpi\r\nFrom: b\r\n";
     let mut link = node.connect_proxy(POD_X);
     link.send(node.template(&format!("GET http://plain.test:8080/ HTTP/1.1\r\nHost: b.t.nova\r\n{claims}\r\n")));
-    assert_eq!(read_response(&mut link).expect("an answer").status, 403);
+    assert_eq!(read_response(&mut link).unwrap().status, 403);
     drop(link);
-    // SOCKS5 with user and password on offer, and nothing else: there is no user here.
+    // SOCKS5 offering only username/password authentication, which is unsupported.
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 2]);
     let mut method_reply = [0; 2];
-    link.read_exact(&mut method_reply).expect("a choice");
+    link.read_exact(&mut method_reply).unwrap();
     assert_eq!(method_reply, [5, 0xff]);
-    // Both on offer: the user is not asked for; a user sent all the same is not a request.
+    // Offered both methods, the proxy selects no authentication. Credentials sent anyway are an
+    // invalid request.
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 2, 0, 2]);
-    link.read_exact(&mut method_reply).expect("a choice");
+    link.read_exact(&mut method_reply).unwrap();
     assert_eq!(method_reply, [5, 0]);
     link.send(b"\x01\x01b\x01b");
     link.wait_closed();
-    // A target in the hello is for dependencies, and those are the endpoint's own.
+    // The hello target can only name one of the endpoint's own dependencies.
     let mut link = node.guest(POD_X).dial(2, boot_token(POD_X), "plain.test:8080");
     assert!(link.is_closed());
-    // A hello of a kind that only the supervisor sends, and one with b's name where none belongs.
-    for bytes in
-        [encode_hello(16, false, boot_token(POD_X), "8080"), encode_hello(1, false, boot_token(POD_X), "b"), encode_hello(17, false, boot_token(POD_X), "b.sock")]
-    {
+    // Hello kinds that only the supervisor sends, and a hello with b's name where no target is
+    // allowed.
+    for bytes in [
+        encode_hello(16, false, boot_token(POD_X), "8080"),
+        encode_hello(1, false, boot_token(POD_X), "b"),
+        encode_hello(17, false, boot_token(POD_X), "b.sock"),
+    ] {
         let mut stream = node.guest(POD_X).connect();
-        stream.write_all(&bytes).expect("sent");
+        stream.write_all(&bytes).unwrap();
         assert!(matches!(stream.read(&mut [0; 8]), Ok(0) | Err(_)));
     }
     drop(link);
     assert_eq!(upstream.accepted(), 0);
-    wait_until("everything is recorded", || node.open_connections("x") == 0);
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
     node.wait_for_records(3, |record| has_fields(record, &[("reason", "bad_hello")]));
     let egress: Vec<_> = node.audit_records().into_iter().filter(|record| record["direction"] == "egress").collect();
     assert!(egress.iter().all(|record| record["workload"] == "x" && record["pod_uid"] == "pod-x"), "{egress:#?}");
@@ -58,17 +66,19 @@ fn ignores_identity_claimed_by_guest() {
 fn rejects_wrong_boot_token() {
     let node = Node::start();
     let upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
-    // Whose token the first one is, is known by its own connections.
+    // Connect as A so that the supervisor has seen the first token in use by its owner.
     let _owner = node.connect_proxy(POD_A);
     for wrong_token in [boot_token(POD_A), [0; 16], [0xff; 16]] {
         let mut link = node.guest(POD_X).dial(1, wrong_token, "");
         let _ = link.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
         assert!(link.is_closed());
     }
-    // Presence with a wrong token neither holds nor ends anything.
+    // A presence connection with a wrong token does not affect the endpoint's state.
     let mut link = node.guest(POD_A).dial(5, boot_token(POD_X), "");
     assert!(link.is_closed());
-    node.wait_for_records(4, |record| has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_token")]));
+    node.wait_for_records(4, |record| {
+        has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_token")])
+    });
     assert_eq!(upstream.accepted(), 0);
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
@@ -80,40 +90,47 @@ fn rejects_wrong_uid_on_guest_socket() {
     let node = Node::start();
     let socket = nova_testkit::guest_socket(&node.dir, POD_X);
     let bound = socket.with_file_name("v.sock_15001");
-    for path in [node.dir.path(), &node.dir.path().join("guests"), &node.dir.path().join("guests").join(POD_X), &bound] {
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o777)).expect("ours");
+    for path in [node.dir.path(), &node.dir.path().join("guests"), &node.dir.path().join("guests").join(POD_X), &bound]
+    {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o777)).unwrap();
     }
     let client = std::thread::spawn(move || {
         let unprivileged_uid = rustix::process::Uid::from_raw(65_534);
-        rustix::thread::set_thread_res_uid(unprivileged_uid, unprivileged_uid, unprivileged_uid).expect("this thread only");
-        let mut stream = std::os::unix::net::UnixStream::connect(bound).expect("the path is open to all");
-        stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+        rustix::thread::set_thread_res_uid(unprivileged_uid, unprivileged_uid, unprivileged_uid).unwrap();
+        let mut stream = std::os::unix::net::UnixStream::connect(bound).unwrap();
+        stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
         let _ = stream.write_all(&encode_hello(1, false, boot_token(POD_X), ""));
         let _ = stream.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
         stream.read(&mut [0; 16]).ok().filter(|read| *read > 0)
     });
-    assert_eq!(client.join().expect("no panic"), None);
-    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_peer")]));
+    assert_eq!(client.join().unwrap(), None);
+    node.wait_for_record(|record| {
+        has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_peer")])
+    });
 }
 
 #[test]
 fn rebinds_socket_for_next_generation() {
     let node = Node::start();
     let mut presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
-    wait_until("presence is held", || node.open_connections("service-a") >= 1);
+    wait_until("the presence connection is open", || node.open_connections("service-a") >= 1);
     presence.finish();
     drop(presence);
     wait_until("the endpoint is suspended", || node.stage("service-a").as_deref() == Some("waiting"));
-    assert!(node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT).and_then(|mut tls| tls.read_response()).is_err());
+    assert!(
+        node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
+            .and_then(|mut tls| tls.read_response())
+            .is_err()
+    );
     node.edit_endpoint("service-a", json!({"generation": 2}));
     node.wait_serving(&["service-a"]);
-    // The old generation's acceptor must not have taken the new one's socket with it.
+    // Dropping the old generation's acceptor must not unlink the new generation's socket.
     let mut link = node.connect_proxy(POD_A);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(read_response(&mut link).expect("an answer").status, 403);
+    assert_eq!(read_response(&mut link).unwrap().status, 403);
     let response = node
         .connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
-        .expect("connected")
+        .unwrap()
         .round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert_eq!(response.status, 200);
 }
@@ -122,14 +139,15 @@ fn rebinds_socket_for_next_generation() {
 fn resumes_only_when_relay_reconnects() {
     let node = Node::start();
     let mut presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
-    wait_until("presence is held", || node.open_connections("service-a") >= 1);
+    wait_until("the presence connection is open", || node.open_connections("service-a") >= 1);
     presence.finish();
     drop(presence);
     let is_suspended =
         || node.endpoint("service-a").is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost");
     wait_until("the endpoint is suspended", is_suspended);
     assert!(node.warnings().contains("presence_lost"), "{}", node.warnings());
-    // An earlier boot, and an app that asks before its relay is there.
+    // Neither a token from an earlier boot nor an app request without the relay resumes the
+    // endpoint.
     assert!(node.guest(POD_A).dial(5, boot_token(POD_X), "").is_closed());
     let mut link = node.connect_proxy(POD_A);
     let _ = link.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
@@ -138,7 +156,7 @@ fn resumes_only_when_relay_reconnects() {
     let _new_presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
     node.wait_serving(&["service-a"]);
     let x = node.svid("x");
-    assert_eq!(node.connect_mtls(Some(&x), nova_testkit::HTTPS_PORT).expect("connected").round_trip(ORDER).status, 200);
+    assert_eq!(node.connect_mtls(Some(&x), nova_testkit::HTTPS_PORT).unwrap().round_trip(ORDER).status, 200);
 }
 
 #[test]
@@ -146,14 +164,18 @@ fn suspends_when_muxer_dies_before_presence() {
     let node = Node::start();
     for (pod, workload) in [(POD_A, "service-a"), (POD_X, "x")] {
         let socket = nova_testkit::guest_socket(&node.dir, pod);
-        std::fs::remove_file(&socket).expect("the muxer's");
-        // What a killed one leaves: a path on which nobody listens.
-        drop(std::os::unix::net::UnixListener::bind(&socket).expect("bound"));
+        std::fs::remove_file(&socket).unwrap();
+        // Leave a stale socket file behind, as a killed muxer does.
+        drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
         wait_until("the endpoint is suspended", || {
             node.endpoint(workload).is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost")
         });
     }
-    assert!(node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT).and_then(|mut tls| tls.read_response()).is_err());
+    assert!(
+        node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
+            .and_then(|mut tls| tls.read_response())
+            .is_err()
+    );
 }
 
 const ORDER: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -161,17 +183,21 @@ const ORDER: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 #[test]
 fn defaults_to_node_trust_domain() {
     let node = Node::start_with(svids::node_config());
-    // Out through one check and in through the other.
+    // The request passes both the egress and the ingress check.
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
-    assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut link).unwrap().status, 200);
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
     assert!(has_fields(&record, &[("peer", "spiffe://prod.test/t/t/w/x"), ("rule", "x-to-a")]), "{record}");
-    // The name that stood for it is nobody's.
-    assert!(node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT).and_then(|mut tls| tls.read_response()).is_err());
+    // An SVID in the placeholder trust domain is not accepted.
+    assert!(
+        node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
+            .and_then(|mut tls| tls.read_response())
+            .is_err()
+    );
 }
 
-/// SVIDs as files, and apps that are looked at often.
+/// Starts a node with file-based SVIDs and a short health check interval.
 fn node_with_svid_files() -> Node {
     let plan = svids::node_config();
     let fast_health = json!({"ports": {"https": {"health": {"interval_ms": 100}}}});
@@ -179,43 +205,45 @@ fn node_with_svid_files() -> Node {
     Node::start_with(NodeOptions { endpoints: rows::edit(&plan.endpoints, change), ..plan })
 }
 
-/// What the workload at `NET.n` presents to `who`.
+/// Returns the certificate that the workload at `NET.<octet>` presents to the client.
 fn server_certificate(node: &Node, octet: u8, client_cert: &IssuedCertificate) -> Option<Vec<u8>> {
     let address = format!("{}:{}", node.ip(octet), nova_testkit::HTTPS_PORT);
     TlsClient::connect(&node.ip(99), &address, Some(client_cert)).ok().map(|tls| tls.server_certificate().to_vec())
 }
 
-/// An SVID of b that is valid for an hour from `start` on.
+/// Issues an SVID for b that is valid for one hour from `start`.
 fn issue_valid_from(ca: &DevCa, start: SystemTime) -> IssuedCertificate {
     issue_for_one_hour(ca, "b", start)
 }
 
 fn issue_for_one_hour(ca: &DevCa, workload: &str, start: SystemTime) -> IssuedCertificate {
-    let id = SpiffeId::new(format!("spiffe://prod.test/t/t/w/{workload}")).expect("an id");
-    ca.issue_between(&id, &format!("{workload}.t.nova"), start, start + svids::HOUR).expect("issued")
+    let id = SpiffeId::new(format!("spiffe://prod.test/t/t/w/{workload}")).unwrap();
+    ca.issue_between(&id, &format!("{workload}.t.nova"), start, start + svids::HOUR).unwrap()
 }
 
 type CorruptFn = fn(&Path, &DevCa);
 
-/// What can be wrong with a pair, and what is said of it. At no moment is there a good one, which would be taken.
+/// Ways to corrupt b's certificate and key, each with the expected diagnostic.
+///
+/// No intermediate state is a valid pair, since the supervisor would load it.
 const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
-    ("b.t.crt holds no usable certificate", |dir, ca| {
+    ("b.t.crt contains no usable certificate", |dir, ca| {
         let text = svids::issue_for(ca, "b").chain_pem();
         svids::write_file(dir, "b.t.crt", &text.as_bytes()[..text.len() / 2]);
     }),
     ("no 'BEGIN CERTIFICATE' section", |dir, _| svids::write_file(dir, "b.t.crt", b"")),
     ("b.t.crt is not a regular file", |dir, _| {
-        std::fs::remove_file(dir.join("svids/b.t.crt")).expect("there");
-        std::fs::create_dir(dir.join("svids/b.t.crt")).expect("made");
+        std::fs::remove_file(dir.join("svids/b.t.crt")).unwrap();
+        std::fs::create_dir(dir.join("svids/b.t.crt")).unwrap();
     }),
-    ("is for spiffe://prod.test/t/t/w/x and not", |dir, ca| svids::write_pair(dir, "b", &svids::issue_for(ca, "x"))),
-    ("a certificate of the chain has expired", |dir, ca| {
+    ("is for spiffe://prod.test/t/t/w/x, not", |dir, ca| svids::write_pair(dir, "b", &svids::issue_for(ca, "x"))),
+    ("a certificate in the chain has expired", |dir, ca| {
         svids::write_pair(dir, "b", &issue_valid_from(ca, SystemTime::now() - 2 * svids::HOUR));
     }),
-    ("a certificate of the chain is not valid yet", |dir, ca| {
+    ("a certificate in the chain is not valid yet", |dir, ca| {
         svids::write_pair(dir, "b", &issue_valid_from(ca, SystemTime::now() + svids::HOUR));
     }),
-    ("not signed by a CA", |dir, _| svids::write_pair(dir, "b", &svids::issue_for(&DevCa::generate().expect("a CA"), "b"))),
+    ("not signed by a CA", |dir, _| svids::write_pair(dir, "b", &svids::issue_for(&DevCa::generate().unwrap(), "b"))),
     ("key and certificate do not match", |dir, ca| {
         svids::write_file(dir, "b.t.key", svids::issue_for(ca, "b").key_pem().as_bytes());
         svids::write_file(dir, "b.t.crt", svids::issue_for(ca, "b").chain_pem().as_bytes());
@@ -226,12 +254,12 @@ const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
     ("b.t.key has mode 0644", |dir, ca| {
         let (issued, key) = (svids::issue_for(ca, "b"), dir.join("svids/b.t.key"));
         svids::write_file(dir, "b.t.key", issued.key_pem().as_bytes());
-        std::fs::set_permissions(key, std::fs::Permissions::from_mode(0o644)).expect("set");
+        std::fs::set_permissions(key, std::fs::Permissions::from_mode(0o644)).unwrap();
         svids::write_file(dir, "b.t.crt", issued.chain_pem().as_bytes());
     }),
     ("cannot read", |dir, _| {
-        std::fs::remove_file(dir.join("svids/b.t.crt")).expect("there");
-        std::fs::remove_file(dir.join("svids/b.t.key")).expect("there");
+        std::fs::remove_file(dir.join("svids/b.t.crt")).unwrap();
+        std::fs::remove_file(dir.join("svids/b.t.key")).unwrap();
     }),
 ];
 
@@ -239,34 +267,44 @@ const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
 fn invalid_svid_does_not_block_other_reloads() {
     let node = node_with_svid_files();
     let (dir, x) = (node.dir.path(), svids::issue_for(&node.ca, "x"));
-    let original_cert = server_certificate(&node, 31, &x).expect("it serves");
+    let original_cert = server_certificate(&node, 31, &x).unwrap();
     for (expected, corrupt) in INVALID_PAIRS {
         corrupt(dir, &node.ca);
         let renewed = svids::issue_for(&node.ca, "service-a");
         svids::write_pair(dir, "service-a", &renewed);
         wait_until(expected, || server_certificate(&node, 21, &x).as_deref() == Some(renewed.chain[0].as_ref()));
         wait_until(expected, || {
-            let row = node.endpoint("b").expect("a row");
+            let row = node.endpoint("b").unwrap();
             row["reason"] == "svid_not_renewed" && row["message"].to_string().contains(expected)
         });
         assert_eq!(node.stage("b").as_deref(), Some("serving"), "{expected}");
         assert!(node.warnings().contains(expected), "{}", node.warnings());
-        assert_eq!(server_certificate(&node, 31, &x).as_ref(), Some(&original_cert), "{expected}: the old pair is in force");
+        assert_eq!(
+            server_certificate(&node, 31, &x).as_ref(),
+            Some(&original_cert),
+            "{expected}: previous SVID should stay in use"
+        );
     }
-    let other_ca = DevCa::generate().expect("a CA");
+    let other_ca = DevCa::generate().unwrap();
     let caller = svids::issue_for(&other_ca, "x");
     let send_request = || {
         node.connect_mtls(Some(&caller), nova_testkit::HTTPS_PORT)
             .and_then(|mut tls| tls.write_all(ORDER.as_bytes()).and_then(|()| tls.read_response()))
     };
-    assert!(send_request().is_err(), "nobody knows its CA yet");
-    svids::write_file(dir, "bundle.pem", format!("{}{}", node.ca.certificate_pem(), other_ca.certificate_pem()).as_bytes());
-    wait_until("callers of the new CA are let in", || send_request().is_ok_and(|response| response.status == 200));
-    // The pair itself is taken as soon as it is good.
+    assert!(send_request().is_err(), "the new CA is not trusted yet");
+    svids::write_file(
+        dir,
+        "bundle.pem",
+        format!("{}{}", node.ca.certificate_pem(), other_ca.certificate_pem()).as_bytes(),
+    );
+    wait_until("clients of the new CA are accepted", || send_request().is_ok_and(|response| response.status == 200));
+    // b's SVID is reloaded as soon as it is valid again.
     let renewed = svids::issue_for(&node.ca, "b");
     svids::write_pair(dir, "b", &renewed);
-    wait_until("it is renewed", || server_certificate(&node, 31, &x).as_deref() == Some(renewed.chain[0].as_ref()));
-    wait_until("nothing is said any more", || node.endpoint("b").is_some_and(|row| row["reason"] == ""));
+    wait_until("the SVID is renewed", || {
+        server_certificate(&node, 31, &x).as_deref() == Some(renewed.chain[0].as_ref())
+    });
+    wait_until("the reason is cleared", || node.endpoint("b").is_some_and(|row| row["reason"] == ""));
     assert!(!node.warnings().contains("b.t."), "{}", node.warnings());
 }
 
@@ -277,8 +315,10 @@ fn loads_future_svid_once_valid() {
     let start = SystemTime::now() + Duration::from_secs(4);
     let future_svid = issue_valid_from(&node.ca, start);
     svids::write_pair(node.dir.path(), "b", &future_svid);
-    wait_until("it is in force", || server_certificate(&node, 31, &x).as_deref() == Some(future_svid.chain[0].as_ref()));
-    // Certificates tell time in seconds.
+    wait_until("the new SVID is in use", || {
+        server_certificate(&node, 31, &x).as_deref() == Some(future_svid.chain[0].as_ref())
+    });
+    // Certificate validity has one-second resolution.
     assert!(SystemTime::now() + Duration::from_secs(1) >= start);
 }
 
@@ -288,12 +328,12 @@ fn reports_svid_expiry_without_ports() {
     let has_status = |phase: &str, reason: &str| {
         node.endpoint("x").is_some_and(|row| has_fields(&row, &[("phase", phase), ("reason", reason)]))
     };
-    wait_until("it serves", || has_status("SERVING", ""));
+    wait_until("the endpoint is serving", || has_status("SERVING", ""));
     let expiring = issue_for_one_hour(&node.ca, "x", SystemTime::now() + Duration::from_secs(6) - svids::HOUR);
     svids::write_pair(node.dir.path(), "x", &expiring);
-    wait_until("it has ended", || has_status("UNHEALTHY", "svid_expired"));
+    wait_until("the SVID expires", || has_status("UNHEALTHY", "svid_expired"));
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));
-    wait_until("it serves again", || has_status("SERVING", ""));
+    wait_until("the endpoint recovers", || has_status("SERVING", ""));
 }
 
 #[test]
@@ -301,10 +341,11 @@ fn missing_svid_does_not_block_startup() {
     let plan = svids::node_config().edit_rule("b-to-plain", json!({"from": {"workload": "late"}}));
     let late = json!({"trust_domain": "prod.test", "endpoints": {"b": {"workload_id": "late"}}});
     let node = Node::start_with(NodeOptions { endpoints: rows::edit(&plan.endpoints, late), ..plan });
-    wait_until("it is named", || node.warnings().contains("late.t.crt"));
-    let row = node.endpoint("late").expect("a row");
+    wait_until("the missing file is reported", || node.warnings().contains("late.t.crt"));
+    let row = node.endpoint("late").unwrap();
     assert!(
-        has_fields(&row, &[("phase", "WAITING"), ("stage", "waiting")]) && row["message"].to_string().contains("late.t.crt"),
+        has_fields(&row, &[("phase", "WAITING"), ("stage", "waiting")])
+            && row["message"].to_string().contains("late.t.crt"),
         "{row}"
     );
     svids::write_pair(node.dir.path(), "late", &svids::issue_for(&node.ca, "late"));

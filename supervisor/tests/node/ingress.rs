@@ -1,4 +1,4 @@
-//! Callers of a workload, good and bad, against the real program.
+//! Ingress tests against the supervisor binary, with well-behaved and hostile clients.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -7,11 +7,14 @@ use std::time::{Duration, SystemTime};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::IssuedCertificate;
 use nova_supervisor::protocol::framing::{ExchangeTracker, MessageLimits};
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, TlsClient, with_timeout, has_fields, issue_cert, read_response, read_head, read_request, wait_until};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields, issue_cert, read_head, read_request,
+    read_response, wait_until, with_timeout,
+};
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
-/// A caller that gets no answer from the app, in whichever way its connection ends.
+/// Asserts that the client gets no response, regardless of how its connection ends.
 fn assert_no_response(node: &Node, client_cert: Option<&IssuedCertificate>) {
     if let Ok(mut tls) = node.connect_mtls(client_cert, HTTPS_PORT) {
         let _ = tls.write_all(ORDER.as_bytes());
@@ -23,40 +26,44 @@ fn assert_no_response(node: &Node, client_cert: Option<&IssuedCertificate>) {
 #[test]
 fn rejects_untrusted_client_certs() {
     let node = Node::start();
-    let x = SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("an ID");
+    let x = SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap();
     let past = SystemTime::now() - Duration::from_secs(3600);
-    let expired = node.ca.issue_between(&x, "x.t.nova", past - Duration::from_secs(60), past).expect("issued");
-    let untrusted_ca = nova_supervisor::identity::DevCa::generate().expect("a CA");
+    let expired = node.ca.issue_between(&x, "x.t.nova", past - Duration::from_secs(60), past).unwrap();
+    let untrusted_ca = nova_supervisor::identity::DevCa::generate().unwrap();
     let clients = [
         ("no_client_cert", None),
         ("peer_untrusted", Some(issue_cert(&untrusted_ca, "spiffe://dev.invalid/t/t/w/x", "x.t.nova"))),
         ("peer_untrusted", Some(issue_cert(&untrusted_ca, "spiffe://partner/billing", "x.t.nova"))),
-        // A partner's CA may not speak for our trust domain.
+        // A partner CA cannot vouch for the local trust domain.
         ("peer_untrusted", Some(issue_cert(&node.partner_ca, "spiffe://dev.invalid/t/t/w/x", "x.t.nova"))),
         ("peer_expired", Some(expired)),
     ];
     for (_, client_cert) in &clients {
         assert_no_response(&node, client_cert.as_ref());
     }
-    let denials = node.wait_for_records(clients.len(), |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
-    let mut reasons: Vec<_> = denials.iter().map(|record| record["reason"].as_str().expect("a reason")).collect();
+    let denials = node
+        .wait_for_records(clients.len(), |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
+    let mut reasons: Vec<_> = denials.iter().map(|record| record["reason"].as_str().unwrap()).collect();
     reasons.sort_unstable();
     let mut expected: Vec<_> = clients.iter().map(|(reason, _)| *reason).collect();
     expected.sort_unstable();
     assert_eq!(reasons, expected);
     assert!(node.guest(POD_A).app.requests().is_empty());
-    wait_until("nothing is left open", || node.open_connections("service-a") == 0 && node.connections().is_empty());
+    wait_until("all connections are closed", || {
+        node.open_connections("service-a") == 0 && node.connections().is_empty()
+    });
 }
 
 #[test]
 fn closes_ungranted_peer_before_parsing() {
     let node = Node::start();
     let b = node.svid("b");
-    let mut tls = node.connect_mtls(Some(&b), HTTPS_PORT).expect("the certificate is good");
+    let mut tls = node.connect_mtls(Some(&b), HTTPS_PORT).unwrap();
     let _ = tls.write_all(b"this is not even HTTP\r\n\r\n");
     assert!(tls.read_response().is_err());
-    let record =
-        node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("peer", "spiffe://dev.invalid/t/t/w/b")]));
+    let record = node.wait_for_record(|record| {
+        has_fields(record, &[("direction", "ingress"), ("peer", "spiffe://dev.invalid/t/t/w/b")])
+    });
     assert!(has_fields(&record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]), "{record}");
     assert!(node.guest(POD_A).app.requests().is_empty());
 }
@@ -64,16 +71,19 @@ fn closes_ungranted_peer_before_parsing() {
 #[test]
 fn denies_method_with_decision_id() {
     let node = Node::start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let response = tls.round_trip("DELETE /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     assert_eq!(response.status, 403, "{response:?}");
     assert!(response.text().contains(&response.decision_id()), "{response:?}");
-    assert!(!response.text().contains("x-to-a"), "an outsider learns no rule: {response:?}");
-    // The connection goes on: a granted request is served.
+    assert!(!response.text().contains("x-to-a"), "response leaks the rule ID: {response:?}");
+    // The connection stays usable after a denial.
     assert_eq!(tls.round_trip(ORDER).status, 200);
     drop(tls);
     let denied = node.wait_for_record(|record| record["decision_id"] == response.decision_id().as_str());
-    assert!(has_fields(&denied, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")]));
+    assert!(has_fields(
+        &denied,
+        &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")]
+    ));
     node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
     node.wait_for_records(1, |record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
     assert_eq!(node.guest(POD_A).app.requests().len(), 1);
@@ -83,7 +93,7 @@ fn denies_method_with_decision_id() {
 fn replaces_spoofed_identity_headers() {
     let node = Node::start();
     let x = node.svid("x");
-    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     let spoofed = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\
         X-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/admin\r\nx_forwarded_client_cert: URI=spiffe://evil\r\n\
         X-FORWARDED-FOR: 6.6.6.6\r\nX-Forwarded_For: 6.6.6.6\r\nForwarded: for=6.6.6.6\r\nX-Real-IP: 6.6.6.6\r\n\
@@ -116,7 +126,7 @@ fn strips_reserved_response_headers() {
              X-Forwarded-Client-Cert: forged\r\nProxy-Authenticate: Basic\r\nX-Fine: fine\r\n\r\n",
         );
     });
-    let response = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected").round_trip(ORDER);
+    let response = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap().round_trip(ORDER);
     assert_eq!(response.header("x-fine").as_deref(), Some("fine"));
     assert!(
         !response.head.contains("forged") && !response.head.to_ascii_lowercase().contains("alt-svc"),
@@ -143,7 +153,7 @@ fn rejects_ambiguous_paths() {
         "/v1/orders/%252e%252e/admin",
         "*",
     ] {
-        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         let response = tls.round_trip(format!("GET {target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n"));
         assert_eq!(response.status, 400, "{target}: {response:?}");
     }
@@ -179,20 +189,20 @@ fn rejects_malformed_requests() {
         format!("CONNECT b.t.nova:443 HTTP/1.1\r\n{host}\r\nGET /v1/orders/1 HTTP/1.1\r\n{host}\r\n"),
     ];
     for bytes in &malformed {
-        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         let response = tls.round_trip(bytes);
         assert_eq!(response.status, 400, "{bytes:?}: {response:?}");
     }
     assert!(node.guest(POD_A).app.requests().is_empty(), "{:?}", node.guest(POD_A).app.requests());
-    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
 }
 
 #[test]
 fn authorizes_each_pipelined_request() {
     let node = Node::start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send(format!("{ORDER}DELETE /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n{ORDER}"));
-    assert_eq!([(); 3].map(|()| tls.read_response().expect("an answer").status), [200, 403, 200]);
+    assert_eq!([(); 3].map(|()| tls.read_response().unwrap().status), [200, 403, 200]);
     let requests = node.guest(POD_A).app.requests();
     assert!(requests.len() == 2 && requests.iter().all(|request| request.starts_with("GET ")), "{requests:?}");
 }
@@ -201,17 +211,17 @@ fn authorizes_each_pipelined_request() {
 fn rejects_malformed_chunk_with_400() {
     let node = Node::start();
     node.guest(POD_A).serve(|mut link, app| {
-        app.record(&read_head(&mut link).expect("a head"));
+        app.record(&read_head(&mut link).unwrap());
         let _ = link.read_remaining();
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send(
         "POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n",
     );
-    // Only now comes what the gate refuses.
-    wait_until("the app has the head", || !node.guest(POD_A).app.requests().is_empty());
+    // Send the malformed chunk only after the head has been forwarded.
+    wait_until("the app receives the head", || !node.guest(POD_A).app.requests().is_empty());
     tls.send("5;evil=\"\n\"\r\nhello\r\n0\r\n\r\n");
-    assert_eq!(tls.read_response().expect("an answer").status, 400);
+    assert_eq!(tls.read_response().unwrap().status, 400);
     drop(tls);
     let record = node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("kind", "request")]));
     assert!(has_fields(&record, &[("verdict", "error"), ("reason", "malformed")]), "{record}");
@@ -226,8 +236,8 @@ fn tcp_port_enforces_cidr_and_half_closes() {
             let Ok(received) = link.read_remaining() else { return };
             if !received.is_empty() {
                 app.record(&String::from_utf8_lossy(&received));
-                // Only after the end of the caller's side: half-close came through.
-                link.send(b"answer after end");
+                // Replying after EOF proves that the half-close was propagated.
+                link.send(b"reply after EOF!");
                 link.finish();
             }
         });
@@ -237,12 +247,12 @@ fn tcp_port_enforces_cidr_and_half_closes() {
             tcp.read(&mut [0; 8])
         });
         assert!(!matches!(result, Ok(1..)), "{result:?}");
-        let mut tcp = nova_testkit::dial(&node.ip(99), &address).expect("connected");
-        tcp.write_all(&vec![b'x'; 300_000]).expect("sent");
-        tcp.shutdown(Shutdown::Write).expect("ended");
+        let mut tcp = nova_testkit::dial(&node.ip(99), &address).unwrap();
+        tcp.write_all(&vec![b'x'; 300_000]).unwrap();
+        tcp.shutdown(Shutdown::Write).unwrap();
         let mut response = String::new();
-        tcp.read_to_string(&mut response).expect("a good end");
-        assert_eq!(response, "answer after end");
+        tcp.read_to_string(&mut response).unwrap();
+        assert_eq!(response, "reply after EOF!");
         assert_eq!(node.guest(POD_A).app.requests()[0].len(), 300_000);
         node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("reason", "no_grant")]));
         node.wait_for_record(|record| has_fields(record, &[("kind", "open"), ("direction", "ingress")]));
@@ -269,14 +279,16 @@ fn discards_connection_after_bad_response() {
             if let Ok(request) = read_request(&mut link) {
                 app.record(&request);
                 link.send(malformed);
-                // An empty answer is an end; all others keep the connection open, as if another request could come.
+                // The empty case closes the connection. The others keep it open, as if for another
+                // request.
                 if !malformed.is_empty() {
                     let _ = link.read_remaining();
                 }
             }
         });
-        // A certificate of its own each time: what an earlier round left in the pool is not for this caller.
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        // Use a fresh certificate so that connections pooled in earlier rounds do not match this
+        // client.
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
         let response = tls.round_trip(ORDER);
         assert_eq!(response.status, 502, "{malformed:?}: {response:?}");
         node.guest(POD_A).serve(nova_testkit::serve_ok);
@@ -296,13 +308,13 @@ fn discards_connection_with_extra_bytes() {
             if !std::mem::replace(&mut first, false) {
                 app.connections.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             }
-            // A second answer that nobody asked for waits for the next caller.
+            // The unsolicited second response would be delivered to the next request.
             link.send(
                 "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nmineHTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\npoison",
             );
         }
     });
-    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     for _ in 0..10 {
         let response = tls.round_trip(ORDER);
         assert_eq!((response.status, response.text().as_str()), (200, "mine"));
@@ -316,7 +328,7 @@ fn early_error_response_closes_connection() {
     let node = Node::start();
     let x = node.svid("x");
     node.guest(POD_A).serve(|mut link, app| {
-        // Answers as soon as the head is there, and reads the rest as whatever it is.
+        // Respond right after the head, then parse the unread body as further requests.
         let Ok(head) = nova_testkit::read_head(&mut link) else { return };
         app.record(&head);
         link.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\nearly");
@@ -330,18 +342,18 @@ fn early_error_response_closes_connection() {
         }
     });
     for _ in 0..5 {
-        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         tls.send("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: 200000\r\n\r\nstart");
-        let response = tls.read_response().expect("an answer");
+        let response = tls.read_response().unwrap();
         assert_eq!((response.text().as_str(), response.header("connection").as_deref()), ("early", Some("close")));
-        let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         assert_eq!(other.round_trip(ORDER).text(), "early");
     }
     let requests = node.guest(POD_A).app.requests();
     assert!(!requests.iter().any(|head| head.starts_with("SMUGGLED")), "{requests:?}");
     assert_eq!(requests.len(), 10);
-    // So does a refusal, where the rest of the request has not come.
-    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    // A denial also closes the connection if the request body is incomplete.
+    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     let denied =
         tls.round_trip("DELETE /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: 200000\r\n\r\nstart");
     assert_eq!((denied.status, denied.header("connection").as_deref()), (403, Some("close")));
@@ -358,23 +370,27 @@ fn continues_upload_after_early_success() {
         let outcome = link.read_exact(&mut body);
         app.record(&format!("{outcome:?}"));
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send(format!("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: {LENGTH}\r\n\r\nstart"));
-    let response = tls.read_response().expect("an answer");
-    assert_eq!((response.status, response.header("connection")), (202, None), "its caller would stop sending");
+    let response = tls.read_response().unwrap();
+    assert_eq!(
+        (response.status, response.header("connection")),
+        (202, None),
+        "`Connection: close` would make the client stop sending"
+    );
     tls.send(vec![b'x'; LENGTH - "start".len()]);
-    wait_until("the app has read it", || !node.guest(POD_A).app.requests().is_empty());
+    wait_until("the app reads the body", || !node.guest(POD_A).app.requests().is_empty());
     assert_eq!(node.guest(POD_A).app.requests(), ["Ok(())"]);
 }
 
 #[test]
 fn forwards_valid_response_framings() {
     let node = Node::start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = read_request(&mut link) {
             app.record(&request);
-            let response = match request.split(' ').nth(1).expect("a target") {
+            let response = match request.split(' ').nth(1).unwrap() {
                 "/v1/orders/head" => "HTTP/1.1 200 OK\r\nContent-Length: 1234\r\n\r\n".to_owned(),
                 "/v1/orders/204" => "HTTP/1.1 204 No Content\r\n\r\n".to_owned(),
                 "/v1/orders/304" => "HTTP/1.1 304 Not Modified\r\nContent-Length: 99\r\nETag: \"e\"\r\n\r\n".to_owned(),
@@ -393,7 +409,7 @@ fn forwards_valid_response_framings() {
     });
     let get = |target: &str| format!("GET /v1/orders/{target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     tls.send("HEAD /v1/orders/head HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
-    let head = nova_testkit::read_response_with(&mut tls, true).expect("an answer");
+    let head = nova_testkit::read_response_with(&mut tls, true).unwrap();
     assert_eq!((head.status, head.header("content-length").as_deref()), (200, Some("1234")));
     assert_eq!(tls.round_trip(get("204")).status, 204);
     let not_modified = tls.round_trip(get("304"));
@@ -402,20 +418,21 @@ fn forwards_valid_response_framings() {
     assert_eq!(tls.round_trip(get("chunked?q=1")).text(), "abcde");
     assert_eq!(tls.round_trip(get("empty")).text(), "");
     drop(tls);
-    let records =
-        node.wait_for_records(6, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress"), ("verdict", "allow")]));
+    let records = node.wait_for_records(6, |record| {
+        has_fields(record, &[("kind", "request"), ("direction", "ingress"), ("verdict", "allow")])
+    });
     assert!(records.iter().all(|record| record["close"] == "done"), "{records:#?}");
-    assert!(records.iter().all(|record| !record["path"].as_str().expect("a path").contains('?')));
+    assert!(records.iter().all(|record| !record["path"].as_str().unwrap().contains('?')));
 }
 
 #[test]
 fn forwards_large_bodies_with_100_continue() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
         node.guest(POD_A).serve(|mut link, app| {
             while let Ok(request) = read_request(&mut link) {
-                let body = request.split_once("\r\n\r\n").expect("a head").1.to_owned();
+                let body = request.split_once("\r\n\r\n").unwrap().1.to_owned();
                 app.record(&format!("{} bytes", body.len()));
                 link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
             }
@@ -426,16 +443,17 @@ fn forwards_large_bodies_with_100_continue() {
             body.len()
         ));
         let interim = with_timeout("100-continue", move || {
-            let head = nova_testkit::read_head(&mut tls).expect("an interim answer");
+            let head = nova_testkit::read_head(&mut tls).unwrap();
             (head, tls)
         });
         assert!(interim.0.starts_with("HTTP/1.1 100"), "{}", interim.0);
         let mut tls: TlsClient = interim.1;
         tls.send(&body);
-        let response = tls.read_response().expect("an answer");
+        let response = tls.read_response().unwrap();
         assert_eq!((response.status, response.body.len()), (200, body.len()));
         assert!(response.body == body.as_bytes());
-        let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+        let record =
+            node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
         assert!(record["bytes_in"] == body.len() && record["bytes_out"] == body.len(), "{record}");
     }
 }
@@ -443,7 +461,7 @@ fn forwards_large_bodies_with_100_continue() {
 #[test]
 fn ignores_or_denies_ungranted_upgrades() {
     let node = Node::start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     for (protocol, status) in [("h2c", 200), ("websocket", 403), ("TLS/1.0", 200)] {
         let response = tls.round_trip(format!(
             "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n"
@@ -453,17 +471,17 @@ fn ignores_or_denies_ungranted_upgrades() {
     assert_eq!(tls.round_trip(ORDER).status, 200);
     let requests = node.guest(POD_A).app.requests().join("").to_ascii_lowercase();
     assert!(!requests.contains("upgrade"), "{requests}");
-    // The end comes in good order: the server says close_notify when the caller asks to close.
+    // The server sends close_notify after a `Connection: close` request.
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: close\r\n\r\n");
-    assert_eq!(read_response(&mut tls).expect("an answer").status, 200);
-    assert_eq!(tls.read(&mut [0; 16]).expect("a good end"), 0);
+    assert_eq!(read_response(&mut tls).unwrap().status, 200);
+    assert_eq!(tls.read(&mut [0; 16]).unwrap(), 0);
 }
 
 #[test]
 fn accepts_partner_and_relays_close_notify() {
     let node = Node::start();
     let partner = issue_cert(&node.partner_ca, "spiffe://partner/billing", "billing.partner.test");
-    let response = node.connect_mtls(Some(&partner), HTTPS_PORT).expect("connected").round_trip(ORDER);
+    let response = node.connect_mtls(Some(&partner), HTTPS_PORT).unwrap().round_trip(ORDER);
     assert_eq!(response.status, 200, "{response:?}");
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("peer_ca", "partner-ca")]));
     assert!(has_fields(&record, &[("rule", "partner-to-a"), ("peer", "spiffe://partner/billing")]), "{record}");
@@ -475,14 +493,14 @@ fn accepts_partner_and_relays_close_notify() {
             link.finish();
         }
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), 7443).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), 7443).unwrap();
     tls.send(b"to the end");
     tls.close_notify();
     let mut echoed = Vec::new();
-    tls.read_to_end(&mut echoed).expect("a good end");
+    tls.read_to_end(&mut echoed).unwrap();
     assert_eq!(echoed, b"to the end");
     // The partner has no grant for that port.
-    let mut tls = node.connect_mtls(Some(&partner), 7443).expect("connected");
+    let mut tls = node.connect_mtls(Some(&partner), 7443).unwrap();
     let _ = tls.write_all(b"x");
     assert!(!matches!(tls.read(&mut [0; 8]), Ok(1..)));
 }
@@ -495,7 +513,8 @@ fn early_response_prevents_reuse() {
     let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
     assert_eq!(exchange.scan_responses(response), Ok(response.len()));
     assert!(!exchange.is_reusable());
-    // Also once the rest has gone out: the app may have taken it for the next request.
+    // Still not reusable once the body is complete: the app may have parsed the remainder as a new
+    // request.
     assert_eq!(exchange.scan_requests(b"other"), Ok(5));
     assert!(!exchange.is_reusable());
 }

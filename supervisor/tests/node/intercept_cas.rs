@@ -1,17 +1,19 @@
-//! The CAs of pods over time: renewed, for more names, after a restart, with other files; and a guest that asks for too much.
+//! Pod CA lifecycle: renewal, added hosts, supervisor restarts, intermediate reloads and
+//! misbehaving guests.
 
 use std::io::Read;
 use std::time::Duration;
 
-use nova_testkit::{POD_B, GuestStream, Node, NodeOptions, POD_X, has_fields, rows, wait_until};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, has_fields, rows, wait_until};
 use serde_json::json;
 
 use crate::intercept_support::{
-    ADDED_RULE, INTERCEPTED_HOST, PORT, RULES, send_request, handshake, client_hello, start_upstream, install_trust_update, subscribe_trust, plan, client_config, read_trust_update, fetch_trust_bundle, open_tunnel,
-    open_tunnel_from, write_intermediate_ca,
+    ADDED_RULE, INTERCEPTED_HOST, PORT, RULES, client_config, client_hello, fetch_trust_bundle, handshake,
+    install_trust_update, open_tunnel, open_tunnel_from, plan, read_trust_update, send_request, start_upstream,
+    subscribe_trust, write_intermediate_ca,
 };
 
-/// The pod's CA, made by itself.
+/// Returns a plan with a self-signed pod CA of the given lifetime.
 fn with_lifetime(lifetime: &str) -> NodeOptions {
     NodeOptions { sections: format!("[interception]\nlifetime = \"{lifetime}\"\n"), ..plan() }
 }
@@ -21,7 +23,7 @@ fn with_offline_root() -> NodeOptions {
     NodeOptions { sections, prepare: write_intermediate_ca, ..plan() }
 }
 
-/// Whether a program that trusts `pem` is answered.
+/// Returns whether a client that trusts `pem` gets a 200 from `name`.
 fn is_served(node: &Node, pem: &str, name: &str) -> bool {
     handshake(open_tunnel(node, name, PORT), &client_config(pem), name)
         .is_ok_and(|mut tls| send_request(&mut tls, "GET", "/v1/a", &format!("{name}:{PORT}")).status == 200)
@@ -36,15 +38,15 @@ fn delivers_ca_before_first_svid() {
     agent.set_svids(&selector, &[]);
     node.edit_endpoint("x", json!({"generation": 2}));
     let awaits_svid = |row: serde_json::Value| row["generation"] == 2 && row["message"].to_string().contains(&selector);
-    wait_until("x begins anew and has no SVID", || node.endpoint("x").is_some_and(awaits_svid));
+    wait_until("the new generation is waiting for its SVID", || node.endpoint("x").is_some_and(awaits_svid));
     let pem = install_trust_update(&mut subscribe_trust(&node, POD_X));
     let mut early_link = node.connect_proxy(POD_X);
     early_link.send(format!("CONNECT {INTERCEPTED_HOST}:{PORT} HTTP/1.1\r\nHost: {INTERCEPTED_HOST}:{PORT}\r\n\r\n"));
-    // SPIRE's agent has not looked for new entries yet.
+    // Simulate the SPIRE agent's delay in syncing new entries.
     std::thread::sleep(Duration::from_millis(2500));
     agent.set_svids(&selector, &[(&id, &agent.issue(&id))]);
     let mut status = [0; 12];
-    early_link.read_exact(&mut status).expect("an answer");
+    early_link.read_exact(&mut status).unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
     assert!(is_served(&node, &pem, INTERCEPTED_HOST));
 }
@@ -53,23 +55,26 @@ fn delivers_ca_before_first_svid() {
 fn handshake_limit_is_per_guest() {
     let rule_for_b = json!({"id": "of-b", "from": {"workload": "b"}});
     let rules = rows::edit_rule(&format!("{RULES}{ADDED_RULE}"), "later", rule_for_b);
-    let node = Node::start_with(NodeOptions { rules, ..plan().edit_endpoint("x", json!({"limits": {"max_handshakes": 4}})) });
+    let node =
+        Node::start_with(NodeOptions { rules, ..plan().edit_endpoint("x", json!({"limits": {"max_handshakes": 4}})) });
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let x_ca = fetch_trust_bundle(&node, POD_X).expect("an answer");
-    let b_config = client_config(&fetch_trust_bundle(&node, POD_B).expect("an answer"));
+    let x_ca = fetch_trust_bundle(&node, POD_X).unwrap();
+    let b_config = client_config(&fetch_trust_bundle(&node, POD_B).unwrap());
     let open = |bytes: &[u8]| {
         let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
         link.send(bytes);
         link
     };
-    // Silent after the first byte of a hello: no place. Silent after all of it: a place for as long as an answer takes.
+    // A client that stalls after the first byte holds no handshake permit. One that stalls after a
+    // full ClientHello holds a permit only briefly.
     let silent: Vec<GuestStream> = (0..20).map(|_| open(&[0x16])).collect();
-    let stalled: Vec<GuestStream> = (0..20).map(|_| open(&client_hello(&client_config(&x_ca), INTERCEPTED_HOST))).collect();
+    let stalled: Vec<GuestStream> =
+        (0..20).map(|_| open(&client_hello(&client_config(&x_ca), INTERCEPTED_HOST))).collect();
     for _ in 0..20 {
         let link = open_tunnel_from(&node, POD_B, "later.test", PORT);
         assert!(handshake(link, &b_config, "later.test").is_ok());
     }
-    assert!(is_served(&node, &x_ca, INTERCEPTED_HOST), "behind its own");
+    assert!(is_served(&node, &x_ca, INTERCEPTED_HOST), "x should be served after its stalled handshakes");
     drop((silent, stalled));
     assert!(node.audit_records().iter().all(|record| record["reason"] != "limit_connections"));
 }
@@ -81,22 +86,24 @@ fn rotates_ca_before_expiry() {
     let mut guest = subscribe_trust(&node, POD_X);
     let first = install_trust_update(&mut guest);
     assert!(is_served(&node, &first, INTERCEPTED_HOST));
-    // At half of its life.
+    // The next CA arrives at half the lifetime.
     let both = install_trust_update(&mut guest);
-    assert!(both.starts_with(&first) && both.len() > first.len(), "the guest trusts both");
-    let next = both.strip_prefix(first.as_str()).expect("two").to_owned();
-    assert!(is_served(&node, &first, INTERCEPTED_HOST), "a program that read its store before goes on");
-    // Whoever starts from now on is served all the time; the other one until the old CA is about to end.
-    wait_until("the next one signs", || {
+    assert!(both.starts_with(&first) && both.len() > first.len(), "the bundle should contain both CAs");
+    let next = both.strip_prefix(first.as_str()).unwrap().to_owned();
+    assert!(is_served(&node, &first, INTERCEPTED_HOST), "a client with the old trust store should still work");
+    // New clients work throughout. Clients with the old trust store work until the old CA nears
+    // expiry.
+    wait_until("the next CA signs", || {
         assert!(is_served(&node, &both, INTERCEPTED_HOST));
         is_served(&node, &next, INTERCEPTED_HOST)
     });
     assert!(!is_served(&node, &first, INTERCEPTED_HOST));
-    let records = node.audit_records().into_iter().filter(|record| record["reason"] == "client_rejected_ca").collect::<Vec<_>>();
-    let detail = records.last().and_then(|record| record["detail"].as_str()).expect("a detail");
-    assert!(detail.contains("restart it if it read its store before the CA came"), "{detail}");
+    let records =
+        node.audit_records().into_iter().filter(|record| record["reason"] == "client_rejected_ca").collect::<Vec<_>>();
+    let detail = records.last().and_then(|record| record["detail"].as_str()).unwrap();
+    assert!(detail.contains("restart it if it loaded its trust store before the CA was installed"), "{detail}");
     let later = install_trust_update(&mut guest);
-    assert!(later.starts_with(&next) && !later.contains(&first), "what is over is trusted by nobody");
+    assert!(later.starts_with(&next) && !later.contains(&first), "the expired CA should be removed");
     assert!(is_served(&node, &later, INTERCEPTED_HOST));
 }
 
@@ -106,16 +113,21 @@ fn warns_when_guest_fails_to_install_ca() {
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
     let mut guest = subscribe_trust(&node, POD_X);
     let first = install_trust_update(&mut guest);
-    let both = read_trust_update(&mut guest).expect("the next one");
+    let both = read_trust_update(&mut guest).unwrap();
     guest.send([0]);
-    wait_until("the operator is told", || node.warnings().contains("its guest has not installed another: restart the pod"));
-    let next = both.strip_prefix(first.as_str()).expect("two");
-    wait_until("the old one is over", || {
-        assert!(!is_served(&node, next, INTERCEPTED_HOST), "nobody was told that it is installed");
+    wait_until("the failure is reported", || {
+        node.warnings().contains("its guest has not installed another: restart the pod")
+    });
+    let next = both.strip_prefix(first.as_str()).unwrap();
+    wait_until("the old CA expires", || {
+        assert!(!is_served(&node, next, INTERCEPTED_HOST), "an unconfirmed CA must not sign");
         node.audit_records().iter().any(|record| record["reason"] == "intercept_needs_restart")
     });
-    let record = node.audit_records().into_iter().find(|record| record["reason"] == "intercept_needs_restart").expect("a line");
-    assert!(has_fields(&record, &[("detail", "ca_not_installed"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]), "{record}");
+    let record = node.audit_records().into_iter().find(|record| record["reason"] == "intercept_needs_restart").unwrap();
+    assert!(
+        has_fields(&record, &[("detail", "ca_not_installed"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]),
+        "{record}"
+    );
 }
 
 #[test]
@@ -125,14 +137,16 @@ fn intercepts_new_host_after_ca_install() {
     let mut guest = subscribe_trust(&node, POD_X);
     let first = install_trust_update(&mut guest);
     node.publish(&format!("{RULES}{ADDED_RULE}"));
-    let both = read_trust_update(&mut guest).expect("the next one");
-    assert!(!is_served(&node, &both, "later.test"), "not before the guest has it");
+    let both = read_trust_update(&mut guest).unwrap();
+    assert!(!is_served(&node, &both, "later.test"), "an unconfirmed CA must not sign");
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
     assert!(has_fields(&record, &[("detail", "ca_not_installed"), ("dest_host", "later.test")]), "{record}");
     guest.send([1]);
-    // The upstream is another host's, so what counts is the handshake.
-    wait_until("it is intercepted", || handshake(open_tunnel(&node, "later.test", PORT), &client_config(&both), "later.test").is_ok());
-    assert!(is_served(&node, &first, INTERCEPTED_HOST), "names of before keep their CA");
+    // The upstream's certificate is for another host, so check only the handshake.
+    wait_until("the new host is intercepted", || {
+        handshake(open_tunnel(&node, "later.test", PORT), &client_config(&both), "later.test").is_ok()
+    });
+    assert!(is_served(&node, &first, INTERCEPTED_HOST), "existing hosts should keep their CA");
 }
 
 #[test]
@@ -143,17 +157,23 @@ fn restart_replaces_self_signed_ca() {
     let old_ca = install_trust_update(&mut guest);
     assert!(is_served(&node, &old_ca, INTERCEPTED_HOST));
     node.restart();
-    assert!(guest.is_closed(), "so the guest asks again");
+    assert!(guest.is_closed(), "the link should close so that the guest resubscribes");
     assert!(!is_served(&node, &old_ca, INTERCEPTED_HOST));
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
-    assert!(has_fields(&record, &[("detail", "ca_not_asked"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]), "{record}");
+    assert!(
+        has_fields(&record, &[("detail", "ca_not_asked"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]),
+        "{record}"
+    );
     let new_ca = install_trust_update(&mut subscribe_trust(&node, POD_X));
     assert_ne!(new_ca, old_ca);
-    assert!(is_served(&node, &new_ca, INTERCEPTED_HOST), "programs that start from now on");
-    assert!(!is_served(&node, &old_ca, INTERCEPTED_HOST), "those that read their store before");
+    assert!(is_served(&node, &new_ca, INTERCEPTED_HOST), "a client with the new CA should succeed");
+    assert!(!is_served(&node, &old_ca, INTERCEPTED_HOST), "a client with the old CA should fail");
     let record = node.wait_for_record(|record| record["reason"] == "client_rejected_ca");
-    let detail = record["detail"].as_str().expect("a detail");
-    assert!(detail.starts_with("unknown_ca: ") && detail.contains("restart it if it read its store before"), "{detail}");
+    let detail = record["detail"].as_str().unwrap();
+    assert!(
+        detail.starts_with("unknown_ca: ") && detail.contains("restart it if it loaded its trust store before"),
+        "{detail}"
+    );
 }
 
 #[test]
@@ -163,7 +183,7 @@ fn offline_root_survives_restart() {
     let root = install_trust_update(&mut subscribe_trust(&node, POD_X));
     assert!(is_served(&node, &root, INTERCEPTED_HOST));
     node.restart();
-    assert!(is_served(&node, &root, INTERCEPTED_HOST), "although no guest has asked this supervisor");
+    assert!(is_served(&node, &root, INTERCEPTED_HOST), "should work before the guest resubscribes");
     assert_eq!(fetch_trust_bundle(&node, POD_X).as_deref(), Some(root.as_str()));
 }
 
@@ -174,22 +194,24 @@ fn reloads_intermediate_only_if_valid() {
     let mut guest = subscribe_trust(&node, POD_X);
     let root = install_trust_update(&mut guest);
     let chain = node.dir.path().join("above.pem");
-    std::fs::write(&chain, "no certificate").expect("written");
-    wait_until("it is reported with what to do", || {
+    std::fs::write(&chain, "no certificate").unwrap();
+    wait_until("the warning includes a remedy", || {
         let warnings = node.warnings();
-        warnings.contains("[interception]: the old pair stays in force") && warnings.contains("put a chain and its key there")
+        warnings.contains("[interception]: keeping the previous intermediate")
+            && warnings.contains("provide a valid chain and its matching key")
     });
     assert!(is_served(&node, &root, INTERCEPTED_HOST));
-    // A pair below another root: the guest gets that beside the old one.
-    std::fs::remove_file(node.dir.path().join("above.key")).expect("removed");
+    // Install an intermediate under a different root. The guest receives both roots.
+    std::fs::remove_file(node.dir.path().join("above.key")).unwrap();
     write_intermediate_ca(node.dir.path(), &node.ca);
     let both = install_trust_update(&mut guest);
     let next = both.strip_prefix(root.as_str()).expect("both roots");
-    wait_until("the report is gone", || !node.warnings().contains("[interception]"));
-    assert!(is_served(&node, &root, INTERCEPTED_HOST), "programs that know the old root only go on");
+    wait_until("the warning is cleared", || !node.warnings().contains("[interception]"));
+    assert!(is_served(&node, &root, INTERCEPTED_HOST), "a client with only the old root should still work");
     node.publish(&format!("{RULES}{ADDED_RULE}"));
-    let chains_to = |pem: &str| handshake(open_tunnel(&node, "later.test", PORT), &client_config(pem), "later.test").is_ok();
-    wait_until("what the old CA does not cover is below the new root", || chains_to(next));
+    let chains_to =
+        |pem: &str| handshake(open_tunnel(&node, "later.test", PORT), &client_config(pem), "later.test").is_ok();
+    wait_until("the new host chains to the new root", || chains_to(next));
     assert!(!chains_to(&root));
 }
 
@@ -197,17 +219,21 @@ fn reloads_intermediate_only_if_valid() {
 fn closes_trust_link_on_bad_ack_or_drain() {
     let node = Node::start_with(plan());
     let mut guest = subscribe_trust(&node, POD_X);
-    read_trust_update(&mut guest).expect("an answer");
+    read_trust_update(&mut guest).unwrap();
     guest.send([7]);
     assert!(guest.is_closed());
     let mut guest = subscribe_trust(&node, POD_X);
     install_trust_update(&mut guest);
     guest.send([1]);
-    assert!(guest.is_closed(), "it was not asked");
-    node.wait_for_records(2, |record| has_fields(record, &[("kind", "connection"), ("workload", "x"), ("close", "malformed")]));
+    assert!(guest.is_closed(), "an unsolicited ack should close the link");
+    node.wait_for_records(2, |record| {
+        has_fields(record, &[("kind", "connection"), ("workload", "x"), ("close", "malformed")])
+    });
     let mut guest = subscribe_trust(&node, POD_X);
     install_trust_update(&mut guest);
     node.remove_endpoint("x");
-    assert!(matches!(guest.read(&mut [0; 8]), Ok(0)), "a good end");
-    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("workload", "x"), ("close", "draining")]));
+    assert!(matches!(guest.read(&mut [0; 8]), Ok(0)), "expected a clean close");
+    node.wait_for_record(|record| {
+        has_fields(record, &[("kind", "connection"), ("workload", "x"), ("close", "draining")])
+    });
 }

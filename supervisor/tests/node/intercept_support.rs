@@ -1,10 +1,12 @@
-//! A node whose rules intercept, and the app's side of a tunnel in which that happens.
+//! Shared helpers for TLS interception tests: the policy, and the app's side of a tunnel.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::{self, HttpResponse, GuestStream, Node, NodeOptions, Upstream, POD_X, issue_cert, read_response, boot_token};
+use nova_testkit::{
+    self, GuestStream, HttpResponse, Node, NodeOptions, POD_X, Upstream, boot_token, issue_cert, read_response,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
@@ -25,32 +27,33 @@ rules:
 pub(crate) const ADDED_RULE: &str = "  - {id: later, tenant: t, from: {workload: x}, to: {external: later.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/v1/**']}, tls: intercept}\n";
 
 pub(crate) fn plan() -> NodeOptions {
-    let hosts = [INTERCEPTED_HOST, OPAQUE_HOST, "later.test"].map(|name| (name.to_owned(), "NET.80".to_owned())).to_vec();
+    let hosts =
+        [INTERCEPTED_HOST, OPAQUE_HOST, "later.test"].map(|name| (name.to_owned(), "NET.80".to_owned())).to_vec();
     NodeOptions { rules: RULES.to_owned(), hosts, ..NodeOptions::default() }
 }
 
-/// What a guest is told to trust that asks once.
+/// Subscribes as `pod` and returns the first trust bundle, without acknowledging it.
 pub(crate) fn fetch_trust_bundle(node: &Node, pod: &str) -> Option<String> {
     read_trust_update(&mut subscribe_trust(node, pod))
 }
 
-/// A guest that asks and goes on listening.
+/// Opens a guest link that receives trust bundle updates.
 pub(crate) fn subscribe_trust(node: &Node, pod: &str) -> GuestStream {
     node.guest(pod).dial(6, boot_token(pod), "")
 }
 
-/// The next that it is told.
+/// Reads the next length-prefixed PEM trust bundle.
 pub(crate) fn read_trust_update(link: &mut GuestStream) -> Option<String> {
     let mut length = [0; 4];
     link.read_exact(&mut length).ok()?;
-    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(length)).expect("short")];
+    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(length)).unwrap()];
     link.read_exact(&mut pem).ok()?;
-    Some(String::from_utf8(pem).expect("text"))
+    Some(String::from_utf8(pem).unwrap())
 }
 
-/// As [`told`], and it says that it has installed that.
+/// Reads the next trust bundle and acknowledges it as installed.
 pub(crate) fn install_trust_update(link: &mut GuestStream) -> String {
-    let pem = read_trust_update(link).expect("an answer");
+    let pem = read_trust_update(link).unwrap();
     link.send([1]);
     pem
 }
@@ -59,23 +62,26 @@ pub(crate) fn client_config(pem: &str) -> Arc<ClientConfig> {
     client_config_with_versions(pem, rustls::DEFAULT_VERSIONS)
 }
 
-pub(crate) fn client_config_with_versions(pem: &str, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
+pub(crate) fn client_config_with_versions(
+    pem: &str,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Arc<ClientConfig> {
     let mut store = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        store.add(certificate.expect("a certificate")).expect("a root");
+        store.add(certificate.unwrap()).expect("a root");
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions).expect("versions");
+    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions).unwrap();
     let mut config = builder.with_root_certificates(store).with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Arc::new(config)
 }
 
 pub(crate) fn tls_client(config: &Arc<ClientConfig>, name: &str) -> ClientConnection {
-    ClientConnection::new(Arc::clone(config), ServerName::try_from(name.to_owned()).expect("a name")).expect("a client")
+    ClientConnection::new(Arc::clone(config), ServerName::try_from(name.to_owned()).unwrap()).unwrap()
 }
 
-/// A tunnel of x, after the 200.
+/// Opens a CONNECT tunnel from x and consumes the 200 response.
 pub(crate) fn open_tunnel(node: &Node, host: &str, port: u16) -> GuestStream {
     open_tunnel_from(node, POD_X, host, port)
 }
@@ -83,7 +89,7 @@ pub(crate) fn open_tunnel(node: &Node, host: &str, port: u16) -> GuestStream {
 pub(crate) fn open_tunnel_from(node: &Node, pod: &str, host: &str, port: u16) -> GuestStream {
     let mut link = node.connect_proxy(pod);
     link.send(format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"));
-    assert_eq!(nova_testkit::read_response_with(&mut link, true).expect("an answer").status, 200);
+    assert_eq!(nova_testkit::read_response_with(&mut link, true).unwrap().status, 200);
     link
 }
 
@@ -93,7 +99,7 @@ pub(crate) fn handshake(mut link: GuestStream, config: &Arc<ClientConfig>, name:
     let mut client = tls_client(config, name);
     while client.is_handshaking() {
         if let Err(error) = client.complete_io(&mut link) {
-            // The alert must not be overtaken by the end of the link.
+            // Flush the alert before closing the link.
             while client.wants_write() && client.write_tls(&mut link).is_ok() {}
             let _ = link.read_remaining();
             return Err(error);
@@ -103,8 +109,8 @@ pub(crate) fn handshake(mut link: GuestStream, config: &Arc<ClientConfig>, name:
 }
 
 pub(crate) fn send_request(tls: &mut TunnelTls, method: &str, path: &str, host: &str) -> HttpResponse {
-    write!(tls, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").expect("sent");
-    read_response(tls).expect("an answer")
+    write!(tls, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").unwrap();
+    read_response(tls).unwrap()
 }
 
 pub(crate) fn start_upstream(node: &Node, name: &str) -> Upstream {
@@ -113,11 +119,11 @@ pub(crate) fn start_upstream(node: &Node, name: &str) -> Upstream {
 
 pub(crate) fn client_hello(config: &Arc<ClientConfig>, name: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
-    tls_client(config, name).write_tls(&mut bytes).expect("writes to memory");
+    tls_client(config, name).write_tls(&mut bytes).unwrap();
     bytes
 }
 
-/// A root that is nowhere on the node, and the files of an intermediate below it.
+/// Writes an intermediate CA's chain and key. The root's key is discarded, as with an offline root.
 pub(crate) fn write_intermediate_ca(dir: &std::path::Path, _: &DevCa) {
     use std::os::unix::fs::PermissionsExt;
 
@@ -129,11 +135,11 @@ pub(crate) fn write_intermediate_ca(dir: &std::path::Path, _: &DevCa) {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params
     };
-    let (root_key, key) = (KeyPair::generate().expect("a key"), KeyPair::generate().expect("a key"));
-    let root = params("offline root").self_signed(&root_key).expect("signed");
+    let (root_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let root = params("offline root").self_signed(&root_key).unwrap();
     let issuer = Issuer::new(params("offline root"), root_key);
-    let intermediate = params("intermediate of node-1").signed_by(&key, &issuer).expect("signed");
-    std::fs::write(dir.join("above.pem"), format!("{}{}", intermediate.pem(), root.pem())).expect("written");
-    std::fs::write(dir.join("above.key"), key.serialize_pem()).expect("written");
-    std::fs::set_permissions(dir.join("above.key"), std::fs::Permissions::from_mode(0o400)).expect("changed");
+    let intermediate = params("intermediate of node-1").signed_by(&key, &issuer).unwrap();
+    std::fs::write(dir.join("above.pem"), format!("{}{}", intermediate.pem(), root.pem())).unwrap();
+    std::fs::write(dir.join("above.key"), key.serialize_pem()).unwrap();
+    std::fs::set_permissions(dir.join("above.key"), std::fs::Permissions::from_mode(0o400)).unwrap();
 }

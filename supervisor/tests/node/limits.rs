@@ -1,33 +1,35 @@
-//! Limits of an endpoint: at the limit, one above it, and what the next endpoint notices of it.
+//! Per-endpoint limits: behaviour at and above each limit, and isolation between endpoints.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{DATA, END_HEADERS, HEADERS, encode_frame};
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, TlsClient, hpack_of, has_fields, read_request, rows, wait_until};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields, hpack_of, read_request, rows, wait_until,
+};
 use serde_json::json;
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
-/// The default node with `limits` on service-a.
+/// Returns the default plan with `limits` on service-a.
 fn plan_with_limits(limits: &str) -> NodeOptions {
     NodeOptions::default().edit_endpoint("service-a", json!({"limits": rows::parse(limits)}))
 }
 
-/// A TLS client that stops after the first byte.
+/// Opens a TLS connection that stalls after the first byte.
 fn connect_silent(node: &Node, octet: u8) -> TcpStream {
-    let mut tcp = nova_testkit::dial(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21))).expect("connected");
-    tcp.write_all(&[0x16]).expect("sent");
+    let mut tcp = nova_testkit::dial(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21))).unwrap();
+    tcp.write_all(&[0x16]).unwrap();
     tcp
 }
 
-/// A whole ClientHello, and nothing after it.
+/// Opens a TLS connection that stalls after the ClientHello.
 fn connect_stalled(node: &Node, octet: u8) -> TcpStream {
-    let name = "service-a.t.nova".try_into().expect("a name");
-    let mut client = rustls::ClientConnection::new(nova_testkit::client_config(None), name).expect("a client");
-    let mut tcp = nova_testkit::dial(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21))).expect("connected");
-    client.write_tls(&mut tcp).expect("sent");
+    let name = "service-a.t.nova".try_into().unwrap();
+    let mut client = rustls::ClientConnection::new(nova_testkit::client_config(None), name).unwrap();
+    let mut tcp = nova_testkit::dial(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21))).unwrap();
+    client.write_tls(&mut tcp).unwrap();
     tcp
 }
 
@@ -36,15 +38,15 @@ fn stalled_handshakes_do_not_block_others() {
     let node = Node::start_with(plan_with_limits("{max_handshakes: 2}"));
     let svid = node.svid("x");
     let silent: Vec<_> = (0..50).map(|_| connect_silent(&node, 99)).collect();
-    // Each has a place until it is clear that it does not answer, one after the other.
+    // Each of these holds a handshake permit in turn, until it is found to be stalled.
     let stalled: Vec<_> = (0..50).map(|_| connect_stalled(&node, 99)).collect();
-    wait_until("all are counted", || node.open_connections("service-a") == 100);
-    let mut tls = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&svid)).expect("connected");
+    wait_until("all connections are open", || node.open_connections("service-a") == 100);
+    let mut tls = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&svid)).unwrap();
     assert_eq!(tls.round_trip(ORDER).status, 200);
     assert!(silent.iter().all(nova_testkit::latency::is_pending), "the client was served only after others timed out");
     drop((silent, stalled, tls));
-    wait_until("the places are free again", || node.open_connections("service-a") == 0);
-    assert_eq!(node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected").round_trip(ORDER).status, 200);
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    assert_eq!(node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap().round_trip(ORDER).status, 200);
 }
 
 #[test]
@@ -53,13 +55,15 @@ fn queues_handshakes_above_limit() {
     let svid = node.svid("x");
     std::thread::scope(|scope| {
         for _ in 0..100 {
-            scope.spawn(|| assert_eq!(node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected").round_trip(ORDER).status, 200));
+            scope.spawn(|| {
+                assert_eq!(node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap().round_trip(ORDER).status, 200)
+            });
         }
     });
     assert!(node.audit_records().iter().all(|record| record["verdict"] != "deny"));
 }
 
-/// Sends back what comes, as it comes, until the other side ends.
+/// Echoes bytes until EOF.
 fn echo(mut link: nova_testkit::GuestStream) {
     let mut buffer = [0; 16 * 1024];
     while let Ok(read @ 1..) = link.read(&mut buffer) {
@@ -71,13 +75,13 @@ fn echo(mut link: nova_testkit::GuestStream) {
 }
 
 fn connect_raw(node: &Node) -> TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected")
+    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap()
 }
 
 fn assert_echo(tcp: &mut TcpStream, payload: &[u8]) {
-    tcp.write_all(payload).expect("sent");
+    tcp.write_all(payload).unwrap();
     let mut echoed = vec![0; payload.len()];
-    tcp.read_exact(&mut echoed).expect("an echo");
+    tcp.read_exact(&mut echoed).unwrap();
     assert_eq!(echoed, payload);
 }
 
@@ -90,35 +94,36 @@ fn delays_connections_above_rate() {
     for client in &mut clients[..5] {
         assert_echo(client, b"hello");
     }
-    // Another endpoint has a rate of its own.
-    drop(TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&node.svid("x"))).expect("connected"));
+    // The rate limit is per endpoint.
+    drop(TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&node.svid("x"))).unwrap());
     for client in &mut clients[5..] {
         assert_echo(client, b"hello");
     }
-    // The sixth has its turn after 200 ms, the seventh after 400 ms.
+    // The sixth connection is admitted after 200 ms, the seventh after 400 ms.
     assert!(start.elapsed() >= Duration::from_millis(395), "{:?}", start.elapsed());
     assert_eq!(node.open_connections("service-a"), 7);
 }
 
 #[test]
 fn rejects_egress_far_above_rate() {
-    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"connections_per_second": 1}})));
-    // The presence connection of a guest gives its turn back.
+    let node =
+        Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"connections_per_second": 1}})));
+    // Presence connections refund their rate limit token.
     let presence: Vec<_> = (1..=5)
         .map(|n| {
             let link = node.guest(nova_testkit::POD_X).dial(5, nova_testkit::boot_token(nova_testkit::POD_X), "");
-            wait_until("it is there", || node.open_connections("x") == n);
+            wait_until("the presence connection is open", || node.open_connections("x") == n);
             link
         })
         .collect();
-    wait_until("the last one was heard as well", || node.admin(&json!({"op": "ready"})).is_some());
-    // One now, one a second, and the others later than anybody waits.
+    wait_until("the last hello is processed", || node.admin(&json!({"op": "ready"})).is_some());
+    // One connection is admitted per second, so the later ones would exceed the maximum wait.
     let links: Vec<_> = (0..30).map(|_| node.connect_proxy(nova_testkit::POD_X)).collect();
     let is_rate_limited = |record: &serde_json::Value| has_fields(record, &[("reason", "limit_rate")]);
-    wait_until("some are refused", || node.audit_records().iter().any(is_rate_limited));
-    let denial = node.audit_records().into_iter().find(is_rate_limited).expect("a line");
+    wait_until("some connections are rejected", || node.audit_records().iter().any(is_rate_limited));
+    let denial = node.audit_records().into_iter().find(is_rate_limited).unwrap();
     assert!(has_fields(&denial, &[("kind", "connection"), ("direction", "egress"), ("verdict", "deny")]), "{denial}");
-    assert!(node.open_connections("x") > 5 + 1, "the others wait for their turn");
+    assert!(node.open_connections("x") > 5 + 1, "the other connections should be queued");
     drop((presence, links));
 }
 
@@ -127,24 +132,25 @@ fn rate_limits_guest_before_hello() {
     let limits = json!({"limits": {"max_connections": 40, "connections_per_second": 1}});
     let node = Node::start_with(NodeOptions::default().edit_endpoint("x", limits));
     let silent: Vec<_> = (0..30).map(|_| node.guest(nova_testkit::POD_X).connect()).collect();
-    let is_rate_limited =
-        |record: &serde_json::Value| has_fields(record, &[("kind", "connection"), ("workload", "x"), ("reason", "limit_rate")]);
-    wait_until("some are refused", || node.audit_records().iter().any(is_rate_limited));
+    let is_rate_limited = |record: &serde_json::Value| {
+        has_fields(record, &[("kind", "connection"), ("workload", "x"), ("reason", "limit_rate")])
+    };
+    wait_until("some connections are rejected", || node.audit_records().iter().any(is_rate_limited));
     drop(silent);
 }
 
-/// Sends `bytes` to the tcp port, and reads the same from there; how long both took.
+/// Echoes `bytes` bytes through the TCP port and returns the elapsed time.
 fn time_echo(node: &Node, bytes: usize) -> Duration {
     let mut client = connect_raw(node);
     let start = Instant::now();
-    let mut writer = client.try_clone().expect("a descriptor");
+    let mut writer = client.try_clone().unwrap();
     let sender = std::thread::spawn(move || {
-        writer.write_all(&vec![7; bytes]).expect("slowed, not cut");
-        writer.shutdown(std::net::Shutdown::Write).expect("ended");
+        writer.write_all(&vec![7; bytes]).unwrap();
+        writer.shutdown(std::net::Shutdown::Write).unwrap();
     });
     let mut echoed = Vec::new();
-    client.read_to_end(&mut echoed).expect("slowed, not cut");
-    sender.join().expect("no panic");
+    client.read_to_end(&mut echoed).unwrap();
+    sender.join().unwrap();
     assert_eq!(echoed.len(), bytes);
     start.elapsed()
 }
@@ -155,9 +161,10 @@ fn shares_bandwidth_across_connections() {
     node.guest(POD_A).serve(|link, _| echo(link));
     let elapsed = std::thread::scope(|scope| {
         let transfers: Vec<_> = (0..2).map(|_| scope.spawn(|| time_echo(&node, 250_000))).collect();
-        transfers.into_iter().map(|transfer| transfer.join().expect("no panic")).max().expect("two")
+        transfers.into_iter().map(|transfer| transfer.join().unwrap()).max().unwrap()
     });
-    // 500,000 each way: the first 200,000 at once, and each way on its own account.
+    // 500,000 bytes in each direction, with a 200,000-byte burst. Each direction has its own token
+    // bucket.
     assert!(elapsed >= Duration::from_millis(1_490), "{elapsed:?}");
 }
 
@@ -173,23 +180,23 @@ fn throttles_http_bodies() {
         }
     });
     let svid = node.svid("x");
-    let mut download = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut download = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let start = Instant::now();
     assert_eq!(download.round_trip(ORDER).body.len(), body.len());
     assert!(start.elapsed() >= Duration::from_millis(990), "{:?}", start.elapsed());
-    let mut upload = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut upload = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let start = Instant::now();
     let post = format!("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     upload.send(post);
-    wait_until("the app has it", || node.guest(POD_A).app.requests().len() == 2);
+    wait_until("the app receives the upload", || node.guest(POD_A).app.requests().len() == 2);
     assert!(start.elapsed() >= Duration::from_millis(990), "{:?}", start.elapsed());
-    assert!(node.guest(POD_A).app.requests()[1].ends_with(&body), "whole");
+    assert!(node.guest(POD_A).app.requests()[1].ends_with(&body), "the body was truncated");
 }
 
-/// What one in a hundred requests to service b takes at least.
+/// Returns the 99th percentile latency of requests to service b.
 fn measure_p99(node: &Node) -> Duration {
     let svid = node.svid("x");
-    let mut tls = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).expect("connected");
+    let mut tls = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).unwrap();
     let mut latencies: Vec<_> = (0..300)
         .map(|_| {
             let start = Instant::now();
@@ -204,14 +211,15 @@ fn measure_p99(node: &Node) -> Duration {
 /// Checks that requests to service b succeed while service a is at each of its limits.
 fn call_beside_saturated_neighbour(node: &Node) {
     let baseline = measure_p99(node);
-    // As fast as the rate lets it: bytes on two connections, handshakes and connections up to their caps and beyond.
+    // Saturate the bandwidth limit with two connections, and exceed the handshake and connection
+    // limits.
     let stop = std::sync::atomic::AtomicBool::new(false);
     let is_running = || !stop.load(std::sync::atomic::Ordering::Relaxed);
     let loaded = std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 let mut client = connect_raw(node);
-                let mut sink = client.try_clone().expect("a descriptor");
+                let mut sink = client.try_clone().unwrap();
                 scope.spawn(move || while let Ok(1..) = sink.read(&mut [0; 16 * 1024]) {});
                 while is_running() && client.write_all(&[7; 16 * 1024]).is_ok() {}
                 let _ = client.shutdown(std::net::Shutdown::Both);
@@ -225,7 +233,9 @@ fn call_beside_saturated_neighbour(node: &Node) {
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
-        wait_until("it is at its limits", || node.audit_records().iter().any(|record| has_fields(record, &[("reason", "limit_connections")])));
+        wait_until("the endpoint is saturated", || {
+            node.audit_records().iter().any(|record| has_fields(record, &[("reason", "limit_connections")]))
+        });
         let loaded = measure_p99(node);
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
         loaded
@@ -248,7 +258,7 @@ fn serves_neighbour_of_saturated_endpoint() {
     call_beside_saturated_neighbour(&node);
 }
 
-/// A head of exactly `bytes`.
+/// Returns a request head of exactly `bytes` bytes.
 fn head_of_size(bytes: usize) -> String {
     let bare = "GET /v1/orders/42 HTTP/1.1\r\nHost: a\r\nX-Pad: \r\n\r\n";
     bare.replace("X-Pad: ", &format!("X-Pad: {}", "p".repeat(bytes - bare.len())))
@@ -258,26 +268,29 @@ fn head_of_size(bytes: usize) -> String {
 fn enforces_max_header_bytes() {
     let node = Node::start_with(plan_with_limits("{max_header_bytes: 2048}"));
     let svid = node.svid("x");
-    let mut tls = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     assert_eq!(tls.round_trip(head_of_size(2048)).status, 200);
     assert_eq!(tls.round_trip(head_of_size(2049)).status, 431);
     assert_eq!(node.guest(POD_A).app.requests().len(), 1);
-    let mut other = TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).expect("connected");
-    // No rule names the pair, which is said before a head is read: what counts is that nothing else is.
+    let mut other = TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).unwrap();
+    // No rule allows x to call b, so the connection is denied before its head is read. It must not
+    // be audited as malformed.
     let _ = other.write_all(head_of_size(2049).as_bytes());
     assert!(node.audit_records().iter().all(|record| record["workload"] != "b" || record["reason"] != "malformed"));
 }
 
 #[test]
 fn enforces_header_and_idle_timeouts() {
-    // Long enough for those who have something to say, on a busy machine too.
-    let node = Node::start_with(plan_with_limits("{header_timeout_ms: 400, idle_timeout_ms: 4000, stream_idle_timeout_ms: 4000}"));
+    // The idle timeouts are long enough for active clients on a loaded machine.
+    let node = Node::start_with(plan_with_limits(
+        "{header_timeout_ms: 400, idle_timeout_ms: 4000, stream_idle_timeout_ms: 4000}",
+    ));
     node.guest(POD_A).serve(|link, _| echo(link));
     let svid = node.svid("x");
-    let mut partial = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut partial = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     partial.send("GET /v1/orders/42 HTTP/1.1\r\nHo");
-    assert_eq!(partial.read_response().expect("told so").status, 408);
-    let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    assert_eq!(partial.read_response().unwrap().status, 408);
+    let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let mut stream = connect_raw(&node);
     assert_echo(&mut stream, b"hello");
     node.guest(POD_A).serve(|mut link, _| {
@@ -285,12 +298,14 @@ fn enforces_header_and_idle_timeouts() {
         std::mem::forget(link);
     });
     let mut half_closed = connect_raw(&node);
-    half_closed.shutdown(std::net::Shutdown::Write).expect("ended");
-    assert!(idle.is_closed(), "nothing began, so nothing is answered");
-    assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)), "silent for too long");
-    assert!(!matches!(half_closed.read(&mut [0; 8]), Ok(1..)), "half of a stream is not kept for ever");
-    node.wait_for_records(2, |record| has_fields(record, &[("kind", "close"), ("direction", "ingress"), ("close", "idle_timeout")]));
-    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
+    half_closed.shutdown(std::net::Shutdown::Write).unwrap();
+    assert!(idle.is_closed(), "an idle connection should close without a response");
+    assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)), "an idle stream should time out");
+    assert!(!matches!(half_closed.read(&mut [0; 8]), Ok(1..)), "a half-closed stream should time out");
+    node.wait_for_records(2, |record| {
+        has_fields(record, &[("kind", "close"), ("direction", "ingress"), ("close", "idle_timeout")])
+    });
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
 }
 
 #[test]
@@ -310,12 +325,15 @@ fn traffic_resets_stream_idle_timeout() {
 fn stalled_request_body_gets_408() {
     let node = Node::start_with(plan_with_limits("{body_timeout_ms: 500}"));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhel");
-    assert_eq!(tls.read_response().expect("told so").status, 408);
+    assert_eq!(tls.read_response().unwrap().status, 408);
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]) && record["bytes_in"] == 3, "{record}");
-    wait_until("its place is free", || node.open_connections("service-a") == 0);
+    assert!(
+        has_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]) && record["bytes_in"] == 3,
+        "{record}"
+    );
+    wait_until("the connection is closed", || node.open_connections("service-a") == 0);
 }
 
 #[test]
@@ -331,11 +349,14 @@ fn stalled_http2_body_fails_only_its_stream() {
     let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     let mut fields = nova_testkit::h2::request_headers("POST", "/v1/orders/42");
     fields.push(("content-length", "10"));
-    // At once: the time for the body runs from here.
+    // Send both frames in one write, since the body timeout starts at HEADERS.
     h2.bytes(&[encode_frame(HEADERS, END_HEADERS, 1, &hpack_of(&fields)), encode_frame(DATA, 0, 1, b"hel")].concat());
     assert_eq!(h2.read_response(1).status(), 408);
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]) && record["bytes_in"] == 3, "{record}");
+    assert!(
+        has_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]) && record["bytes_in"] == 3,
+        "{record}"
+    );
     assert_eq!(h2.round_trip(3, "GET", "/v1/orders/1").status(), 200);
 }
 
@@ -343,9 +364,9 @@ fn stalled_http2_body_fails_only_its_stream() {
 fn times_out_trickled_body() {
     let node = Node::start_with(plan_with_limits("{body_timeout_ms: 3000}"));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\n");
-    // A byte every two seconds is half of what must come.
+    // One byte every two seconds is half the minimum rate.
     let start = Instant::now();
     let time_to_close = loop {
         if tls.write_all(b"x").is_err() || start.elapsed() > nova_testkit::TIMEOUT {
@@ -368,7 +389,7 @@ fn aborts_stalled_response_body() {
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
         let _ = link.read_remaining();
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send(ORDER);
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
@@ -383,8 +404,9 @@ fn aborts_stalled_response_body() {
 #[test]
 fn reauthorizes_at_max_lifetime() {
     let node = Node::start_with(plan_with_limits("{max_lifetime_ms: 200}"));
-    node.guest(POD_A).serve(|link, app| if link.target == "15432" { echo(link) } else { nova_testkit::serve_ok(link, app) });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    node.guest(POD_A)
+        .serve(|link, app| if link.target == "15432" { echo(link) } else { nova_testkit::serve_ok(link, app) });
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     assert_eq!(tls.round_trip(ORDER).status, 200);
     let mut stream = connect_raw(&node);
     assert_echo(&mut stream, b"hello");
@@ -407,37 +429,42 @@ fn closes_gracefully_at_max_lifetime() {
         link.send("half");
         let _ = link.read_remaining();
     });
-    let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
-    let mut slow = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
+    let mut slow = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let mut stream = connect_raw(&node);
     assert_echo(&mut stream, b"hello");
-    assert_eq!(slow.round_trip(ORDER).text(), "halfhalf", "what was on its way arrives");
+    assert_eq!(slow.round_trip(ORDER).text(), "halfhalf", "the in-flight response should complete");
     assert!(slow.is_closed() && idle.is_closed());
     assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)));
     let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
     assert!(has_fields(&close, &[("close", "max_lifetime")]), "{close}");
-    node.wait_for_records(2, |record| has_fields(record, &[("kind", "connection"), ("direction", "ingress"), ("close", "max_lifetime")]));
+    node.wait_for_records(2, |record| {
+        has_fields(record, &[("kind", "connection"), ("direction", "ingress"), ("close", "max_lifetime")])
+    });
 }
 
 #[test]
 fn reserves_connection_share_per_endpoint() {
-    // 256 files are 96 connections; of them 16 for each of three endpoints, and 48 for whoever comes first.
+    // 256 descriptors allow 96 connections: 16 guaranteed to each of the three endpoints, and 48
+    // shared.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
-    let counts = || node.admin(&json!({"op": "ready"})).expect("an answer")["connections"].clone();
+    let counts = || node.admin(&json!({"op": "ready"})).unwrap()["connections"].clone();
     assert_eq!(counts()["budget"], 96);
     assert_eq!((counts()["guaranteed"].as_u64(), counts()["shared"].as_u64()), (Some(16), Some(48)));
     let greedy: Vec<_> = (0..64).map(|_| connect_raw(&node)).collect();
-    wait_until("all are counted", || node.open_connections("service-a") == 64);
+    wait_until("all connections are open", || node.open_connections("service-a") == 64);
     assert_eq!(counts()["shared_open"], 48);
     let one_more = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21)));
-    let denial = node.wait_for_record(|record| has_fields(record, &[("reason", "limit_process"), ("workload", "service-a")]));
-    assert!(denial["duration_us"].as_u64() > Some(9_000_000), "it has waited for a place: {denial}");
-    // The quiet ones have what is theirs.
-    let other_endpoint: Vec<_> = (0..16)
-        .map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31))).expect("connected"))
-        .collect();
-    wait_until("all are counted", || node.open_connections("b") == 16);
+    let denial =
+        node.wait_for_record(|record| has_fields(record, &[("reason", "limit_process"), ("workload", "service-a")]));
+    assert!(denial["duration_us"].as_u64() > Some(9_000_000), "the connection should have been queued first: {denial}");
+    // Another endpoint still gets its guaranteed share.
+    let other_endpoint: Vec<_> =
+        (0..16).map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31))).unwrap()).collect();
+    wait_until("all connections are open", || node.open_connections("b") == 16);
     drop((greedy, one_more));
-    wait_until("they are given back", || node.open_connections("service-a") == 0 && counts()["shared_open"] == 0);
+    wait_until("the shared slots are released", || {
+        node.open_connections("service-a") == 0 && counts()["shared_open"] == 0
+    });
     drop(other_endpoint);
 }

@@ -1,18 +1,20 @@
-//! Long streams through opaque tunnels, which go another way inside of the supervisor than short ones.
+//! Long streams through opaque tunnels, which take a different copy path in the supervisor than
+//! short ones.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nova_testkit::{GuestStream, Node, TIMEOUT, NodeOptions, RULES, Upstream, POD_X, has_fields, rows};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, RULES, TIMEOUT, Upstream, has_fields, rows};
 use rustls::ClientConnection;
 use serde_json::Value;
 
-/// More than sockets and pipes of both sides can hold, and no multiple of anything.
+/// Stream length in bytes: larger than all socket and pipe buffers combined, and not aligned to any
+/// buffer size.
 const STREAM_LEN: usize = 24 * 1024 * 1024 + 4321;
 
-/// What stands at this place of every stream here; no two pieces of it are alike.
+/// Returns `len` bytes of a position-dependent test pattern, starting at `offset`.
 fn pattern_at(offset: usize, len: usize) -> Vec<u8> {
     (offset..offset + len).map(|position| (position.wrapping_mul(2_654_435_761) >> 13) as u8).collect()
 }
@@ -27,13 +29,14 @@ fn send_pattern(stream: &mut impl Write) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Reads to the end in pieces of changing lengths, with a rest now and then so that everything in between fills up.
+/// Verifies the pattern until EOF and returns its length. Varies the read size and pauses
+/// periodically so that all intermediate buffers fill up.
 fn read_pattern(link: &mut GuestStream) -> usize {
     let mut buffer = vec![0; 300_000];
     let mut offset = 0;
     for round in 0.. {
         let max_len = [1, 77, 4096, 65_536, 300_000][round % 5];
-        let read = link.read(&mut buffer[..max_len]).expect("no reset");
+        let read = link.read(&mut buffer[..max_len]).unwrap();
         if read == 0 {
             break;
         }
@@ -49,7 +52,7 @@ fn read_pattern(link: &mut GuestStream) -> usize {
 fn open_tunnel(node: &Node) -> GuestStream {
     let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     link
 }
 
@@ -60,7 +63,7 @@ fn delivers_long_download_intact() {
         let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream: TcpStream| {
             let mut request = [0; 4];
             if stream.read_exact(&mut request).is_ok() && send_pattern(&mut stream).is_ok() {
-                // The other direction is as it was.
+                // The other direction still works.
                 let mut trailing = Vec::new();
                 let _ = stream.shutdown(Shutdown::Write);
                 let _ = stream.read_to_end(&mut trailing);
@@ -85,16 +88,16 @@ fn propagates_upstream_reset() {
         let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream: TcpStream| {
             let mut request = [0; 4];
             if stream.read_exact(&mut request).is_ok() && send_pattern(&mut stream).is_ok() {
-                socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("set");
+                socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
             }
         });
         let mut link = open_tunnel(&node);
         link.send("long");
-        // What was on its way when it broke may be lost; an end in good order would pass for all of it.
+        // In-flight bytes may be lost. A clean EOF would make the truncated stream look complete.
         let mut received = Vec::new();
         let result = link.read_to_end(&mut received);
         assert!(received.iter().eq(&pattern_at(0, received.len())), "{} bytes", received.len());
-        assert!(result.is_err() || half_close, "a framed link says that it broke");
+        assert!(result.is_err() || half_close, "a framed link should report the reset");
         node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "reset")]));
     }
 }
@@ -115,10 +118,10 @@ fn unread_downloads_do_not_block_tunnels() {
     let mut link = open_tunnel(&node);
     link.send("talk");
     link.finish();
-    assert_eq!(link.read_remaining().expect("a good end"), b"short");
-    // More than have a pipe: each is served all the same.
+    assert_eq!(link.read_remaining().unwrap(), b"short");
+    // There are more tunnels than splice pipes, yet each one completes.
     assert_eq!(read_pattern(&mut unread.remove(0)), STREAM_LEN);
-    assert_eq!(read_pattern(&mut unread.pop().expect("many")), STREAM_LEN);
+    assert_eq!(read_pattern(&mut unread.pop().unwrap()), STREAM_LEN);
 }
 
 #[test]
@@ -134,8 +137,8 @@ fn revocation_does_not_corrupt_stream() {
     let mut link = open_tunnel(&node);
     link.send("long");
     let mut offset = 1 << 20;
-    link.read_exact(&mut vec![0; offset]).expect("its begin");
-    // Slowly from now on, so that some of it is inside of the supervisor whenever it is cut.
+    link.read_exact(&mut vec![0; offset]).unwrap();
+    // Read slowly, so that data is buffered in the supervisor when the stream is aborted.
     let reader = std::thread::spawn(move || {
         let mut buffer = vec![0; 16 * 1024];
         loop {
@@ -149,25 +152,25 @@ fn revocation_does_not_corrupt_stream() {
         }
     });
     node.publish(&rows::edit_rule(RULES, "x-to-tcp", Value::Null));
-    assert_eq!(reader.join().expect("only what was sent"), Err(ErrorKind::ConnectionReset));
+    assert_eq!(reader.join().unwrap(), Err(ErrorKind::ConnectionReset));
     node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "policy_revoked")]));
 }
 
-/// As often as it takes to hit the moment in which the answer comes.
+/// Enough attempts to hit the race between the upload and the early response.
 const ATTEMPTS: usize = 20;
 
 #[test]
 fn delivers_early_response_before_reset() {
     const RESPONSE: &[u8] = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n";
-    let client = ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().expect("a name"));
+    let client = ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().unwrap());
     let mut hello = Vec::new();
-    client.expect("a client").write_tls(&mut hello).expect("a ClientHello");
-    // A record of TLS that may follow a ClientHello before its answer.
+    client.unwrap().write_tls(&mut hello).unwrap();
+    // A TLS application data record, which may follow a ClientHello before the server responds.
     let tls_record = [&[0x17_u8, 3, 3, 0x40, 0][..], &[7; 16 * 1024]].concat();
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream: TcpStream| {
-            // All else stays unread, so the end is a reset.
+            // Closing with unread data sends a reset.
             let _ = stream.read(&mut [0; 4]);
             let _ = stream.write_all(RESPONSE);
         });
@@ -179,10 +182,10 @@ fn delivers_early_response_before_reset() {
                 while writer.write_all(&tls_record).is_ok() {}
             });
             let mut response = [0; RESPONSE.len()];
-            link.read_exact(&mut response).expect("the whole answer");
+            link.read_exact(&mut response).unwrap();
             assert_eq!(response, RESPONSE);
             let _ = link.stream.shutdown(Shutdown::Both);
-            upload.join().expect("no panic");
+            upload.join().unwrap();
         }
     }
 }
@@ -193,18 +196,18 @@ fn flushes_app_data_after_app_closes() {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let ((blocked_tx, blocked_rx), (received_tx, received_rx)) = (channel(), channel());
         let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), move |mut stream: TcpStream| {
-            stream.set_write_timeout(Some(Duration::from_millis(300))).expect("set");
+            stream.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
             while send_pattern(&mut stream).is_ok() {}
-            blocked_tx.send(()).expect("the test waits");
+            blocked_tx.send(()).unwrap();
             let mut received = Vec::new();
             let _ = stream.read_to_end(&mut received);
-            received_tx.send(received).expect("the test waits");
+            received_tx.send(received).unwrap();
         });
         let mut link = open_tunnel(&node);
-        blocked_rx.recv_timeout(TIMEOUT).expect("nobody reads the greeting");
+        blocked_rx.recv_timeout(TIMEOUT).unwrap();
         link.send("bye");
         link.finish();
         drop(link);
-        assert_eq!(received_rx.recv_timeout(TIMEOUT).expect("an end"), b"bye");
+        assert_eq!(received_rx.recv_timeout(TIMEOUT).unwrap(), b"bye");
     }
 }

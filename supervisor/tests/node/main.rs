@@ -1,6 +1,7 @@
-//! The whole supervisor as a program, between guests, callers and destinations that the tests play, or that are real programs.
+//! End-to-end tests of the supervisor binary. Guests, clients and upstreams are either simulated or
+//! real programs.
 
-#![allow(clippy::panic, reason = "a test that cannot go on fails")]
+#![allow(clippy::panic, reason = "tests fail by panicking")]
 
 mod admin_socket;
 mod answers;

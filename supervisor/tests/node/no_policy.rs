@@ -1,23 +1,27 @@
-//! No policy decides: nothing new is allowed, the node says that it is not ready, and what is open stays.
+//! With no active policy, new traffic is denied and the node reports not ready, but open
+//! connections stay up.
 
 use std::io::{Read, Write};
 use std::sync::Mutex;
 
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, RULES, Upstream, POD_X, has_fields, read_response, read_head, read_request, wait_until};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, Upstream, has_fields, read_head, read_request,
+    read_response, wait_until,
+};
 use serde_json::{Value, json};
 
-/// A piece of a chunked answer.
+/// One chunk of a chunked response.
 const CHUNK: &str = "5\r\npiece\r\n";
 
 fn readiness(node: &Node) -> Value {
-    node.admin(&json!({"op": "ready"})).expect("an answer")
+    node.admin(&json!({"op": "ready"})).unwrap()
 }
 
-/// Whether a new request of the app is answered, and with which reason the log says so.
+/// Sends an egress request on a new connection and returns the response status.
 fn egress_status(node: &Node) -> u16 {
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
-    read_response(&mut link).expect("an answer").status
+    read_response(&mut link).unwrap().status
 }
 
 #[test]
@@ -25,7 +29,7 @@ fn expired_policy_denies_only_new_traffic() {
     let node = Node::start_with(NodeOptions { policy: "stale_grace = \"12s\"", ..NodeOptions::default() });
     let (resume_app, app_rx) = std::sync::mpsc::channel::<()>();
     let app_rx = Mutex::new(app_rx);
-    // An app that goes on with its answer when it is told to.
+    // The app pauses in the middle of its response until it is signalled.
     node.guest(POD_A).serve(move |mut link, app| {
         if link.target == "15432" {
             let mut byte = [0];
@@ -35,7 +39,7 @@ fn expired_policy_denies_only_new_traffic() {
         } else if let Ok(request) = read_request(&mut link) {
             app.record(&request);
             link.send(format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{CHUNK}"));
-            let _ = app_rx.lock().expect("no panic").recv();
+            let _ = app_rx.lock().unwrap().recv();
             link.send(format!("{CHUNK}0\r\n\r\n"));
         }
     });
@@ -46,7 +50,7 @@ fn expired_policy_denies_only_new_traffic() {
             let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
             let _ = stream.write_all(format!("{head}{CHUNK}").as_bytes());
             if request.starts_with("GET /long") {
-                let _ = upstream_rx.lock().expect("no panic").recv();
+                let _ = upstream_rx.lock().unwrap().recv();
             }
             let _ = stream.write_all(format!("{CHUNK}0\r\n\r\n").as_bytes());
         }
@@ -55,19 +59,19 @@ fn expired_policy_denies_only_new_traffic() {
         let mut byte = [0];
         while stream.read(&mut byte).is_ok_and(|read| read == 1) && stream.write_all(&byte).is_ok() {}
     });
-    // One of each kind is open: an exchange and a stream in both directions, and a tunnel whose app said nothing yet.
+    // Open an HTTP exchange and a TCP stream in each direction, plus a tunnel with no data yet.
     let svid = node.svid("x");
-    let mut ingress = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut ingress = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     ingress.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(read_head(&mut ingress).expect("a head").starts_with("HTTP/1.1 200"));
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
+    assert!(read_head(&mut ingress).unwrap().starts_with("HTTP/1.1 200"));
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
     let mut download = node.connect_proxy(POD_X);
     download.send("GET http://plain.test:8080/long HTTP/1.1\r\nHost: plain.test\r\n\r\n");
-    assert!(read_head(&mut download).expect("a head").starts_with("HTTP/1.1 200"));
+    assert!(read_head(&mut download).unwrap().starts_with("HTTP/1.1 200"));
     let tunnel = || {
         let mut link = node.connect_proxy(POD_X);
         link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(read_head(&mut link).expect("a head").starts_with("HTTP/1.1 200"));
+        assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         link
     };
     let (mut active_tunnel, mut idle_tunnel) = (tunnel(), tunnel());
@@ -75,39 +79,49 @@ fn expired_policy_denies_only_new_traffic() {
     assert_echo(&mut active_tunnel);
     node.wait_for_records(3, |record| has_fields(record, &[("kind", "open")]));
 
-    // A bundle for a moment, with the same rules: it decides, then it decides with a warning.
+    // Publish the same rules in a short-lived bundle. After it expires, it stays active for the
+    // grace period, with a warning.
     node.publish_with_ttl(RULES, 8);
     wait_until("the node warns", || readiness(&node)["warnings"].to_string().contains("has expired"));
-    assert!(readiness(&node)["ready"] == true && egress_status(&node) == 200, "within its grace it decides: {}", readiness(&node));
-    wait_until("nothing decides any more", || readiness(&node)["ready"] == false);
+    assert!(
+        readiness(&node)["ready"] == true && egress_status(&node) == 200,
+        "the policy should stay active during the grace period: {}",
+        readiness(&node)
+    );
+    wait_until("the grace period ends", || readiness(&node)["ready"] == false);
     assert!(readiness(&node)["checks"].to_string().contains("no policy is active"), "{}", readiness(&node));
 
-    // New ones are refused, also on a connection that is open.
+    // New requests are denied, even on open connections.
     assert_eq!(egress_status(&node), 503);
     let denial = node.wait_for_record(|record| has_fields(record, &[("reason", "no_policy"), ("kind", "request")]));
-    assert!(denial["revision"].is_null() && denial["rule"].is_null(), "nothing decided it: {denial}");
-    assert!(!raw_is_served(&node), "a raw connection is reset");
+    assert!(
+        denial["revision"].is_null() && denial["rule"].is_null(),
+        "the denial should name no revision or rule: {denial}"
+    );
+    assert!(!raw_is_served(&node), "a new TCP connection should be reset");
     let tls = node.connect_mtls(Some(&svid), HTTPS_PORT);
-    assert!(tls.is_err() || tls.is_ok_and(|mut tls| tls.is_closed()), "the pair may not even connect");
+    assert!(tls.is_err() || tls.is_ok_and(|mut tls| tls.is_closed()), "a new TLS connection should be closed");
 
-    // Open ones stay, and end as they would have.
+    // Open connections stay up and complete normally.
     assert_echo(&mut raw);
     assert_echo(&mut active_tunnel);
     assert_echo(&mut idle_tunnel);
     for sender in [resume_app, resume_upstream] {
-        sender.send(()).expect("somebody waits");
+        sender.send(()).unwrap();
     }
     let chunks = format!("{CHUNK}{CHUNK}0\r\n\r\n");
     assert_eq!(read_string(&mut ingress, chunks.len()), chunks);
     assert_eq!(read_string(&mut download, chunks.len()), chunks);
     ingress.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert_eq!(ingress.read_response().expect("an answer").status, 503, "the next request of an open connection");
-    let done = node.wait_for_records(3, |record| has_fields(record, &[("kind", "request"), ("close", "done"), ("verdict", "allow")]));
+    assert_eq!(ingress.read_response().unwrap().status, 503, "a new request on an open connection should be denied");
+    let done = node.wait_for_records(3, |record| {
+        has_fields(record, &[("kind", "request"), ("close", "done"), ("verdict", "allow")])
+    });
     assert!(done.iter().any(|record| has_fields(record, &[("direction", "ingress")])), "{done:#?}");
     assert_eq!(node.audit_records().iter().filter(|record| record["close"] == "policy_revoked").count(), 0);
     assert!(plain.accepted() > 0);
 
-    // A fresh bundle without the grants is a decision, and ends them.
+    // A new bundle without the grants revokes them.
     node.publish("rules:\n  - {id: b-to-a, tenant: t, from: {workload: b}, to: {workload: service-a, port: https}}\n");
     assert!(!matches!(raw.read(&mut [0; 1]), Ok(1..)));
     active_tunnel.wait_closed();
@@ -125,14 +139,14 @@ fn raw_is_served(node: &Node) -> bool {
 }
 
 fn assert_echo(stream: &mut (impl Read + Write)) {
-    stream.write_all(b"x").expect("sent");
+    stream.write_all(b"x").unwrap();
     let mut byte = [0];
-    stream.read_exact(&mut byte).expect("the stream is open");
+    stream.read_exact(&mut byte).unwrap();
     assert_eq!(byte, *b"x");
 }
 
 fn read_string(stream: &mut impl Read, len: usize) -> String {
     let mut text = vec![0; len];
-    stream.read_exact(&mut text).expect("the rest of the answer");
-    String::from_utf8(text).expect("text")
+    stream.read_exact(&mut text).unwrap();
+    String::from_utf8(text).unwrap()
 }

@@ -1,20 +1,27 @@
-//! Hosts that answer in HTTP/2 as hardly any does: in the middle of something else, in part, or without a look at the request.
+//! Unusual HTTP/2 upstreams: truncated responses, unsolicited upgrades, stalled flow control and
+//! early responses.
 
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use nova_testkit::h2::{DATA, END_STREAM, Event, Frame, GOAWAY, H2Conn, HEADERS, NO_ERROR, WINDOW_UPDATE, encode_frame};
-use nova_testkit::secure::{TlsUpstream, TlsServer, server_tls_config};
-use nova_testkit::{GuestStream, Node, POD_X, has_fields, issue_cert, read_response, read_head};
+use nova_testkit::h2::{
+    DATA, END_STREAM, Event, Frame, GOAWAY, H2Conn, HEADERS, NO_ERROR, WINDOW_UPDATE, encode_frame,
+};
+use nova_testkit::secure::{TlsServer, TlsUpstream, server_tls_config};
+use nova_testkit::{GuestStream, Node, POD_X, has_fields, issue_cert, read_head, read_response};
 
-/// Speaks HTTP/2 as `api.test`; `answer` gets the path of each request.
-fn start_upstream(node: &Node, handler: impl Fn(&mut H2Conn<TlsServer>, u32, &str) + Send + Sync + 'static) -> TlsUpstream {
+/// Starts an HTTP/2 server for `api.test` that calls `handler` with the stream ID and path of each
+/// request.
+fn start_upstream(
+    node: &Node,
+    handler: impl Fn(&mut H2Conn<TlsServer>, u32, &str) + Send + Sync + 'static,
+) -> TlsUpstream {
     let tls_config = server_tls_config(&issue_cert(&node.web_ca, "spiffe://web/api", "api.test"), &["h2"]);
     TlsUpstream::start(&format!("{}:9443", node.ip(80)), tls_config, move |_, tls| {
         let Ok(mut h2) = H2Conn::server(tls) else { return };
         while let Ok(event) = h2.next_event() {
             if let Event::Headers { stream, fields, .. } = event {
-                let path = nova_testkit::h2::find_field(&fields, ":path").expect("a path").to_owned();
+                let path = nova_testkit::h2::find_field(&fields, ":path").unwrap().to_owned();
                 handler(&mut h2, stream, &path);
             }
         }
@@ -29,7 +36,7 @@ fn request(method: &str, path: &str, body_len: usize) -> String {
     )
 }
 
-/// All that came back, up to whatever ended it.
+/// Reads until the last chunk, EOF or an error.
 fn read_chunked(link: &mut GuestStream) -> String {
     let mut received = Vec::new();
     let mut buf = [0; 4096];
@@ -39,7 +46,7 @@ fn read_chunked(link: &mut GuestStream) -> String {
             break;
         }
     }
-    String::from_utf8(received).expect("text")
+    String::from_utf8(received).unwrap()
 }
 
 #[test]
@@ -52,7 +59,7 @@ fn truncated_response_never_looks_complete() {
         }
         h2.data(stream, b"half", path.ends_with("whole"));
         if path.ends_with("goaway") {
-            // Stream 0 was the last one: nothing of this request counts.
+            // A last stream ID of 0 means that this request was not processed.
             let _ = h2.try_send_raw(&encode_frame(GOAWAY, 0, 0, &[0; 8]));
         } else {
             h2.reset(stream, NO_ERROR);
@@ -80,11 +87,14 @@ fn rejects_unsolicited_101() {
     });
     let mut link = node.connect_proxy(POD_X);
     link.send(request("GET", "a", 0));
-    assert_eq!(read_response(&mut link).expect("an answer").status, 502);
-    node.wait_for_record(|record| has_fields(record, &[("reason", "upstream_malformed"), ("detail", "unasked_upgrade")]));
+    assert_eq!(read_response(&mut link).unwrap().status, 502);
+    node.wait_for_record(|record| {
+        has_fields(record, &[("reason", "upstream_malformed"), ("detail", "unasked_upgrade")])
+    });
 }
 
-/// Sends as much as it is given room for: 256 KiB of a download at first, and four bytes to whoever sends a body.
+/// Sends as much as flow control allows: an endless download with an initial 256 KiB window, or
+/// four bytes for a request with a body.
 fn serve_downloads(mut h2: H2Conn<TlsServer>) {
     const CHUNK: [u8; 16_384] = [b'x'; 16_384];
     let (mut connection_window, mut stream_windows, mut uploads) = (65_535, BTreeMap::new(), Vec::new());
@@ -99,8 +109,9 @@ fn serve_downloads(mut h2: H2Conn<TlsServer>) {
                 }
             }
             WINDOW_UPDATE => {
-                let increment = i64::from(u32::from_be_bytes(payload[..4].try_into().expect("four bytes")));
-                *if stream == 0 { &mut connection_window } else { stream_windows.entry(stream).or_default() } += increment;
+                let increment = i64::from(u32::from_be_bytes(payload[..4].try_into().unwrap()));
+                *if stream == 0 { &mut connection_window } else { stream_windows.entry(stream).or_default() } +=
+                    increment;
             }
             _ => {}
         }
@@ -132,14 +143,14 @@ fn unread_downloads_do_not_block_streams() {
         .map(|_| {
             let mut link = node.connect_proxy(POD_X);
             link.send(request("GET", "large", 0));
-            assert!(read_head(&mut link).expect("a head").starts_with("HTTP/1.1 200"));
+            assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
             link
         })
         .collect();
     for _ in 0..4 {
         let mut link = node.connect_proxy(POD_X);
         link.send(request("POST", "small", 1));
-        assert_eq!(read_response(&mut link).expect("an answer").text(), "fine");
+        assert_eq!(read_response(&mut link).unwrap().text(), "fine");
     }
     drop(unread);
 }
@@ -151,14 +162,14 @@ fn abandoned_upload_leaks_no_connection() {
     let _host = start_upstream(&node, |h2, stream, _| {
         h2.headers(stream, &[(":status", "200")], false);
         h2.data(stream, b"fine", true);
-        // Takes its bytes, and never makes room for more.
+        // Consume frames but never send WINDOW_UPDATE.
         while h2.read_frame().is_ok() {}
     });
     let before = node.fd_count();
     let mut link = node.connect_proxy(POD_X);
-    // It leaves in the middle of it.
+    // The app disconnects in the middle of the upload.
     link.send(request("POST", "upload", 200_000).replace(": 200000", ": 5000000"));
-    assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut link).unwrap().status, 200);
     drop(link);
     nova_testkit::wait_for_cleanup(&node, before);
 }
@@ -174,14 +185,14 @@ fn audits_bytes_sent_before_disconnect() {
             let Event::Data { bytes, end, .. } = event else { return };
             received += bytes.len();
             if end {
-                tx.lock().expect("no panic").send(received).expect("somebody waits");
+                tx.lock().unwrap().send(received).unwrap();
                 return;
             }
         }
     });
     let mut link = node.connect_proxy(POD_X);
     link.send(request("POST", "quiet", 40_000));
-    assert_eq!(rx.recv().expect("all of it"), 40_000);
+    assert_eq!(rx.recv().unwrap(), 40_000);
     drop(link);
     let record = node.wait_for_record(|record| record["path"] == "/v1/quiet");
     assert_eq!((&record["bytes_in"], &record["verdict"]), (&40_000.into(), &"allow".into()), "{record}");

@@ -10,36 +10,36 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::unistd::Pid;
 use nova_daemon::sys::Socket;
-use nova_testkit::{POD_B, Node, Upstream, POD_X, with_timeout, kernel, read_response, wait_until};
+use nova_testkit::{Node, POD_B, POD_X, Upstream, kernel, read_response, wait_until, with_timeout};
 use socket2::SockRef;
 
 /// Sends `data` with a TCP socket that lingers for an hour, or until the returned peer is dropped.
 fn pass_lingering(carrier: &UnixStream, data: &[u8], flags: MsgFlags) -> TcpStream {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-    SockRef::from(&listener).set_recv_buffer_size(4096).expect("set");
-    let mut lingering = TcpStream::connect(listener.local_addr().expect("an address")).expect("connected");
-    let (peer, _) = listener.accept().expect("accepted");
-    SockRef::from(&lingering).set_send_buffer_size(16384).expect("set");
-    lingering.set_nonblocking(true).expect("set");
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    SockRef::from(&listener).set_recv_buffer_size(4096).unwrap();
+    let mut lingering = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let (peer, _) = listener.accept().unwrap();
+    SockRef::from(&lingering).set_send_buffer_size(16384).unwrap();
+    lingering.set_nonblocking(true).unwrap();
     while lingering.write(&[0; 4096]).is_ok() {}
     let rights = [ControlMessage::ScmRights(&[lingering.as_raw_fd()])];
-    sendmsg::<()>(carrier.as_raw_fd(), &[IoSlice::new(data)], &rights, flags, None).expect("sent");
-    SockRef::from(&lingering).set_linger(Some(Duration::from_hours(1))).expect("set");
+    sendmsg::<()>(carrier.as_raw_fd(), &[IoSlice::new(data)], &rights, flags, None).unwrap();
+    SockRef::from(&lingering).set_linger(Some(Duration::from_hours(1))).unwrap();
     peer
 }
 
 /// Runs `send` while the supervisor is stopped, so that the supervisor holds the last reference to what is passed.
 fn while_stopped<T>(node: &Node, send: impl FnOnce() -> T) -> T {
     let pid = Pid::from_raw(node.pid.cast_signed());
-    kill(pid, Signal::SIGSTOP).expect("running");
+    kill(pid, Signal::SIGSTOP).unwrap();
     wait_until("every thread has stopped", || read_thread_files(node, "stat").iter().all(|stat| stat.contains(") T ")));
     let sent = send();
-    kill(pid, Signal::SIGCONT).expect("running");
+    kill(pid, Signal::SIGCONT).unwrap();
     sent
 }
 
 fn read_thread_files(node: &Node, file: &str) -> Vec<String> {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid)).expect("running").flatten();
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid)).unwrap().flatten();
     threads.filter_map(|thread| std::fs::read_to_string(thread.path().join(file)).ok()).collect()
 }
 
@@ -48,17 +48,18 @@ fn lingering_descriptors_block_no_thread() {
     kernel::without_passrights(|| {
         let node = Node::start();
         let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-        let admin = || UnixStream::connect(node.dir.path().join("admin.sock")).expect("connected");
-        // More of each kind than there are threads of any sort to block.
+        let admin = || UnixStream::connect(node.dir.path().join("admin.sock")).unwrap();
+        // Send more of each kind than the supervisor has threads to block.
         let attacks = || {
             let mut attacks = Vec::new();
             for _ in 0..5 {
-                // Met by a read, left unread behind a bad hello, and attached to an out-of-band byte.
+                // The descriptor is received by a read, left unread behind a bad hello, or attached
+                // to an out-of-band byte.
                 for (padding, flags) in [(0, MsgFlags::empty()), (512, MsgFlags::empty()), (0, MsgFlags::MSG_OOB)] {
                     let mut guest = node.guest(POD_X).connect();
-                    guest.write_all(&vec![b'x'; padding]).expect("written");
+                    guest.write_all(&vec![b'x'; padding]).unwrap();
                     let peer = pass_lingering(&guest, b"x", flags);
-                    guest.write_all(b"x").expect("written");
+                    guest.write_all(b"x").unwrap();
                     attacks.push((guest, peer));
                 }
                 let client = admin();
@@ -70,7 +71,7 @@ fn lingering_descriptors_block_no_thread() {
         let attacks = while_stopped(&node, attacks);
         // A write fails after the shutdown, but a hang-up needs the close, which the closer threads must reach.
         for (stream, _peer) in &attacks {
-            stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+            stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
             let result = std::io::copy(&mut &*stream, &mut std::io::sink());
             assert!(
                 result.as_ref().err().is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionReset),
@@ -80,7 +81,7 @@ fn lingering_descriptors_block_no_thread() {
         for _ in 0..4 {
             let mut link = node.connect_proxy(POD_B);
             link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-            assert_eq!(read_response(&mut link).expect("a response").status, 200);
+            assert_eq!(read_response(&mut link).unwrap().status, 200);
         }
         assert!(node.endpoint("b").is_some());
     });
@@ -88,10 +89,10 @@ fn lingering_descriptors_block_no_thread() {
 
 #[test]
 fn dropping_a_listener_does_not_block() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     // Created without SO_PASSRIGHTS, so it accepts descriptors on any kernel.
-    let listener = UnixListener::bind(dir.path().join("s")).expect("bound");
-    let never_accepted = UnixStream::connect(dir.path().join("s")).expect("connected");
+    let listener = UnixListener::bind(dir.path().join("s")).unwrap();
+    let never_accepted = UnixStream::connect(dir.path().join("s")).unwrap();
     let _peer = pass_lingering(&never_accepted, b"x", MsgFlags::empty());
     with_timeout("the listener is dropped", || drop(Socket::from(OwnedFd::from(listener))));
 }

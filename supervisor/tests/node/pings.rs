@@ -1,24 +1,24 @@
-//! Pings of guests, on the wire of a network namespace that the test makes itself: it runs itself again under `unshare`.
-//! What is sniffed there is what left the supervisor.
+//! ICMP echo from guests. Each test re-executes itself under `unshare` and captures the packets
+//! that the supervisor sends.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
 use nova_testkit::unshared::enter_netns_with_loopback as inside;
-use nova_testkit::{POD_B, GuestStream, Node, NodeOptions, RULES, POD_X, has_fields, boot_token, wait_until};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, boot_token, has_fields, wait_until};
 use serde_json::Value;
 
 use crate::wire::{EchoPacket, IcmpTap, set_sysctl};
 
-/// Room for many; `slow` is for the test of the rate.
+/// Ping rules with a high rate limit, except for `slow`, which the rate limit test uses.
 const PING_RULES: &str = "
   - {id: x-pings, tenant: t, from: {workload: x}, to: {cidr: NET.80/31, protocol: icmp}, icmp: {types: [echo], rate_per_s: 1000}}
   - {id: b-pings, tenant: t, from: {workload: b}, to: {cidr: NET.80/32, protocol: icmp}, icmp: {types: [echo], rate_per_s: 1000}}
   - {id: slow, tenant: t, from: {workload: x}, to: {cidr: NET.90/32, protocol: icmp}, icmp: {types: [echo], rate_per_s: 5}}
   - {id: own, tenant: t, from: {workload: x}, to: {cidr: NET.21/32, protocol: icmp}, icmp: {types: [echo], rate_per_s: 1000}}
 ";
-/// The kernel answers pings by itself, or leaves that to the test.
+/// Sysctl that disables the kernel's echo replies, so that the test can send its own.
 const ECHO_IGNORE_ALL: &str = "/proc/sys/net/ipv4/icmp_echo_ignore_all";
 const PING_GROUP_RANGE: &str = "/proc/sys/net/ipv4/ping_group_range";
 
@@ -32,7 +32,7 @@ fn start_node_without_ping_access() -> Node {
 }
 
 fn echo_to(node: &Node, octet: u8, id: u16, sequence: u16) -> Echo {
-    Echo { destination: node.ip(octet).parse().expect("an address"), id, sequence }
+    Echo { destination: node.ip(octet).parse().unwrap(), id, sequence }
 }
 
 fn open_ping_link(node: &Node, pod: &str) -> GuestStream {
@@ -45,14 +45,14 @@ fn send_echo(link: &mut GuestStream, echo: Echo) {
 
 fn read_reply(link: &mut GuestStream) -> Echo {
     let mut bytes = [0; MESSAGE_LEN];
-    link.read_exact(&mut bytes).expect("a reply");
-    match Message::parse(bytes).expect("a message") {
+    link.read_exact(&mut bytes).unwrap();
+    match Message::parse(bytes).unwrap() {
         Message::Reply(echo) => echo,
         Message::Request(echo) => panic!("a request from the supervisor: {echo:?}"),
     }
 }
 
-/// A line about a ping.
+/// Returns whether `record` describes an echo request.
 fn is_ping_record(record: &Value) -> bool {
     has_fields(record, &[("direction", "egress"), ("kind", "request")]) && record["input"]["icmp"] == "echo"
 }
@@ -76,13 +76,16 @@ fn sends_own_payload_from_workload_address() {
         assert_eq!(packet.payload.len(), 56);
         assert!(String::from_utf8_lossy(&packet.payload).starts_with("nova-runtime pings"), "{packet:?}");
     }
-    assert_ne!(packets[0].id, packets[1].id, "the kernel's own identifiers");
+    assert_ne!(packets[0].id, packets[1].id, "the kernel should assign the identifiers");
     let records = node.wait_for_records(2, is_ping_record);
     for record in &records {
         let expected =
             [("verdict", "allow"), ("reason", "rule"), ("rule", "x-pings"), ("phase", "opaque"), ("close", "done")];
         assert!(has_fields(record, &expected), "{record}");
-        assert!(record.get("dest_port").is_none() && record.get("path").is_none(), "ICMP has neither: {record}");
+        assert!(
+            record.get("dest_port").is_none() && record.get("path").is_none(),
+            "an ICMP record should have no port or path: {record}"
+        );
     }
     let hosts: Vec<_> = records.iter().map(|record| record["dest_host"].clone()).collect();
     assert_eq!(hosts, [node.ip(80), node.ip(81)]);
@@ -96,21 +99,24 @@ fn drops_ungranted_ping() {
     }
     let (node, wire) = (start_node(), IcmpTap::open());
     let mut link = open_ping_link(&node, POD_X);
-    // Leave to connect is no leave to ping, nor is another workload's.
+    // Neither a grant to connect nor another workload's grant allows a ping.
     for octet in [82, 31, 1] {
         send_echo(&mut link, echo_to(&node, octet, 7, 1));
     }
     for address in ["169.254.169.254", "0.0.0.0", "255.255.255.255", "224.0.0.1"] {
-        send_echo(&mut link, Echo { destination: address.parse().expect("an address"), id: 7, sequence: 1 });
+        send_echo(&mut link, Echo { destination: address.parse().unwrap(), id: 7, sequence: 1 });
     }
     let allowed = echo_to(&node, 80, 7, 2);
     send_echo(&mut link, allowed);
     assert_eq!(read_reply(&mut link), allowed);
     let records = node.wait_for_records(7, |record| is_ping_record(record) && record["verdict"] == "deny");
     let has_no_rule_or_detail = |record: &Value| record.get("rule").is_none() && record.get("detail").is_none();
-    assert!(records.iter().all(|record| has_fields(record, &[("reason", "no_grant")]) && has_no_rule_or_detail(record)), "{records:?}");
+    assert!(
+        records.iter().all(|record| has_fields(record, &[("reason", "no_grant")]) && has_no_rule_or_detail(record)),
+        "{records:?}"
+    );
     assert_eq!(wire.wait_for_requests(1).len(), 1);
-    wait_until("no more than that left", || wire.is_quiet());
+    wait_until("no other packets are sent", || wire.is_quiet());
 }
 
 #[test]
@@ -129,7 +135,7 @@ fn never_pings_local_workload() {
     assert!(has_fields(&record, &[("reason", "address_forbidden"), ("detail", "own_listener")]), "{record}");
     let sent = wire.wait_for_requests(1);
     assert_eq!(sent[0].to.to_string(), node.ip(80));
-    wait_until("no more than that left", || wire.is_quiet());
+    wait_until("no other packets are sent", || wire.is_quiet());
 }
 
 #[test]
@@ -140,7 +146,7 @@ fn enforces_ping_rate_per_rule() {
     }
     let (node, wire) = (start_node(), IcmpTap::open());
     let start = Instant::now();
-    // On two connections: the rate is the workload's.
+    // Use two connections, since the rate limit is per workload.
     let mut links = [open_ping_link(&node, POD_X), open_ping_link(&node, POD_X)];
     for sequence in 0..40 {
         send_echo(&mut links[usize::from(sequence % 2)], echo_to(&node, 90, 1, sequence));
@@ -152,9 +158,9 @@ fn enforces_ping_rate_per_rule() {
     assert_eq!(allowed + rate_limited, 40);
     assert!((5..=5 * (seconds + 1)).contains(&allowed), "{allowed} in {seconds} s");
     assert_eq!(wire.wait_for_requests(allowed).len(), allowed);
-    // Another rule has a second of its own.
+    // Each rule has its own rate limit.
     send_echo(&mut links[0], echo_to(&node, 80, 1, 100));
-    wait_until("the other rule's ping is answered", || {
+    wait_until("the other rule's ping gets a reply", || {
         let reply = read_reply(&mut links[0]);
         reply.sequence == 100
     });
@@ -173,19 +179,19 @@ fn ignores_forged_replies() {
     send_echo(&mut link, request);
     let packet = wire.wait_for_requests(1).remove(0);
     let forged = [
-        EchoPacket { from: node.ip(81).parse().expect("an address"), ..packet.to_reply() },
+        EchoPacket { from: node.ip(81).parse().unwrap(), ..packet.to_reply() },
         EchoPacket { sequence: packet.sequence.wrapping_add(1), ..packet.to_reply() },
         EchoPacket { id: packet.id.wrapping_add(1), ..packet.to_reply() },
         EchoPacket { payload: vec![0; 56], ..packet.to_reply() },
         EchoPacket { payload: Vec::new(), ..packet.to_reply() },
     ];
     forged.iter().for_each(|packet| wire.send_reply(packet));
-    link.stream.set_read_timeout(Some(Duration::from_millis(300))).expect("set");
-    assert!(link.read(&mut [0; MESSAGE_LEN]).is_err(), "a forged answer was believed");
+    link.stream.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+    assert!(link.read(&mut [0; MESSAGE_LEN]).is_err(), "a forged reply was accepted");
     wire.send_reply(&packet.to_reply());
-    link.stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+    link.stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
     assert_eq!(read_reply(&mut link), request);
-    // A second answer, and one that comes when nobody waits, are for nobody.
+    // Duplicate and unsolicited replies are dropped.
     wire.send_reply(&packet.to_reply());
     let next_request = echo_to(&node, 81, 0x1234, 2);
     send_echo(&mut link, next_request);
@@ -213,13 +219,16 @@ fn separates_guests_with_same_identifier() {
     ids.sort_unstable();
     ids.dedup();
     assert_eq!(ids.len(), 6, "{packets:?}");
-    // Only what x asked is answered.
-    packets.iter().filter(|packet| packet.from.to_string() == node.ip(11)).for_each(|packet| wire.send_reply(&packet.to_reply()));
+    // Reply only to x's requests.
+    packets
+        .iter()
+        .filter(|packet| packet.from.to_string() == node.ip(11))
+        .for_each(|packet| wire.send_reply(&packet.to_reply()));
     let mut replies: Vec<Echo> = (0..3).map(|_| read_reply(&mut x)).collect();
     replies.sort_by_key(|echo| echo.sequence);
     assert_eq!(replies, requests);
-    b.stream.set_read_timeout(Some(Duration::from_millis(200))).expect("set");
-    assert!(b.read(&mut [0; MESSAGE_LEN]).is_err(), "b got an answer to x");
+    b.stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    assert!(b.read(&mut [0; MESSAGE_LEN]).is_err(), "b received a reply meant for x");
 }
 
 #[test]
@@ -237,17 +246,20 @@ fn bounds_in_flight_pings_per_endpoint() {
     assert_eq!(wire.wait_for_requests(64).len(), 64);
     let mut second = open_ping_link(&node, POD_X);
     send_echo(&mut second, echo_to(&node, 80, 2, 1));
-    node.wait_for_records(1, |record| is_ping_record(record) && has_fields(record, &[("verdict", "deny"), ("reason", "limit_rate")]));
-    // Another endpoint's pings are not held up.
+    node.wait_for_records(1, |record| {
+        is_ping_record(record) && has_fields(record, &[("verdict", "deny"), ("reason", "limit_rate")])
+    });
+    // Another endpoint is unaffected.
     let (mut b, request) = (open_ping_link(&node, POD_B), echo_to(&node, 80, 1, 1));
     send_echo(&mut b, request);
-    let find_b_request = |wire: &IcmpTap| wire.requests().into_iter().find(|packet| packet.from.to_string() == node.ip(31));
+    let find_b_request =
+        |wire: &IcmpTap| wire.requests().into_iter().find(|packet| packet.from.to_string() == node.ip(31));
     let mut captured = None;
     wait_until("b's ping is on the wire", || {
         captured = captured.take().or_else(|| find_b_request(&wire));
         captured.is_some()
     });
-    wire.send_reply(&captured.expect("seen").to_reply());
+    wire.send_reply(&captured.unwrap().to_reply());
     assert_eq!(read_reply(&mut b), request);
 }
 
@@ -260,7 +272,8 @@ fn revokes_in_flight_ping() {
     set_sysctl(ECHO_IGNORE_ALL, "1");
     let (node, wire) = (start_node(), IcmpTap::open());
     let mut link = open_ping_link(&node, POD_X);
-    // The answer is waited for so long that one of these is on its way when the bundle changes.
+    // The reply timeout exceeds the send interval, so a ping is always in flight when the bundle
+    // changes.
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -274,10 +287,12 @@ fn revokes_in_flight_ping() {
         wire.wait_for_requests(1);
         node.publish(RULES);
         for reason in ["policy_revoked", "no_grant"] {
-            wait_until(reason, || node.audit_records().iter().any(|record| is_ping_record(record) && record["close"] == reason));
+            wait_until(reason, || {
+                node.audit_records().iter().any(|record| is_ping_record(record) && record["close"] == reason)
+            });
         }
-        // It had left by then.
-        let record = node.audit_records().into_iter().find(|record| record["close"] == "policy_revoked").expect("a line");
+        // The revoked ping had already been allowed and sent.
+        let record = node.audit_records().into_iter().find(|record| record["close"] == "policy_revoked").unwrap();
         assert!(has_fields(&record, &[("verdict", "allow"), ("rule", "x-pings")]), "{record}");
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
@@ -292,7 +307,9 @@ fn reports_unavailable_ping_socket() {
     let node = start_node_without_ping_access();
     let mut link = open_ping_link(&node, POD_X);
     send_echo(&mut link, echo_to(&node, 80, 1, 1));
-    node.wait_for_records(1, |record| is_ping_record(record) && has_fields(record, &[("verdict", "error"), ("reason", "ping_unavailable")]));
+    node.wait_for_records(1, |record| {
+        is_ping_record(record) && has_fields(record, &[("verdict", "error"), ("reason", "ping_unavailable")])
+    });
 }
 
 #[test]
@@ -318,10 +335,10 @@ fn explains_ping_decisions() {
             .args(["--json", "--socket"])
             .arg(node.dir.path().join("admin.sock"))
             .output()
-            .expect("runs");
+            .unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    let granted: Value = serde_json::from_str(&explain(80)).expect("JSON");
+    let granted: Value = serde_json::from_str(&explain(80)).unwrap();
     assert!(granted.to_string().contains("x-pings"), "{granted}");
     assert!(explain(82).contains("no_grant"), "{}", explain(82));
 }
@@ -342,8 +359,9 @@ fn closes_link_on_invalid_message() {
     let mut truncated = open_ping_link(&node, POD_X);
     truncated.send(&Message::Request(request).encode()[..MESSAGE_LEN - 1]);
     drop(truncated);
-    let closed_with = |reason: &'static str| move |record: &Value| has_fields(record, &[("kind", "connection"), ("close", reason)]);
+    let closed_with =
+        |reason: &'static str| move |record: &Value| has_fields(record, &[("kind", "connection"), ("close", reason)]);
     node.wait_for_records(3, closed_with("malformed"));
-    wait_until("nothing is left open", || node.open_connections("x") == 0);
-    assert!(wire.is_quiet(), "nothing was pinged");
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    assert!(wire.is_quiet(), "no ping should have been sent");
 }

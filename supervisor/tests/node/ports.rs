@@ -1,4 +1,5 @@
-//! A port that an update takes away, or makes another one: what is open on it ends, and the endpoint goes on.
+//! Port updates. Removing or changing a port closes its connections while the endpoint keeps
+//! serving.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -6,13 +7,16 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use nova_testkit::h2::H2Conn;
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, RULES, POD_X, has_fields, read_response, read_head, read_request, wait_until};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, has_fields, read_head, read_request, read_response,
+    wait_until,
+};
 use serde_json::{Value, json};
 
-/// A port without TLS on which HTTP is spoken.
+/// Plaintext HTTP port.
 const PLAIN: u16 = 8080;
 
-/// Service-a with a port without TLS, too, and so long a drain.
+/// Starts a node whose service-a has an extra plaintext port and the given drain timeout.
 fn start_node(drain_ms: u32) -> Node {
     Node::start_with(plan(drain_ms))
 }
@@ -31,12 +35,13 @@ fn plan(drain_ms: u32) -> NodeOptions {
 }
 
 fn connect(node: &Node, port: u16) -> TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected")
+    nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap()
 }
 
 const GET: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 
-/// The app answers `/slow` on the test's word, and echoes what is no HTTP.
+/// Runs an app that withholds the body of `/slow` until the returned sender fires. On the raw port
+/// it only reads.
 fn serve_app(node: &Node) -> std::sync::mpsc::Sender<()> {
     let (release, release_rx) = channel::<()>();
     let release_rx = std::sync::Mutex::new(release_rx);
@@ -47,7 +52,7 @@ fn serve_app(node: &Node) -> std::sync::mpsc::Sender<()> {
         while let Ok(request) = read_request(&mut link) {
             if request.contains("/slow") {
                 link.send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n");
-                let _ = release_rx.lock().expect("no panic").recv();
+                let _ = release_rx.lock().unwrap().recv();
                 link.send("done");
             } else {
                 link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
@@ -62,23 +67,25 @@ fn drains_only_removed_port() {
     let node = start_node(60_000);
     let release = serve_app(&node);
     let mut idle = connect(&node, PLAIN);
-    idle.write_all(GET.as_bytes()).expect("sent");
-    assert_eq!(read_response(&mut idle).expect("an answer").status, 200);
+    idle.write_all(GET.as_bytes()).unwrap();
+    assert_eq!(read_response(&mut idle).unwrap().status, 200);
     let mut h2 = H2Conn::client(connect(&node, PLAIN));
     h2.request(1, "GET", "/v1/orders/1");
     assert_eq!(h2.read_response(1).status(), 200);
     let mut slow = connect(&node, PLAIN);
-    slow.write_all(GET.replace("/1 ", "/slow ").as_bytes()).expect("sent");
-    read_head(&mut slow).expect("a head");
-    let mut unaffected = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    slow.write_all(GET.replace("/1 ", "/slow ").as_bytes()).unwrap();
+    read_head(&mut slow).unwrap();
+    let mut unaffected = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     assert_eq!(unaffected.round_trip(GET).status, 200);
     node.edit_endpoint("service-a", json!({"ports": {"plain": null}}));
-    assert_eq!(idle.read(&mut [0; 8]).expect("a good end"), 0);
+    assert_eq!(idle.read(&mut [0; 8]).unwrap(), 0);
     assert_eq!(h2.read_goaway(), Some(0));
-    wait_until("new callers find nobody", || nova_testkit::dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).is_err());
-    release.send(()).expect("the app waits");
+    wait_until("new connections are refused", || {
+        nova_testkit::dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).is_err()
+    });
+    release.send(()).unwrap();
     let mut body = Vec::new();
-    slow.read_to_end(&mut body).expect("the whole answer, and a good end");
+    slow.read_to_end(&mut body).unwrap();
     assert_eq!(body, b"done");
     assert_eq!(unaffected.round_trip(GET).status, 200);
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
@@ -89,12 +96,12 @@ fn aborts_removed_port_after_drain_timeout() {
     let node = start_node(1500);
     let _go = serve_app(&node);
     let mut raw = connect(&node, RAW_PORT);
-    raw.write_all(b"x").expect("sent");
-    wait_until("it is carried", || node.open_connections("service-a") == 1);
+    raw.write_all(b"x").unwrap();
+    wait_until("the connection is open", || node.open_connections("service-a") == 1);
     let start = Instant::now();
     node.edit_endpoint("service-a", json!({"ports": {"raw": null}}));
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
-    assert!(start.elapsed() >= Duration::from_millis(1400), "it was cut at once");
+    assert!(start.elapsed() >= Duration::from_millis(1400), "aborted before the drain timeout");
     let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
     assert!(has_fields(&close, &[("close", "draining")]), "{close}");
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
@@ -102,56 +109,58 @@ fn aborts_removed_port_after_drain_timeout() {
 
 #[test]
 fn closes_plaintext_when_port_becomes_mtls() {
-    // Waiting for this drain timeout would exceed the hang deadline.
+    // Longer than the test timeout, so the test fails if the supervisor waits for a drain.
     let node = start_node(3_600_000);
     let _go = serve_app(&node);
     let mut changed = connect(&node, PLAIN);
-    changed.write_all(GET.replace("/1 ", "/slow ").as_bytes()).expect("sent");
-    read_head(&mut changed).expect("a head");
+    changed.write_all(GET.replace("/1 ", "/slow ").as_bytes()).unwrap();
+    read_head(&mut changed).unwrap();
     let mut removed = connect(&node, RAW_PORT);
-    removed.write_all(b"x").expect("sent");
-    wait_until("both are carried", || node.open_connections("service-a") == 2);
-    // The one becomes another port at once, the other one is away for a while first.
+    removed.write_all(b"x").unwrap();
+    wait_until("both connections are open", || node.open_connections("service-a") == 2);
+    // `plain` changes mode in place, while `raw` is removed first and then added back as mTLS.
     node.edit_endpoint("service-a", json!({"ports": {"raw": null}}));
-    wait_until("the port is gone", || nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).is_err());
+    wait_until("the port is gone", || {
+        nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).is_err()
+    });
     let raw = json!({"name": "raw", "port": RAW_PORT, "target_port": 15432, "mode": "mtls", "protocol": "tcp"});
     node.edit_endpoint("service-a", json!({"ports": {"plain": {"mode": "mtls"}, "raw": raw}}));
     assert!(!matches!(changed.read(&mut [0; 8]), Ok(1..)));
     assert!(!matches!(removed.read(&mut [0; 8]), Ok(1..)));
-    wait_until("nothing is open", || node.open_connections("service-a") == 0);
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
 }
 
 #[test]
 fn reports_rejected_endpoint_changes() {
     let node = start_node(8000);
     node.edit_endpoint("service-a", json!({"boot_token": "00000000000000000000000000000022"}));
-    let rows = || node.admin(&json!({"op": "endpoints"})).expect("an answer");
-    let rejected_row = || rows().as_array().expect("rows").iter().find(|row| row["stage"] == "refused").cloned();
-    wait_until("the row is shown", || rejected_row().is_some());
-    let row = rejected_row().expect("a row");
+    let rows = || node.admin(&json!({"op": "endpoints"})).unwrap();
+    let rejected_row = || rows().as_array().unwrap().iter().find(|row| row["stage"] == "refused").cloned();
+    wait_until("the rejected endpoint is listed", || rejected_row().is_some());
+    let row = rejected_row().unwrap();
     assert!(has_fields(&row, &[("pod_uid", POD_A), ("reason", "changed_in_place"), ("phase", "REJECTED")]), "{row}");
     assert!(row["message"].as_str().is_some_and(|message| message.contains("newer generation")), "{row}");
-    assert!(node.warnings().contains("refused as they are asked for: 1"), "{}", node.warnings());
-    assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "what was served before stays");
+    assert!(node.warnings().contains("rejected endpoints: 1"), "{}", node.warnings());
+    assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "the previous endpoint keeps serving");
     node.edit_endpoint("service-a", json!({"boot_token": "00000000000000000000000000000021"}));
-    wait_until("it is taken back", || rejected_row().is_none() && !node.warnings().contains("refused"));
+    wait_until("the rejection is cleared", || rejected_row().is_none() && !node.warnings().contains("rejected"));
     node.write_file("endpoints.yaml", b"endpoints: [\n");
-    wait_until("the file is not followed", || node.warnings().contains("the endpoints file is refused"));
-    // The good one again.
+    wait_until("the invalid file is reported", || node.warnings().contains("endpoints file rejected"));
+    // Restore the valid file.
     node.edit_endpoint("service-a", json!({}));
-    wait_until("it is followed again", || !node.warnings().contains("the endpoints file is refused"));
+    wait_until("the warning is cleared", || !node.warnings().contains("endpoints file rejected"));
 }
 
-/// Clients of other protocols say a few bytes and wait for an answer. The time for a head is longer than any test waits.
+/// Clients of other protocols send a few bytes and wait for a response. The header timeout exceeds
+/// the test timeout, so the rejection cannot come from it.
 #[test]
 fn rejects_non_http_protocols_immediately() {
     let node = Node::start_with(plan(8000).edit_endpoint("*", json!({"limits": {"header_timeout_ms": 600_000}})));
     let client_hello = {
         let mut client =
-            rustls::ClientConnection::new(nova_testkit::client_config(None), "a.test".try_into().expect("a name"))
-                .expect("a client");
+            rustls::ClientConnection::new(nova_testkit::client_config(None), "a.test".try_into().unwrap()).unwrap();
         let mut bytes = Vec::new();
-        client.write_tls(&mut bytes).expect("writes to memory");
+        client.write_tls(&mut bytes).unwrap();
         bytes
     };
     let cases: [(&[u8], &str); 7] = [
@@ -165,18 +174,22 @@ fn rejects_non_http_protocols_immediately() {
     ];
     for (bytes, detail) in cases {
         let is_rejection = |record: &Value, direction: &str| {
-            has_fields(record, &[("direction", direction), ("verdict", "deny"), ("reason", "malformed"), ("detail", detail)])
+            has_fields(
+                record,
+                &[("direction", direction), ("verdict", "deny"), ("reason", "malformed"), ("detail", detail)],
+            )
         };
-        let count_records = |direction: &str| node.audit_records().iter().filter(|record| is_rejection(record, direction)).count();
+        let count_records =
+            |direction: &str| node.audit_records().iter().filter(|record| is_rejection(record, direction)).count();
         let before = ["ingress", "egress"].map(count_records);
         let mut client = connect(&node, PLAIN);
-        client.write_all(bytes).expect("sent");
+        client.write_all(bytes).unwrap();
         let mut response = Vec::new();
         let _ = client.read_to_end(&mut response);
         assert!(response.starts_with(b"HTTP/1.1 400 "), "{detail}: {}", String::from_utf8_lossy(&response));
         let mut app = node.connect_proxy(POD_X);
         app.send(bytes);
-        assert!(app.read_remaining().expect("a good end").starts_with(b"HTTP/1.1 400 "), "{detail}");
+        assert!(app.read_remaining().unwrap().starts_with(b"HTTP/1.1 400 "), "{detail}");
         wait_until(detail, || ["ingress", "egress"].map(count_records) == before.map(|count| count + 1));
     }
 }
@@ -193,13 +206,13 @@ fn forwards_headers_only_from_trusted_proxy() {
     let x = node.svid("x");
     for (source, xff) in [(99, "203.0.113.9, "), (98, "")] {
         let address = format!("{}:{HTTPS_PORT}", node.ip(21));
-        let mut tls = nova_testkit::TlsClient::connect(&node.ip(source), &address, Some(&x)).expect("connected");
+        let mut tls = nova_testkit::TlsClient::connect(&node.ip(source), &address, Some(&x)).unwrap();
         assert_eq!(tls.round_trip(&request).status, 200);
-        let received = node.guest(POD_A).app.requests().pop().expect("a request");
+        let received = node.guest(POD_A).app.requests().pop().unwrap();
         let header_value = |name: &str| nova_testkit::header(&received, name);
         assert_eq!(header_value("x-forwarded-for"), Some(format!("{xff}{}", node.ip(source))), "{received}");
         assert_eq!(header_value("x-forwarded-proto").as_deref(), Some("https"), "{received}");
-        // Its identity lets it say these, wherever it calls from.
+        // These headers are trusted by SPIFFE ID, regardless of the source address.
         assert_eq!(
             (header_value("x-real-ip").as_deref(), header_value("x-corp-user").as_deref()),
             (Some("203.0.113.9"), Some("alice"))
@@ -220,11 +233,12 @@ fn switches_to_new_target_port() {
         }
     });
     let x = node.svid("x");
-    let target_port = || node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected").round_trip(GET).text();
+    let target_port = || node.connect_mtls(Some(&x), HTTPS_PORT).unwrap().round_trip(GET).text();
     assert_eq!(target_port(), "18080");
     node.edit_endpoint("service-a", json!({"ports": {"https": {"target_port": 18081}}}));
-    // Each call would keep a connection to the old app from being idle for long.
-    wait_until("the new one answers", || target_port() == "18081");
+    // Constant requests would keep a pooled connection to the old app from reaching its idle
+    // timeout.
+    wait_until("the new app responds", || target_port() == "18081");
     for _ in 0..10 {
         assert_eq!(target_port(), "18081");
     }

@@ -1,5 +1,5 @@
-//! No descriptors left, or no room for the log: nothing spins or ends, the node says that it is not ready, and serves again
-//! afterwards.
+//! Resource exhaustion. Without file descriptors or log space, the supervisor neither spins nor
+//! exits: it reports not ready, then recovers.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -7,53 +7,57 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{Event, find_field};
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, has_fields, read_request, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, has_fields, read_request, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 
-/// Sets the supervisor's limit of open files; the former one comes back.
+/// Sets the supervisor's soft `RLIMIT_NOFILE` and returns the previous value.
 fn set_nofile_limit(node: &Node, soft_limit: Option<u64>) -> Option<u64> {
-    let pid = Pid::from_raw(i32::try_from(node.pid).expect("a pid"));
+    let pid = Pid::from_raw(i32::try_from(node.pid).unwrap());
     let hard_limit = rustix::process::getrlimit(Resource::Nofile).maximum;
     let limit = Rlimit { current: soft_limit, maximum: hard_limit };
-    prlimit(pid, Resource::Nofile, limit).expect("our own child").current
+    prlimit(pid, Resource::Nofile, limit).unwrap().current
 }
 
-/// The lowest number that no descriptor of the supervisor has, also not for a moment as that of a health check: with this
-/// limit it gets no other one. A busy machine may hold up for seconds who is about to close one.
+/// Returns the supervisor's lowest free descriptor number. With this as its limit, it cannot open
+/// another.
+///
+/// Samples for several seconds so that short-lived descriptors, such as those of health checks, are
+/// not counted. On a busy machine their close can be delayed that long.
 fn lowest_free_fd(node: &Node) -> u64 {
-    let is_free = |fd: &u64| !std::fs::exists(format!("/proc/{}/fd/{fd}", node.pid)).expect("this test needs root");
+    let is_free = |fd: &u64| !std::fs::exists(format!("/proc/{}/fd/{fd}", node.pid)).expect("this test requires root");
     let sample = |_| {
         std::thread::sleep(Duration::from_millis(5));
-        (0..).find(is_free).expect("some number")
+        (0..).find(is_free).unwrap()
     };
-    (0..800).map(sample).min().expect("looked")
+    (0..800).map(sample).min().unwrap()
 }
 
-/// CPU time that the supervisor has used.
+/// Returns the user and system CPU time that the supervisor has used.
 pub(crate) fn cpu_time(node: &Node) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.pid)).expect("it runs");
-    let fields: Vec<_> = stat[stat.rfind(')').expect("a name") + 2..].split(' ').collect();
-    let ticks: u64 = fields[11..13].iter().map(|field| field.parse::<u64>().expect("a number")).sum();
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.pid)).unwrap();
+    let fields: Vec<_> = stat[stat.rfind(')').unwrap() + 2..].split(' ').collect();
+    let ticks: u64 = fields[11..13].iter().map(|field| field.parse::<u64>().unwrap()).sum();
     let hertz = rustix::param::clock_ticks_per_second();
     Duration::from_millis(ticks * 1000 / hertz)
 }
 
-/// An operator who was connected before the lack: asking takes no descriptor, so it leaves none behind either.
+/// An admin socket client that connects before the limit is lowered, so its requests neither use
+/// nor free a descriptor.
 struct AdminClient(BufReader<UnixStream>);
 
 impl AdminClient {
     fn connect(node: &Node) -> Self {
-        let stream = UnixStream::connect(node.dir.path().join("admin.sock")).expect("connected");
-        stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+        let stream = UnixStream::connect(node.dir.path().join("admin.sock")).unwrap();
+        stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
         Self(BufReader::new(stream))
     }
 
     fn ready(&mut self) -> Value {
-        writeln!(self.0.get_mut(), "{}", json!({"op": "ready"})).expect("asked");
+        writeln!(self.0.get_mut(), "{}", json!({"op": "ready"})).unwrap();
         let mut line = String::new();
-        self.0.read_line(&mut line).expect("an answer");
-        serde_json::from_str::<Value>(&line).expect("JSON")["result"].take()
+        self.0.read_line(&mut line).unwrap();
+        serde_json::from_str::<Value>(&line).unwrap()["result"].take()
     }
 
     fn can_accept(&mut self) -> bool {
@@ -62,14 +66,14 @@ impl AdminClient {
 }
 
 fn can_accept(ready: &Value) -> bool {
-    let check = ready["checks"].as_array().expect("checks").iter().find(|check| check["name"] == "accept");
-    let ok = check.expect("the check")["ok"] == true;
+    let check = ready["checks"].as_array().unwrap().iter().find(|check| check["name"] == "accept");
+    let ok = check.unwrap()["ok"] == true;
     assert!(ok || ready["ready"] == false, "{ready}");
     ok
 }
 
 fn connect_raw(node: &Node) -> TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("the kernel accepts")
+    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap()
 }
 
 fn is_served(mut client: TcpStream) -> bool {
@@ -90,24 +94,24 @@ fn backs_off_and_recovers_from_fd_exhaustion() {
     });
     let mut admin = AdminClient::connect(&node);
     assert!(is_served(connect_raw(&node)) && admin.can_accept());
-    wait_until("it is idle", || node.open_connections("service-a") == 0);
+    wait_until("the endpoint is idle", || node.open_connections("service-a") == 0);
     let original_limit = set_nofile_limit(&node, Some(lowest_free_fd(&node)));
     let queued: Vec<_> = (0..6).map(|_| connect_raw(&node)).collect();
-    wait_until("it cannot accept", || !admin.can_accept());
+    wait_until("the accept check fails", || !admin.can_accept());
 
     let (before, start) = (cpu_time(&node), Instant::now());
     std::thread::sleep(Duration::from_secs(2));
     let used = cpu_time(&node) - before;
-    assert!(used < start.elapsed() * 3 / 20, "{used:?} of {:?}: it spins", start.elapsed());
-    assert!(!admin.can_accept(), "as long as the lack lasts");
+    assert!(used < start.elapsed() * 3 / 20, "accept loop is spinning: {used:?} of CPU time in {:?}", start.elapsed());
+    assert!(!admin.can_accept(), "the check must fail while descriptors are exhausted");
 
     set_nofile_limit(&node, original_limit);
-    wait_until("it can accept again", || admin.can_accept() && admin.ready()["ready"] == true);
-    assert!(queued.into_iter().all(is_served), "who waited was not lost");
-    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
+    wait_until("the accept check recovers", || admin.can_accept() && admin.ready()["ready"] == true);
+    assert!(queued.into_iter().all(is_served), "queued connections must be served");
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
     let log = node.log();
-    let occurrences = log.matches("connections cannot be accepted").count();
-    assert!((1..=4).contains(&occurrences), "{occurrences} times, and not at each try:\n{log}");
+    let occurrences = log.matches("cannot accept connections").count();
+    assert!((1..=4).contains(&occurrences), "expected a rate-limited warning, found {occurrences}:\n{log}");
 }
 
 #[test]
@@ -122,53 +126,53 @@ fn retries_app_dial_on_fd_exhaustion() {
         let _ = link.read_remaining();
     });
     assert!(is_served(connect_raw(&node)));
-    wait_until("it is idle", || node.open_connections("service-a") == 0);
+    wait_until("the endpoint is idle", || node.open_connections("service-a") == 0);
     let free = lowest_free_fd(&node);
     let original_limit = set_nofile_limit(&node, Some(free + 1));
     let client = connect_raw(&node);
-    wait_until("it has the last one", || std::path::Path::new(&format!("/proc/{}/fd/{free}", node.pid)).exists());
+    wait_until("the last descriptor is in use", || {
+        std::path::Path::new(&format!("/proc/{}/fd/{free}", node.pid)).exists()
+    });
     // Long enough for the supervisor to dial and fail.
     std::thread::sleep(Duration::from_millis(300));
     set_nofile_limit(&node, original_limit);
-    assert!(is_served(client), "the lack was over in a moment");
+    assert!(is_served(client), "the connection must survive a brief shortage");
 }
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
 fn serves_admin_socket_without_free_fds() {
     let node = Node::start();
-    wait_until("it is idle", || node.open_connections("service-a") == 0);
+    wait_until("the endpoint is idle", || node.open_connections("service-a") == 0);
     set_nofile_limit(&node, Some(lowest_free_fd(&node)));
     for _ in 0..3 {
-        let ready = node.admin(&json!({"op": "ready"})).expect("an answer");
-        assert!(can_accept(&ready), "nobody calls, so nothing is missing: {ready}");
+        let ready = node.admin(&json!({"op": "ready"})).unwrap();
+        assert!(can_accept(&ready), "no accept has failed without clients: {ready}");
     }
-    assert!(node.log().contains("the operator's socket cannot accept a client"), "the limit was reached");
+    assert!(node.log().contains("failed to accept a client on the admin socket"), "the limit was reached");
 }
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
 fn reloads_endpoints_after_fd_exhaustion() {
     let node = Node::start();
-    wait_until("it is idle", || node.open_connections("service-a") == 0);
+    wait_until("the endpoint is idle", || node.open_connections("service-a") == 0);
     let original_limit = set_nofile_limit(&node, Some(lowest_free_fd(&node)));
     node.drain("b");
-    wait_until("the change cannot be read", || node.log().contains("endpoints file refused"));
+    wait_until("the reload fails", || node.log().contains("endpoints file rejected"));
     set_nofile_limit(&node, original_limit);
-    wait_until("it is followed all the same", || node.stage("b").as_deref() != Some("serving"));
+    wait_until("the reload is retried", || node.stage("b").as_deref() != Some("serving"));
     let log = node.log();
-    assert!(
-        log.contains("raise the limit of open files") && !log.contains("let the supervisor's user read it"),
-        "{log}"
-    );
+    assert!(log.contains("raise the open file limit") && !log.contains("user read access"), "{log}");
 }
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
 fn limits_h2_streams_to_endpoint_fd_share() {
-    // Of 256 files an endpoint of three has 16 connections of its own, 48 that all share, and 10 spare descriptors.
+    // With 256 descriptors and three endpoints, each has 16 reserved connections, 48 shared ones
+    // and 10 spare descriptors.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
-    let counts = || node.admin(&json!({"op": "ready"})).expect("an answer")["connections"].clone();
+    let counts = || node.admin(&json!({"op": "ready"})).unwrap()["connections"].clone();
     node.guest(POD_A).serve(|mut link, app| {
         if let Ok(request) = read_request(&mut link) {
             app.record(&request);
@@ -179,32 +183,34 @@ fn limits_h2_streams_to_endpoint_fd_share() {
     for stream in 0..100 {
         greedy.request(2 * stream + 1, "GET", "/v1/orders/1");
     }
-    // One comes with the caller's place, which is one of the 64.
+    // The first stream is covered by the client's own connection, which takes one of the 64.
     let capacity = 1 + 10 + 63;
     let mut rejected = 0;
     while rejected < 100 - capacity {
-        if let Event::Headers { fields, .. } = greedy.next_event().expect("an answer") {
+        if let Event::Headers { fields, .. } = greedy.next_event().unwrap() {
             assert_eq!(find_field(&fields, ":status"), Some("503"), "{fields:?}");
             rejected += 1;
         }
     }
-    wait_until("the others are there", || node.guest(POD_A).app.requests().len() == capacity);
+    wait_until("the remaining streams reach the app", || node.guest(POD_A).app.requests().len() == capacity);
     assert!(node.fd_count() < 256 - 32, "{}", node.fd_count());
-    let is_limit_record =
-        |record: &Value| has_fields(record, &[("reason", "limit_process"), ("workload", "service-a"), ("kind", "request")]);
+    let is_limit_record = |record: &Value| {
+        has_fields(record, &[("reason", "limit_process"), ("workload", "service-a"), ("kind", "request")])
+    };
     node.wait_for_records(100 - capacity, is_limit_record);
-    let other_clients: Vec<_> = (0..16)
-        .map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31))).expect("connected"))
-        .collect();
-    wait_until("the quiet one has its share", || node.open_connections("b") == 16);
+    let other_clients: Vec<_> =
+        (0..16).map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31))).unwrap()).collect();
+    wait_until("the other endpoint gets its reserved share", || node.open_connections("b") == 16);
     drop((greedy, other_clients));
-    wait_until("all are given back", || node.open_connections("service-a") == 0 && counts()["shared_open"] == 0);
+    wait_until("all reservations are released", || {
+        node.open_connections("service-a") == 0 && counts()["shared_open"] == 0
+    });
     let mut new_client = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     new_client.request(1, "GET", "/v1/orders/2");
-    wait_until("it is served again", || node.guest(POD_A).app.requests().len() == capacity + 1);
+    wait_until("a new request reaches the app", || node.guest(POD_A).app.requests().len() == capacity + 1);
 }
 
-/// As a caller sees it who may be reset at any moment.
+/// Returns whether a new connection is served, tolerating a reset at any point.
 fn can_connect_and_echo(node: &Node) -> bool {
     nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).is_ok_and(is_served)
 }
@@ -221,20 +227,20 @@ fn survives_audit_log_size_limit() {
         let _ = link.read_remaining();
     });
     assert!(is_served(connect_raw(&node)));
-    let pid = Pid::from_raw(i32::try_from(node.pid).expect("a pid"));
+    let pid = Pid::from_raw(i32::try_from(node.pid).unwrap());
     let original_limit = rustix::process::getrlimit(Resource::Fsize);
-    prlimit(pid, Resource::Fsize, Rlimit { current: Some(1), maximum: original_limit.maximum }).expect("our own child");
-    wait_until("calls are refused for want of a record", || !can_connect_and_echo(&node));
-    assert_eq!(node.admin(&json!({"op": "ready"})).expect("it still runs")["ready"], false);
-    prlimit(pid, Resource::Fsize, original_limit).expect("our own child");
-    wait_until("it serves again", || can_connect_and_echo(&node));
+    prlimit(pid, Resource::Fsize, Rlimit { current: Some(1), maximum: original_limit.maximum }).unwrap();
+    wait_until("connections are rejected while the audit log is unwritable", || !can_connect_and_echo(&node));
+    assert_eq!(node.admin(&json!({"op": "ready"})).unwrap()["ready"], false);
+    prlimit(pid, Resource::Fsize, original_limit).unwrap();
+    wait_until("the supervisor recovers", || can_connect_and_echo(&node));
 }
 
-/// Memory of the supervisor, in KiB.
+/// Returns the supervisor's resident set size in KiB.
 pub(crate) fn resident_kib(node: &Node) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a field");
-    line.trim().trim_end_matches(" kB").parse().expect("a number")
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    line.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
 #[test]
@@ -250,18 +256,18 @@ fn frees_unread_responses_on_close() {
         }
     });
     let x = node.svid("x");
-    // An allocator keeps more after it has seen the first time.
+    // Run twice, because allocators tend to retain more memory after the first peak.
     for _ in 0..2 {
         let before = resident_kib(&node);
         let clients: Vec<_> = (0..250)
             .map(|_| {
-                let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+                let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
                 tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
                 tls
             })
             .collect();
-        wait_until("the answers wait", || resident_kib(&node) > before + 40 * MIB);
+        wait_until("the responses are buffered", || resident_kib(&node) > before + 40 * MIB);
         drop(clients);
-        wait_until("their memory is given back", || resident_kib(&node) < before + 25 * MIB);
+        wait_until("the buffers are freed", || resident_kib(&node) < before + 25 * MIB);
     }
 }

@@ -1,13 +1,13 @@
-//! PROXY v2 in front of the bytes of a tcp port, judged by what the app's side of the link received.
+//! PROXY protocol v2 headers on `tcp` ports, checked against the bytes that the app receives.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 
 use nova_supervisor::identity::IssuedCertificate;
-use nova_testkit::{POD_A, Node, NodeOptions, RAW_PORT, TlsClient, has_fields};
+use nova_testkit::{Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields};
 use serde_json::json;
 
-/// mTLS around bytes.
+/// Port that carries opaque TCP inside mTLS.
 const MTLS_TCP: u16 = 7443;
 
 fn plan(half_close: bool) -> NodeOptions {
@@ -16,7 +16,7 @@ fn plan(half_close: bool) -> NodeOptions {
     NodeOptions { half_close, ..NodeOptions::default().edit_endpoint("service-a", ports) }
 }
 
-/// An app that answers with all that it received, from the first byte to the end of the caller's side.
+/// Runs an app that reads until EOF, then echoes everything it received.
 fn serve_echo(node: &Node) {
     node.guest(POD_A).serve(|mut link, _| {
         let Ok(received) = link.read_remaining() else { return };
@@ -27,18 +27,20 @@ fn serve_echo(node: &Node) {
 
 fn tlv(kind: u8, value: &[u8]) -> Vec<u8> {
     let mut bytes = vec![kind];
-    bytes.extend(u16::try_from(value.len()).expect("short").to_be_bytes());
+    bytes.extend(u16::try_from(value.len()).unwrap().to_be_bytes());
     bytes.extend(value);
     bytes
 }
 
 fn header(source: SocketAddr, destination: SocketAddr, tlvs: &[u8]) -> Vec<u8> {
-    let (SocketAddr::V4(source), SocketAddr::V4(destination)) = (source, destination) else { unreachable!("the node has IPv4 only") };
+    let (SocketAddr::V4(source), SocketAddr::V4(destination)) = (source, destination) else {
+        unreachable!("the node has IPv4 only")
+    };
     let mut body = [source.ip().octets(), destination.ip().octets()].concat();
     body.extend([source.port().to_be_bytes(), destination.port().to_be_bytes()].concat());
     body.extend(tlvs);
     let mut header = b"\r\n\r\n\0\r\nQUIT\n\x21\x11".to_vec();
-    header.extend(u16::try_from(body.len()).expect("short").to_be_bytes());
+    header.extend(u16::try_from(body.len()).unwrap().to_be_bytes());
     header.extend(body);
     header
 }
@@ -55,13 +57,14 @@ fn sends_only_addresses_for_plaintext() {
     for half_close in [true, false] {
         let node = Node::start_with(plan(half_close));
         serve_echo(&node);
-        let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
-        let expected = header(client.local_addr().expect("bound"), client.peer_addr().expect("connected"), &[]);
-        client.write_all(b"hello").expect("sent");
-        client.shutdown(std::net::Shutdown::Write).expect("ended");
+        let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+        let expected = header(client.local_addr().unwrap(), client.peer_addr().unwrap(), &[]);
+        client.write_all(b"hello").unwrap();
+        client.shutdown(std::net::Shutdown::Write).unwrap();
         let mut received = Vec::new();
-        client.read_to_end(&mut received).expect("the app's answer");
+        client.read_to_end(&mut received).unwrap();
         assert_eq!(received, [&expected[..], b"hello"].concat());
+        // The header does not count as payload.
         let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
         assert!(close["bytes_in"] == 5 && close["bytes_out"] == received.len(), "{close}");
     }
@@ -72,14 +75,14 @@ fn sends_certificate_and_spiffe_id_for_mtls() {
     let node = Node::start_with(plan(false));
     serve_echo(&node);
     let x = node.svid("x");
-    let mut client = node.connect_mtls(Some(&x), MTLS_TCP).expect("connected");
-    // A header that the caller makes up is payload behind ours.
+    let mut client = node.connect_mtls(Some(&x), MTLS_TCP).unwrap();
+    // A header forged by the client arrives as payload after the supervisor's.
     let forged = header(([6, 6, 6, 6], 6).into(), ([10, 0, 0, 1], 443).into(), &tlv(0xE7, b"spiffe://evil"));
     client.send(&forged);
     client.close_notify();
     let mut received = Vec::new();
     let _ = client.read_to_end(&mut received);
-    let (source, destination) = (client.tcp().local_addr().expect("bound"), client.tcp().peer_addr().expect("connected"));
+    let (source, destination) = (client.tcp().local_addr().unwrap(), client.tcp().peer_addr().unwrap());
     let expected = header(source, destination, &mtls_tlvs(&x));
     assert_eq!(hex::encode(&received), hex::encode([expected, forged].concat()));
 }
@@ -95,14 +98,14 @@ fn sends_no_identity_for_server_only_tls() {
         serve_echo(&node);
         let mut ssl = vec![1, 0, 0, 0, 0];
         ssl.extend(tlv(0x21, b"TLS 1.3"));
-        // A certificate that nobody asked for is not sent, so it is not told of either.
+        // The port does not request a client certificate, so none is sent or reported.
         for svid in [None, Some(node.svid("x"))] {
-            let mut client = node.connect_mtls(svid.as_ref(), 7444).expect("connected");
+            let mut client = node.connect_mtls(svid.as_ref(), 7444).unwrap();
             client.send("hello");
             client.close_notify();
             let mut received = Vec::new();
             let _ = client.read_to_end(&mut received);
-            let (source, destination) = (client.tcp().local_addr().expect("bound"), client.tcp().peer_addr().expect("connected"));
+            let (source, destination) = (client.tcp().local_addr().unwrap(), client.tcp().peer_addr().unwrap());
             let expected = header(source, destination, &[tlv(0x02, b"service-a.t.nova"), tlv(0x20, &ssl)].concat());
             assert_eq!(hex::encode(&received), hex::encode([&expected[..], b"hello"].concat()));
         }
@@ -120,16 +123,16 @@ fn sends_header_before_client_data() {
         }
         let _ = link.read_remaining();
     });
-    let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
+    let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
     let mut greeting = [0; 11];
-    client.read_exact(&mut greeting).expect("the app's greeting");
+    client.read_exact(&mut greeting).unwrap();
     assert_eq!(&greeting, b"220 ready\r\n");
-    // Checks of its health have a header as well, which says that they are nobody's.
+    // Health checks also send a header, but with the LOCAL command. Keep only PROXY (0x21).
     let proxy_headers = || -> Vec<String> {
         let received = node.guest(POD_A).app.requests();
         received.into_iter().filter(|header| header.starts_with(&hex::encode(b"\r\n\r\n\0\r\nQUIT\n\x21"))).collect()
     };
-    let expected = header(client.local_addr().expect("bound"), client.peer_addr().expect("connected"), &[]);
+    let expected = header(client.local_addr().unwrap(), client.peer_addr().unwrap(), &[]);
     assert_eq!(proxy_headers(), [hex::encode(expected)]);
 }
 
@@ -137,11 +140,11 @@ fn sends_header_before_client_data() {
 fn omits_header_unless_enabled() {
     let node = Node::start();
     serve_echo(&node);
-    let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
-    client.write_all(b"hello").expect("sent");
-    client.shutdown(std::net::Shutdown::Write).expect("ended");
+    let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    client.write_all(b"hello").unwrap();
+    client.shutdown(std::net::Shutdown::Write).unwrap();
     let mut received = Vec::new();
-    client.read_to_end(&mut received).expect("the app's answer");
+    client.read_to_end(&mut received).unwrap();
     assert_eq!(received, b"hello");
-    drop(TlsClient::connect(&node.ip(99), &format!("{}:{MTLS_TCP}", node.ip(21)), Some(&node.svid("x"))).expect("connected"));
+    drop(TlsClient::connect(&node.ip(99), &format!("{}:{MTLS_TCP}", node.ip(21)), Some(&node.svid("x"))).unwrap());
 }

@@ -1,13 +1,16 @@
-//! A supervisor that was killed, and the next one: what it finds on disk is enough, and what was open has its end in the log.
+//! Restart after SIGKILL. The state on disk suffices to serve again, and interrupted connections
+//! get a closing audit record.
 
 use std::fs;
 use std::io::Write;
 
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, Upstream, POD_X, has_fields, read_head, wait_until};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, Upstream, has_fields, read_head, wait_until,
+};
 use serde_json::{Value, json};
 
-/// What the log says when everything serves.
-const SERVING_MESSAGE: &str = "all endpoints that are READY serve";
+/// Log message written once all endpoints are serving.
+const SERVING_MESSAGE: &str = "all READY endpoints are serving";
 
 fn is_lost(record: &Value) -> bool {
     record["kind"] == "lost"
@@ -21,28 +24,28 @@ fn audits_lost_connections_once() {
         drop(std::io::copy(&mut stream, &mut std::io::sink()))
     });
     let connect_raw = || {
-        let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
-        raw.write_all(b"x").expect("sent");
+        let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+        raw.write_all(b"x").unwrap();
         raw
     };
-    // One that ends before the end.
+    // A connection that closes before the kill must not be reported as lost.
     drop(connect_raw());
     node.wait_for_record(|record| record["kind"] == "close");
     let _raw = connect_raw();
     let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert!(read_head(&mut tunnel).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(read_head(&mut tunnel).unwrap().starts_with("HTTP/1.1 200"));
     tunnel.send("x");
     let opened = node.wait_for_records(3, |record| record["kind"] == "open");
     node.restart();
     let lost_records = node.wait_for_records(2, is_lost);
     for record in &lost_records {
-        let open = opened.iter().find(|open| open["decision_id"] == record["decision_id"]).expect("its beginning");
+        let open = opened.iter().find(|open| open["decision_id"] == record["decision_id"]).unwrap();
         for field in ["workload", "pod_uid", "direction", "rule", "verdict", "src", "dest_host", "input_hash"] {
             assert_eq!(record[field], open[field], "{field}: {record}");
         }
         assert!(["bytes_in", "duration_us", "close"].iter().all(|field| record[*field].is_null()), "{record}");
-        let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).expect("an answer");
+        let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
         assert_eq!(replayed["then"]["rule"], record["rule"], "{replayed}");
     }
     assert!(
@@ -58,12 +61,12 @@ fn audits_lost_connections_once() {
 #[test]
 fn restarts_without_bundle_file() {
     let mut node = Node::start_with(NodeOptions { log: "info", ..NodeOptions::default() });
-    wait_until("it says so", || node.log().contains(SERVING_MESSAGE));
-    fs::remove_file(node.dir.path().join("bundle.tar.gz")).expect("it was there");
+    wait_until("the first supervisor logs that it is serving", || node.log().contains(SERVING_MESSAGE));
+    fs::remove_file(node.dir.path().join("bundle.tar.gz")).unwrap();
     node.restart();
-    let mut client = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut client = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     assert_eq!(client.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
-    wait_until("it says so again", || node.log().contains(SERVING_MESSAGE));
+    wait_until("the second supervisor logs that it is serving", || node.log().contains(SERVING_MESSAGE));
     let log = node.log();
     let matches: Vec<_> = log.lines().filter(|line| line.contains(SERVING_MESSAGE)).collect();
     assert!(matches.len() == 1 && matches[0].contains("endpoints=3") && matches[0].contains("seconds="), "{matches:?}");

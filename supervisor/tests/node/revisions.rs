@@ -1,23 +1,25 @@
-//! Bundles change under load: whatever is said of one decision comes from one of them.
+//! Bundle activation under load: the verdict, rule, revision and response of a request all come
+//! from a single bundle.
 
 use std::collections::{HashMap, HashSet};
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, Upstream, POD_X, has_fields, read_response, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_X, Upstream, has_fields, read_response, wait_until};
 use serde_json::Value;
 
-/// Activations while requests are on their way.
+/// Number of bundle activations while requests are in flight.
 const ACTIVATIONS: usize = 24;
 
-/// Answers to new paths between two of them, however slow the machine is.
+/// Minimum number of responses to unique paths between two activations.
 const MIN_RESPONSES_PER_REVISION: usize = 10;
 
-/// In the paths that are asked for more than once.
+/// Marker in paths that are requested repeatedly.
 const REPEAT_MARKER: &str = "again";
 
-/// Rules of an even or odd revision: each names itself in its rules, and grants what the other does not.
+/// Returns the rules for an even or odd revision. Rule IDs contain the parity, and each parity
+/// grants a path that the other denies.
 fn rules(parity: u64) -> String {
     let name = parity_name(parity);
     format!(
@@ -42,19 +44,25 @@ fn parity_name(parity: u64) -> &'static str {
     if parity.is_multiple_of(2) { "even" } else { "odd" }
 }
 
-/// Paths that a caller asked for, and the status that it got.
+/// Paths requested by a client, with their response status.
 type Statuses = Vec<(String, u16)>;
 
-/// What test and callers tell each other.
+/// State shared between the test and its client threads.
 #[derive(Default)]
 struct LoadState {
     stop: AtomicBool,
-    /// How many answers are in [`Asked`] of all callers.
+    /// Total number of responses recorded by all clients.
     responses: AtomicUsize,
 }
 
-/// Asks on one connection after the other until told to stop. A connection may be cut for a request that is granted no more.
-fn run_client<C>(client_id: String, load: Arc<LoadState>, connect: impl Fn() -> C, send_request: impl Fn(&mut C, &str) -> Option<u16>) -> Statuses {
+/// Sends requests until stopped. Reconnects on failure, since a revoked grant may close the
+/// connection.
+fn run_client<C>(
+    client_id: String,
+    load: Arc<LoadState>,
+    connect: impl Fn() -> C,
+    send_request: impl Fn(&mut C, &str) -> Option<u16>,
+) -> Statuses {
     let mut statuses = Vec::new();
     let mut connection = connect();
     for n in 0.. {
@@ -62,9 +70,10 @@ fn run_client<C>(client_id: String, load: Arc<LoadState>, connect: impl Fn() -> 
             break;
         }
         let kind = ["both", "even", "odd"][n % 3];
-        // Every other call is one that was asked before, and maybe on another bundle.
+        // Every second request repeats a path, which may have been cached under another bundle.
         let is_repeat = n % 2 == 0;
-        let path = if is_repeat { format!("/{kind}/{REPEAT_MARKER}-{client_id}") } else { format!("/{kind}/{client_id}-{n}") };
+        let path =
+            if is_repeat { format!("/{kind}/{REPEAT_MARKER}-{client_id}") } else { format!("/{kind}/{client_id}-{n}") };
         match send_request(&mut connection, &path) {
             Some(_) if is_repeat => {}
             Some(status) => {
@@ -80,7 +89,11 @@ fn run_client<C>(client_id: String, load: Arc<LoadState>, connect: impl Fn() -> 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn decisions_stay_consistent_across_reloads() {
-    let node = Arc::new(Node::start_with(NodeOptions { rules: rules(1), audit: "denials_per_second = 1000000", ..NodeOptions::default() }));
+    let node = Arc::new(Node::start_with(NodeOptions {
+        rules: rules(1),
+        audit: "denials_per_second = 1000000",
+        ..NodeOptions::default()
+    }));
     let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let load = Arc::<LoadState>::default();
     let x = Arc::new(node.svid("x"));
@@ -88,7 +101,7 @@ fn decisions_stay_consistent_across_reloads() {
     for n in 0..3 {
         let (node, load, x) = (Arc::clone(&node), Arc::clone(&load), Arc::clone(&x));
         clients.push(std::thread::spawn(move || {
-            let connect = || node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+            let connect = || node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
             run_client(format!("in-{n}"), load, connect, |tls, path| {
                 tls.write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()).ok()?;
                 tls.read_response().ok().map(|response| response.status)
@@ -112,14 +125,18 @@ fn decisions_stay_consistent_across_reloads() {
     }
     for n in 0..ACTIVATIONS {
         let serial = node.publish(&rules(n as u64));
-        assert_eq!(serial % 2, n as u64 % 2, "a revision's number says what it grants");
+        assert_eq!(serial % 2, n as u64 % 2, "the serial's parity must match the rules");
         let before = load.responses.load(Ordering::Relaxed);
-        wait_until("the callers go on", || load.responses.load(Ordering::Relaxed) >= before + MIN_RESPONSES_PER_REVISION);
+        wait_until("the clients make progress", || {
+            load.responses.load(Ordering::Relaxed) >= before + MIN_RESPONSES_PER_REVISION
+        });
     }
     load.stop.store(true, Ordering::Relaxed);
-    let statuses: HashMap<String, u16> = clients.into_iter().flat_map(|client| client.join().expect("no panic")).collect();
-    wait_until("all connections ended", || node.open_connections("x") == 0 && node.open_connections("service-a") == 0);
-    wait_until("the log is whole", || {
+    let statuses: HashMap<String, u16> = clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
+    wait_until("all connections are closed", || {
+        node.open_connections("x") == 0 && node.open_connections("service-a") == 0
+    });
+    wait_until("all records are written", || {
         let records = node.audit_records();
         let paths: HashSet<_> = records.iter().filter_map(|record| record["path"].as_str()).collect();
         statuses.keys().all(|path| paths.contains(path.as_str()))
@@ -131,34 +148,42 @@ fn decisions_stay_consistent_across_reloads() {
         .map(|request| request_path(request))
         .collect();
     let requests: Vec<_> = records.iter().filter(|record| has_fields(record, &[("kind", "request")])).collect();
-    assert!(requests.len() >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS && statuses.len() >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS, "a load: {}", requests.len());
+    assert!(
+        requests.len() >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS
+            && statuses.len() >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS,
+        "too few requests: {}",
+        requests.len()
+    );
     let mut verdict_counts = [0, 0];
     for record in &requests {
         assert_matches_revision(record);
-        let path = record["path"].as_str().expect("a path");
+        let path = record["path"].as_str().unwrap();
         let allowed = record["verdict"] == "allow";
         verdict_counts[usize::from(allowed)] += 1;
         if let Some(status) = statuses.get(path) {
             assert_eq!(*status, if allowed { 200 } else { 403 }, "{record}");
             assert!(record["status"].is_null() || record["status"] == *status, "{record}");
         }
-        assert!(allowed || path.contains(REPEAT_MARKER) || !delivered.contains(path), "what was denied arrived: {record}");
+        assert!(
+            allowed || path.contains(REPEAT_MARKER) || !delivered.contains(path),
+            "denied request was forwarded: {record}"
+        );
     }
-    assert!(verdict_counts.iter().all(|count| *count > ACTIVATIONS), "both verdicts: {verdict_counts:?}");
+    assert!(verdict_counts.iter().all(|count| *count > ACTIVATIONS), "expected both verdicts: {verdict_counts:?}");
     let revisions: HashSet<_> = requests.iter().map(|record| record["revision"].to_string()).collect();
-    assert!(revisions.len() > ACTIVATIONS / 2, "many revisions decided: {}", revisions.len());
+    assert!(revisions.len() > ACTIVATIONS / 2, "too few revisions: {}", revisions.len());
 }
 
 fn request_path(request: &str) -> String {
     request.split(' ').nth(1).unwrap_or_default().to_owned()
 }
 
-/// The revision's number says which rules it had; verdict, reason and rule of the line must be those of these rules.
+/// Asserts that the record's verdict, reason and rule match the rules of the revision it names.
 fn assert_matches_revision(record: &Value) {
-    let revision = record["revision"].as_str().expect("a revision");
-    let serial: u64 = revision.rsplit('@').next().and_then(|serial| serial.parse().ok()).expect("a serial");
+    let revision = record["revision"].as_str().unwrap();
+    let serial: u64 = revision.rsplit('@').next().and_then(|serial| serial.parse().ok()).unwrap();
     let name = parity_name(serial);
-    let path = record["path"].as_str().expect("a path");
+    let path = record["path"].as_str().unwrap();
     let granted = path.starts_with("/both/") || path.starts_with(&format!("/{name}/"));
     let (verdict, reason) = if granted { ("allow", "rule") } else { ("deny", "l7_mismatch") };
     assert!(has_fields(record, &[("verdict", verdict), ("reason", reason)]), "{record}");

@@ -1,4 +1,4 @@
-//! Managed routes in network namespaces that the test makes itself: it runs itself again under `unshare`.
+//! Managed routes. Each test re-executes itself under `unshare` to get its own network namespace.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -11,21 +11,22 @@ use nova_testkit::wait_until;
 const SUBNET: &str = "10.64.3.0/24";
 
 thread_local! {
-    static RUN_DIR: tempfile::TempDir = tempfile::tempdir().expect("a directory");
+    static RUN_DIR: tempfile::TempDir = tempfile::tempdir().unwrap();
 }
 
-/// The helper as the supervisor starts it, but from the real program: the test binary has no sub-commands.
+/// Spawns the route helper from the supervisor binary, since the test binary has no subcommands.
 fn spawn_helper(subnets: &str) -> Result<RouteHelper, RouteError> {
     spawn_helper_in_slot(0, subnets)
 }
 
-/// Starts another one where a busy machine kept the first from saying in time whether it can start.
+/// Spawns the helper for `slot`, retrying if startup times out on a busy machine.
 fn spawn_helper_in_slot(slot: u8, subnets: &str) -> Result<RouteHelper, RouteError> {
-    let subnets: Vec<_> = subnets.split(' ').map(|subnet| subnet.parse().expect("a subnet")).collect();
-    let spawn =
-        || RUN_DIR.with(|dir| RouteHelper::spawn_program(&nova_testkit::supervisor_binary(), dir.path(), slot, &subnets));
+    let subnets: Vec<_> = subnets.split(' ').map(|subnet| subnet.parse().unwrap()).collect();
+    let spawn = || {
+        RUN_DIR.with(|dir| RouteHelper::spawn_program(&nova_testkit::supervisor_binary(), dir.path(), slot, &subnets))
+    };
     let mut helper = spawn();
-    wait_until("the helper says whether it can start", || {
+    wait_until("the helper reports its startup result", || {
         let timed_out = matches!(helper, Err(RouteError::HelperTimeout));
         if timed_out {
             helper = spawn();
@@ -36,26 +37,26 @@ fn spawn_helper_in_slot(slot: u8, subnets: &str) -> Result<RouteHelper, RouteErr
 }
 
 fn signal(helper: &RouteHelper, signal: Signal) {
-    let pid = nix::unistd::Pid::from_raw(i32::try_from(helper.pid()).expect("a pid"));
-    nix::sys::signal::kill(pid, signal).expect("alive");
+    let pid = nix::unistd::Pid::from_raw(i32::try_from(helper.pid()).unwrap());
+    nix::sys::signal::kill(pid, signal).unwrap();
 }
 
 fn kill(helper: &RouteHelper) {
     signal(helper, Signal::SIGKILL);
-    wait_until("the helper is gone", || matches!(helper.list(), Err(RouteError::HelperExited)));
-    // Its slot is free only when all of its sockets are closed.
-    wait_until("the helper has ended", || proc_status(helper).contains("\nState:\tZ"));
+    wait_until("the helper's channel is closed", || matches!(helper.list(), Err(RouteError::HelperExited)));
+    // The slot is free only once all of the helper's sockets are closed.
+    wait_until("the helper has exited", || proc_status(helper).contains("\nState:\tZ"));
 }
 
 fn proc_status(helper: &RouteHelper) -> String {
-    std::fs::read_to_string(format!("/proc/{}/status", helper.pid())).expect("readable")
+    std::fs::read_to_string(format!("/proc/{}/status", helper.pid())).unwrap()
 }
 
 fn ip(text: &str) -> IpAddr {
-    text.parse().expect("an address")
+    text.parse().unwrap()
 }
 
-/// The table `local` as `ip` shows it.
+/// Returns the IPv4 and IPv6 `local` routing tables as printed by `ip`.
 fn local_routes() -> String {
     let v4 = run("ip", &["route", "show", "table", "local"]);
     let v6 = run("ip", &["-6", "route", "show", "table", "local"]);
@@ -65,9 +66,9 @@ fn local_routes() -> String {
 #[test]
 #[ignore = "host-net: needs user namespaces and the initial network namespace"]
 fn rejects_initial_network_namespace() {
-    std::fs::metadata("/proc/sys/net/core/netdev_budget").expect("this test needs the initial network namespace");
+    std::fs::metadata("/proc/sys/net/core/netdev_budget").expect("this test requires the initial network namespace");
     assert!(matches!(spawn_helper(SUBNET), Err(RouteError::InitialNamespace)));
-    // A user namespace of its own changes nothing as long as the network is the machine's.
+    // Entering a new user namespace does not help while the network namespace is still the host's.
     enter_userns(&rejects_initial_network_namespace);
 }
 
@@ -89,7 +90,7 @@ fn rejects_subnet_containing_host_address() {
         assert!(run("ip", &["addr", "add", "10.64.3.1/24", "dev", "out0"]).status.success());
         let error = spawn_helper(SUBNET).err();
         assert!(matches!(error, Some(RouteError::SubnetInUse(address)) if address == ip("10.64.3.1")), "{error:?}");
-        spawn_helper("10.65.0.0/24").expect("a subnet of its own");
+        spawn_helper("10.65.0.0/24").unwrap();
     }
 }
 
@@ -97,7 +98,7 @@ fn rejects_subnet_containing_host_address() {
 #[ignore = "userns: needs user namespaces"]
 fn rejects_address_outside_subnet() {
     if enter_netns(&rejects_address_outside_subnet) {
-        let helper = spawn_helper(SUBNET).expect("starts");
+        let helper = spawn_helper(SUBNET).unwrap();
         for other in ["10.64.4.1", "127.0.0.5", "8.8.8.8", "fd00::1"] {
             assert!(matches!(helper.add(ip(other)), Err(RouteError::OutsideSubnet(_))), "{other}");
         }
@@ -110,10 +111,10 @@ fn rejects_address_outside_subnet() {
 #[ignore = "userns: needs user namespaces"]
 fn helper_keeps_only_cap_net_admin() {
     if enter_netns(&helper_keeps_only_cap_net_admin) {
-        let helper = spawn_helper(SUBNET).expect("starts");
+        let helper = spawn_helper(SUBNET).unwrap();
         let status = proc_status(&helper);
         let field = |name: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a field");
+            let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
             line.trim().to_owned()
         };
         let net_admin = format!("{:016x}", 1 << 12);
@@ -130,26 +131,26 @@ fn helper_keeps_only_cap_net_admin() {
 fn makes_added_address_local() {
     if enter_netns(&makes_added_address_local) {
         let (a, b) = (ip("10.64.3.11"), ip("10.64.3.12"));
-        let helper = spawn_helper(SUBNET).expect("starts");
+        let helper = spawn_helper(SUBNET).unwrap();
         assert!(verify_local(a).is_err());
-        helper.add(a).expect("in the subnet");
-        helper.add(a).expect("twice is fine");
-        helper.add(b).expect("in the subnet");
-        verify_local(a).expect("local now");
-        let listener = TcpListener::bind(SocketAddr::new(b, 8443)).expect("bound without IP_FREEBIND");
-        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("a socket");
-        socket.bind(&SocketAddr::new(a, 0).into()).expect("bound");
-        socket.connect_timeout(&SocketAddr::new(b, 8443).into(), Duration::from_secs(20)).expect("same node");
-        let (_, peer) = listener.accept().expect("a connection");
-        assert_eq!(peer.ip(), a, "the listener sees the calling workload");
-        let mut listed = helper.list().expect("alive");
+        helper.add(a).unwrap();
+        helper.add(a).expect("adding a route is idempotent");
+        helper.add(b).unwrap();
+        verify_local(a).unwrap();
+        let listener = TcpListener::bind(SocketAddr::new(b, 8443)).unwrap();
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        socket.bind(&SocketAddr::new(a, 0).into()).unwrap();
+        socket.connect_timeout(&SocketAddr::new(b, 8443).into(), Duration::from_secs(20)).unwrap();
+        let (_, peer) = listener.accept().unwrap();
+        assert_eq!(peer.ip(), a, "the peer address must be the calling workload's");
+        let mut listed = helper.list().unwrap();
         listed.sort();
         assert_eq!(listed, [a, b]);
-        helper.remove(a).expect("ours");
-        assert!(UdpSocket::bind(SocketAddr::new(a, 0)).is_err(), "the kernel answers for it no more");
+        helper.remove(a).unwrap();
+        assert!(UdpSocket::bind(SocketAddr::new(a, 0)).is_err(), "the address must no longer be local");
         assert!(TcpStream::connect_timeout(&SocketAddr::new(a, 8443), Duration::from_secs(1)).is_err());
         let migrate = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_migrate_req").unwrap_or_default();
-        assert_eq!(migrate.trim(), "1", "a drain hands queued connections on");
+        assert_eq!(migrate.trim(), "1", "draining needs tcp_migrate_req to hand over queued connections");
     }
 }
 
@@ -158,10 +159,10 @@ fn makes_added_address_local() {
 fn supports_ipv6_addresses() {
     if enter_netns(&supports_ipv6_addresses) {
         let a = ip("fd00:64::11");
-        let helper = spawn_helper("fd00:64::/64").expect("starts");
-        helper.add(a).expect("in the subnet");
-        verify_local(a).expect("local now");
-        helper.remove(a).expect("ours");
+        let helper = spawn_helper("fd00:64::/64").unwrap();
+        helper.add(a).unwrap();
+        verify_local(a).unwrap();
+        helper.remove(a).unwrap();
         assert!(verify_local(a).is_err());
     }
 }
@@ -170,22 +171,22 @@ fn supports_ipv6_addresses() {
 #[ignore = "userns: needs user namespaces"]
 fn supports_dual_stack_subnets() {
     if enter_netns(&supports_dual_stack_subnets) {
-        let helper = spawn_helper("10.64.3.0/24 fd00:64::/64").expect("starts");
+        let helper = spawn_helper("10.64.3.0/24 fd00:64::/64").unwrap();
         let both = [ip("10.64.3.11"), ip("fd00:64::11")];
         for address in both {
-            helper.add(address).expect("in a subnet");
-            verify_local(address).expect("local now");
+            helper.add(address).unwrap();
+            verify_local(address).unwrap();
         }
         for other in ["10.64.4.11", "fd00:65::11"] {
             assert!(matches!(helper.add(ip(other)), Err(RouteError::OutsideSubnet(_))), "{other}");
         }
-        // One that is killed leaves both, and the next one takes both away.
+        // A killed helper leaves both routes behind, and the next one removes them.
         kill(&helper);
-        let next = spawn_helper("fd00:64::/64 10.64.3.0/24").expect("starts");
+        let next = spawn_helper("fd00:64::/64 10.64.3.0/24").unwrap();
         assert!(both.iter().all(|address| verify_local(*address).is_err()), "{}", local_routes());
         for address in both {
-            next.add(address).expect("in a subnet");
-            next.remove(address).expect("ours");
+            next.add(address).unwrap();
+            next.remove(address).unwrap();
             assert!(verify_local(address).is_err(), "{address}");
         }
     }
@@ -195,15 +196,15 @@ fn supports_dual_stack_subnets() {
 #[ignore = "userns: needs user namespaces"]
 fn removes_routes_when_channel_closes() {
     if enter_netns(&removes_routes_when_channel_closes) {
-        let helper = spawn_helper(SUBNET).expect("starts");
-        helper.add(ip("10.64.3.11")).expect("in the subnet");
+        let helper = spawn_helper(SUBNET).unwrap();
+        helper.add(ip("10.64.3.11")).unwrap();
         assert!(local_routes().contains("10.64.3.11"));
         // A terminal's Ctrl-C reaches the helper too; it must outlive the supervisor's drain.
         signal(&helper, Signal::SIGINT);
-        helper.add(ip("10.64.3.12")).expect("still there");
+        helper.add(ip("10.64.3.12")).unwrap();
         drop(helper);
-        // Whoever drops it waits for its end, but not for long.
-        wait_until("the routes are gone", || !local_routes().contains("10.64.3.1"));
+        // Dropping the handle waits only briefly for the helper to exit, so poll.
+        wait_until("the routes are removed", || !local_routes().contains("10.64.3.1"));
     }
 }
 
@@ -212,18 +213,18 @@ fn removes_routes_when_channel_closes() {
 fn resynchronizes_after_helper_timeout() {
     if enter_netns(&resynchronizes_after_helper_timeout) {
         let (a, b) = (ip("10.64.3.11"), ip("10.64.3.12"));
-        let helper = spawn_helper(SUBNET).expect("starts");
-        helper.add(a).expect("in the subnet");
+        let helper = spawn_helper(SUBNET).unwrap();
+        helper.add(a).unwrap();
         signal(&helper, Signal::SIGSTOP);
-        wait_until("it stands still", || proc_status(&helper).contains("\nState:\tT"));
+        wait_until("the helper is stopped", || proc_status(&helper).contains("\nState:\tT"));
         assert!(matches!(helper.add(b), Err(RouteError::HelperTimeout)));
         assert!(matches!(helper.remove(b), Err(RouteError::HelperTimeout)));
         signal(&helper, Signal::SIGCONT);
-        wait_until("it answers the question that is asked", || helper.list().is_ok_and(|listed| listed == [a]));
-        verify_local(a).expect("local all the time");
+        wait_until("responses match their requests again", || helper.list().is_ok_and(|listed| listed == [a]));
+        verify_local(a).unwrap();
         assert!(verify_local(b).is_err(), "{}", local_routes());
-        helper.add(b).expect("in the subnet");
-        verify_local(b).expect("local now");
+        helper.add(b).unwrap();
+        verify_local(b).unwrap();
     }
 }
 
@@ -231,17 +232,17 @@ fn resynchronizes_after_helper_timeout() {
 #[ignore = "userns: needs user namespaces"]
 fn removes_stale_routes_but_not_foreign() {
     if enter_netns(&removes_stale_routes_but_not_foreign) {
-        let helper = spawn_helper(SUBNET).expect("starts");
-        helper.add(ip("10.64.3.11")).expect("in the subnet");
+        let helper = spawn_helper(SUBNET).unwrap();
+        helper.add(ip("10.64.3.11")).unwrap();
         let foreign = run("ip", &["route", "add", "local", "10.64.3.99/32", "dev", "lo", "table", "local"]);
         assert!(foreign.status.success(), "{}", String::from_utf8_lossy(&foreign.stderr));
         kill(&helper);
         assert!(local_routes().contains("10.64.3.11"));
-        let next = spawn_helper(SUBNET).expect("starts");
-        assert!(!local_routes().contains("10.64.3.11"), "left by the first helper");
-        next.add(ip("10.64.3.99")).expect("local already");
+        let next = spawn_helper(SUBNET).unwrap();
+        assert!(!local_routes().contains("10.64.3.11"), "the stale route must be removed");
+        next.add(ip("10.64.3.99")).unwrap();
         drop(next);
-        assert!(local_routes().contains("10.64.3.99"), "somebody else's");
+        assert!(local_routes().contains("10.64.3.99"), "the foreign route must be kept");
     }
 }
 
@@ -251,22 +252,22 @@ fn keeps_route_until_last_instance_releases() {
     if enter_netns(&keeps_route_until_last_instance_releases) {
         let subnets = "10.64.3.0/24 fd00:64::/64";
         for address in ["10.64.3.11", "fd00:64::11"].map(ip) {
-            let first = spawn_helper_in_slot(0, subnets).expect("starts");
-            first.add(address).expect("in the subnet");
-            let second = spawn_helper_in_slot(1, subnets).expect("starts");
-            verify_local(address).expect("the second took nothing for left over");
-            second.add(address).expect("in the subnet");
-            first.remove(address).expect("ours");
+            let first = spawn_helper_in_slot(0, subnets).unwrap();
+            first.add(address).unwrap();
+            let second = spawn_helper_in_slot(1, subnets).unwrap();
+            verify_local(address).expect("the second instance must not treat the route as stale");
+            second.add(address).unwrap();
+            first.remove(address).unwrap();
             verify_local(address).expect("the second needs it");
-            first.add(address).expect("in the subnet");
+            first.add(address).unwrap();
             kill(&second);
-            let second = spawn_helper_in_slot(1, subnets).expect("starts again");
+            let second = spawn_helper_in_slot(1, subnets).unwrap();
             verify_local(address).expect("the first needs it");
-            second.add(address).expect("in the subnet");
+            second.add(address).unwrap();
             drop(first);
             verify_local(address).expect("the second needs it");
             drop(second);
-            wait_until("nobody needs it", || verify_local(address).is_err());
+            wait_until("the route is removed", || verify_local(address).is_err());
         }
     }
 }
@@ -276,12 +277,12 @@ fn keeps_route_until_last_instance_releases() {
 fn removes_stale_routes_of_other_slot() {
     if enter_netns(&removes_stale_routes_of_other_slot) {
         let address = ip("10.64.3.11");
-        let both = [0, 1].map(|slot| spawn_helper_in_slot(slot, SUBNET).expect("starts"));
+        let both = [0, 1].map(|slot| spawn_helper_in_slot(slot, SUBNET).unwrap());
         for helper in &both {
-            helper.add(address).expect("in the subnet");
+            helper.add(address).unwrap();
             kill(helper);
         }
-        let _first = spawn_helper_in_slot(0, SUBNET).expect("starts");
+        let _first = spawn_helper_in_slot(0, SUBNET).unwrap();
         assert!(verify_local(address).is_err(), "{}", local_routes());
     }
 }
@@ -290,12 +291,12 @@ fn removes_stale_routes_of_other_slot() {
 #[ignore = "userns: needs user namespaces"]
 fn rejects_slot_in_use() {
     if enter_netns(&rejects_slot_in_use) {
-        let first = spawn_helper(SUBNET).expect("starts");
-        first.add(ip("10.64.3.11")).expect("in the subnet");
+        let first = spawn_helper(SUBNET).unwrap();
+        first.add(ip("10.64.3.11")).unwrap();
         assert!(matches!(spawn_helper(SUBNET), Err(RouteError::SlotInUse)));
-        verify_local(ip("10.64.3.11")).expect("the first goes on");
+        verify_local(ip("10.64.3.11")).unwrap();
         drop(first);
-        spawn_helper(SUBNET).expect("free again");
+        spawn_helper(SUBNET).unwrap();
     }
 }
 
@@ -306,14 +307,14 @@ fn only_verifies_external_routes() {
         assert!(run("ip", &["link", "set", "lo", "up"]).status.success());
         let a = ip("10.64.3.11");
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
-        // Nor are they there because any address can be bound, or because a route says that nobody has them.
+        // Neither `ip_nonlocal_bind` nor a blackhole route counts as a local route.
         std::fs::write("/proc/sys/net/ipv4/ip_nonlocal_bind", "1").expect("root of the namespace");
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
         assert!(run("ip", &["route", "add", "blackhole", SUBNET]).status.success());
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
         assert!(run("ip", &["route", "add", "local", "10.64.3.11/32", "dev", "lo", "table", "local"]).status.success());
-        Routes::External.ensure(a).expect("novalet added it");
-        Routes::External.release(a).expect("nothing to do");
+        Routes::External.ensure(a).unwrap();
+        Routes::External.release(a).unwrap();
         assert!(local_routes().contains("10.64.3.11"));
     }
 }

@@ -1,4 +1,4 @@
-//! A full node: thousands of endpoints, all in one snapshot of novalet's stream.
+//! Scalability: thousands of endpoints in a single snapshot from the node agent.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::supervisor_ack::Kind;
-use nova_testkit::novalet::{SESSION_TIMEOUT, FakeNodeAgent, Session, endpoint, port, snapshot};
-use nova_testkit::{Node, NodeOptions, EndpointSource, POD_X, guest_socket, wait_until_within};
+use nova_testkit::novalet::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, snapshot};
+use nova_testkit::{EndpointSource, Node, NodeOptions, POD_X, guest_socket, wait_until_within};
 
 use crate::pressure::cpu_time;
 
@@ -25,7 +25,7 @@ fn endpoints(numbers: Range<u32>, generation: u64) -> Vec<proto::Endpoint> {
     static NETS: LazyLock<Vec<String>> =
         LazyLock::new(|| (0..LARGE_COUNT.div_ceil(250)).map(|_| nova_testkit::free_net()).collect());
     let vmm_uid = nix::unistd::getuid().as_raw();
-    // Each further check would cost something.
+    // A long interval keeps repeated health checks out of the measurement.
     let health_check = proto::HealthCheck { interval_ms: 60_000, timeout_ms: 60_000, ..proto::HealthCheck::default() };
     let make_endpoint = |number: u32| proto::Endpoint {
         workload_ip: format!("{}.{}", NETS[number as usize / 250], 1 + number % 250),
@@ -41,17 +41,18 @@ fn endpoints(numbers: Range<u32>, generation: u64) -> Vec<proto::Endpoint> {
     numbers.map(make_endpoint).collect()
 }
 
-/// All pods have the same guest: its socket lies in each of their folders.
+/// Hard-links one guest's socket into every pod directory.
 fn link_guest_sockets(node: &Node) {
     let guest = guest_socket(&node.dir, POD_X);
     for number in 0..LARGE_COUNT {
         let dir = node.dir.path().join("guests").join(pod_uid(number));
-        std::fs::create_dir_all(&dir).expect("a folder");
-        std::fs::hard_link(&guest, dir.join("v.sock")).expect("the same file system");
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::hard_link(&guest, dir.join("v.sock")).unwrap();
     }
 }
 
-/// Sends a snapshot, waits until so many pods have come to `phase`, and says what each cost the supervisor.
+/// Sends a snapshot, waits until `pods` pods reach `phase`, and returns the supervisor's CPU time
+/// per changed endpoint.
 async fn cpu_per_endpoint(
     node: &Node,
     session: &mut Session,
@@ -81,12 +82,27 @@ async fn cost_per_endpoint_stays_constant() {
     let mut agent = FakeNodeAgent::start_at(node.dir.path().join("novalet.sock"));
     let (mut session, _) = agent.accept().await;
     let serving = proto::Phase::Serving;
-    // Beside other programs the same work takes now less and now more CPU time, so one good round is enough.
+    // CPU time is noisy on a shared machine, so one passing round is enough.
     for round in 1..=MAX_ROUNDS {
-        let small_cost = cpu_per_endpoint(&node, &mut session, endpoints(0..SMALL_COUNT, round), (serving, SMALL_COUNT, SMALL_COUNT)).await;
-        let large_cost = cpu_per_endpoint(&node, &mut session, endpoints(0..LARGE_COUNT, round), (serving, LARGE_COUNT, LARGE_COUNT - SMALL_COUNT)).await;
-        let drain_cost = cpu_per_endpoint(&node, &mut session, Vec::new(), (proto::Phase::Drained, LARGE_COUNT, LARGE_COUNT)).await;
-        println!("CPU time per endpoint: {small_cost:?} of {SMALL_COUNT}, {large_cost:?} of {LARGE_COUNT}, {drain_cost:?} to drain");
+        let small_cost = cpu_per_endpoint(
+            &node,
+            &mut session,
+            endpoints(0..SMALL_COUNT, round),
+            (serving, SMALL_COUNT, SMALL_COUNT),
+        )
+        .await;
+        let large_cost = cpu_per_endpoint(
+            &node,
+            &mut session,
+            endpoints(0..LARGE_COUNT, round),
+            (serving, LARGE_COUNT, LARGE_COUNT - SMALL_COUNT),
+        )
+        .await;
+        let drain_cost =
+            cpu_per_endpoint(&node, &mut session, Vec::new(), (proto::Phase::Drained, LARGE_COUNT, LARGE_COUNT)).await;
+        println!(
+            "CPU time per endpoint: {small_cost:?} of {SMALL_COUNT}, {large_cost:?} of {LARGE_COUNT}, {drain_cost:?} to drain"
+        );
         if large_cost <= small_cost * 2 && drain_cost <= small_cost * 2 {
             break;
         }

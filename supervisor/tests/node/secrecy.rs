@@ -1,4 +1,5 @@
-//! Keys and credentials are in the supervisor's memory alone: everything that it writes with all logs turned on is searched for them.
+//! Secret leak checks. Searches everything that the supervisor writes at trace level for private
+//! keys and credentials.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,19 +12,20 @@ use nova_testkit::{HTTPS_PORT, Node, NodeOptions, svids, wait_until};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::credentials_support::{CREDENTIALS, AWS, BEARER, SESSION, send_request, get, plan, write_secret, upstream};
+use crate::credentials_support::{AWS, BEARER, CREDENTIALS, SESSION, get, plan, send_request, upstream, write_secret};
 
 const ROTATED: &str = "rotated-value-0be5d1";
 const UNUSABLE: &str = "unusable-value-93c7f8";
 const ORDER_REQUEST: &str =
     "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\nConnection: close\r\n\r\n";
 
-/// Whether `text` has the secret, however it is written down there.
+/// Returns whether `text` contains `secret` in any common encoding.
 pub(crate) fn contains_secret(text: &[u8], secret: &[u8]) -> bool {
     encodings(secret).iter().any(|encoding| memmem::find(text, encoding).is_some())
 }
 
-/// The bytes; as text that escapes some, as lists of numbers, and in base64, wherever in a longer value they begin.
+/// Returns `secret` raw, escaped, percent-encoded, in hex, as a list of decimal bytes, and in
+/// base64 at each alignment.
 fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
     let escaped = |byte: &u8| match byte {
         b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'.' | b'_' | b'~' => char::from(*byte).to_string(),
@@ -42,7 +44,7 @@ fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
     all.insert(secret.to_vec());
     for offset in 0..3 {
         let padded = [vec![0; offset], secret.to_vec()].concat();
-        // The characters at both ends have bits of the neighbours too.
+        // Skip the characters at both ends, which also encode bits of neighbouring bytes.
         let inner = (offset * 8).div_ceil(6)..padded.len() * 8 / 6;
         for engine in [STANDARD_NO_PAD, URL_SAFE_NO_PAD] {
             all.insert(engine.encode(&padded).as_bytes()[inner.clone()].to_vec());
@@ -51,25 +53,27 @@ fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
     all
 }
 
-/// Of the secret number of each workload's key the half that no line of a PEM file ends in. It is in the file, which shows that
-/// [`holds`] finds it.
+/// Returns half of each workload's private scalar, chosen so that it does not span a PEM line
+/// break.
+///
+/// As a positive control, asserts that the search finds it in the key file.
 fn key_fragments(dir: &Path) -> [Vec<u8>; 3] {
     ["x", "service-a", "b"].map(|workload| {
-        let file = fs::read(dir.join(format!("svids/{workload}.t.key"))).expect("a key");
-        let key = PrivatePkcs8KeyDer::from_pem_slice(&file).expect("a key");
+        let file = fs::read(dir.join(format!("svids/{workload}.t.key"))).unwrap();
+        let key = PrivatePkcs8KeyDer::from_pem_slice(&file).unwrap();
         let fragment = key.secret_pkcs8_der()[52..68].to_vec();
-        assert!(contains_secret(&file, &fragment), "the control");
+        assert!(contains_secret(&file, &fragment), "control: the key should be found in its own PEM file");
         fragment
     })
 }
 
 fn core_limit(node: &Node) -> Vec<String> {
-    let limits = fs::read_to_string(format!("/proc/{}/limits", node.pid)).expect("readable by all");
-    let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).expect("a limit");
+    let limits = fs::read_to_string(format!("/proc/{}/limits", node.pid)).unwrap();
+    let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();
     core.split_whitespace().map(str::to_owned).collect()
 }
 
-/// A name, and what is there.
+/// A file name and its contents.
 type NamedContents = (String, Vec<u8>);
 
 /// Reads a file in the supervisor's `/proc` directory.
@@ -79,21 +83,23 @@ fn proc_file(node: &Node, name: &str) -> NamedContents {
     (name.to_owned(), text)
 }
 
-/// All files of a node, logs and the last good bundles among them, but not those that its operator keeps secrets in.
+/// Reads all of the node's files, including logs and stored bundles, except the directories that
+/// supply its secrets.
 fn read_output_files(dir: &Path) -> Vec<NamedContents> {
-    let read = |path: PathBuf| (path.display().to_string(), fs::read(&path).expect("readable"));
+    let read = |path: PathBuf| (path.display().to_string(), fs::read(&path).unwrap());
     let texts: Vec<_> = list_files(dir).into_iter().map(read).collect();
     for (name, needle) in
         [("/stderr", "TRACE"), ("/audit.jsonl", "bearer.test"), ("/opa.jsonl", "bearer.test"), ("/store/", "")]
     {
-        let is_match = |(path, text): &NamedContents| path.contains(name) && memmem::find(text, needle.as_bytes()).is_some();
-        assert!(texts.iter().any(is_match), "{name} says {needle}");
+        let is_match =
+            |(path, text): &NamedContents| path.contains(name) && memmem::find(text, needle.as_bytes()).is_some();
+        assert!(texts.iter().any(is_match), "{name} should contain {needle}");
     }
     texts
 }
 
 fn list_files(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).expect("readable").map(|entry| entry.expect("readable").path());
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let (dirs, others): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
     let is_searched = |dir: &&PathBuf| !dir.ends_with("svids") && !dir.ends_with("secrets");
     let nested = dirs.iter().filter(is_searched).flat_map(|dir| list_files(dir));
@@ -118,16 +124,22 @@ fn assert_no_secret_leaks(proc_name: &str) {
         svids::write_all(dir, ca);
     };
     let identity = svids::IDENTITY_CONFIG.to_owned();
-    let node = Node::start_with(NodeOptions { log: "trace", audit: "opa_file = \"opa.jsonl\"", identity, prepare: prepare, ..plan() });
+    let node = Node::start_with(NodeOptions {
+        log: "trace",
+        audit: "opa_file = \"opa.jsonl\"",
+        identity,
+        prepare: prepare,
+        ..plan()
+    });
     let (dir, upstream) = (node.dir.path(), upstream(&node, "bearer"));
     let wait_for_injection = |value: &str| {
-        wait_until("the credential goes out", || {
+        wait_until("the credential is injected", || {
             let response = send_request(&node, &get("bearer.test", "/v1/x", ""));
             response.status == 200 && contains_secret(upstream.received().concat().as_bytes(), value.as_bytes())
         });
     };
     let mut secrets = key_fragments(dir).to_vec();
-    // Out with x's key, in with service-a's.
+    // Uses x's key for egress and service-a's key for ingress.
     assert_eq!(send_request(&node, ORDER_REQUEST).status, 200);
     wait_for_injection(BEARER);
 
@@ -136,7 +148,7 @@ fn assert_no_secret_leaks(proc_name: &str) {
     svids::write_pair(dir, "service-a", &renewed);
     write_secret(dir, "bearer", ROTATED);
     secrets.extend(key_fragments(dir));
-    wait_until("the new SVID is in force", || {
+    wait_until("the new SVID is active", || {
         node.connect_mtls(Some(&x), HTTPS_PORT).is_ok_and(|tls| tls.server_certificate() == renewed.chain[0])
     });
     assert_eq!(send_request(&node, ORDER_REQUEST).status, 200);
@@ -145,7 +157,7 @@ fn assert_no_secret_leaks(proc_name: &str) {
     svids::write_file(dir, "b.t.key", svids::issue_for(&node.ca, "b").key_pem().as_bytes());
     write_secret(dir, "bearer", &format!("{UNUSABLE}\r\nX: 1"));
     secrets.extend(key_fragments(dir));
-    wait_until("what cannot be used is reported", || {
+    wait_until("the invalid key and credential are reported", || {
         let warnings = node.warnings();
         warnings.contains("key and certificate do not match") && warnings.contains("credential bearer: ")
     });

@@ -1,16 +1,16 @@
-//! The egress sockets of a guest, as the supervisor sees them: the kinds that the relay says hello with.
+//! The guest's egress Unix sockets, driven with the hello kinds that the relay sends for them.
 
 use nova_testkit::h2::{H2Conn, H2Response};
-use nova_testkit::{GuestStream, Node, Upstream, POD_X, has_fields, read_response, boot_token, wait_until};
+use nova_testkit::{GuestStream, Node, POD_X, Upstream, boot_token, has_fields, read_response, wait_until};
 
-/// The hello of the socket that is the proxy.
+/// Opens a link with the hello of the egress proxy socket.
 fn connect_egress_socket(node: &Node) -> GuestStream {
     node.guest(POD_X).dial(4, boot_token(POD_X), "egress.sock")
 }
 
 fn send_request(link: &mut GuestStream, request: &str) -> nova_testkit::HttpResponse {
     link.send(request);
-    read_response(link).expect("an answer")
+    read_response(link).unwrap()
 }
 
 #[test]
@@ -24,32 +24,37 @@ fn proxies_over_egress_socket() {
     }
     let response = send_request(&mut connect_egress_socket(&node), &get("/../x"));
     assert_eq!(response.status, 400, "{response:?}");
-    let response = send_request(&mut connect_egress_socket(&node), "CONNECT other.test:443 HTTP/1.1\r\nHost: other.test:443\r\n\r\n");
+    let response = send_request(
+        &mut connect_egress_socket(&node),
+        "CONNECT other.test:443 HTTP/1.1\r\nHost: other.test:443\r\n\r\n",
+    );
     assert_eq!(response.status, 403, "{response:?}");
-    // SOCKS5 as on the port: the first byte tells them apart.
+    // As on the proxy port, SOCKS5 is detected by its first byte.
     let mut socks = connect_egress_socket(&node);
     socks.send([5, 1, 0]);
     let mut auth_method = [0; 2];
-    std::io::Read::read_exact(&mut socks, &mut auth_method).expect("a choice");
+    std::io::Read::read_exact(&mut socks, &mut auth_method).unwrap();
     assert_eq!(auth_method, [5, 0]);
     drop((socks, link));
-    node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-plain")]));
+    node.wait_for_records(2, |record| {
+        has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-plain")])
+    });
     assert_eq!(upstream.accepted(), 1);
-    wait_until("nothing is left open", || node.open_connections("x") == 0);
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
 }
 
 #[test]
 fn egress_socket_accepts_origin_form() {
     let node = Node::start();
     let _upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
-    // As curl does with --unix-socket.
+    // `curl --unix-socket` sends origin-form requests.
     let mut link = connect_egress_socket(&node);
     let get = |path: &str, host: &str| format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
     assert_eq!(send_request(&mut link, &get("/v1/one", "plain.test:8080")).status, 200);
     let delete = get("/v1/one", "plain.test:8080").replace("GET", "DELETE");
-    assert_eq!(send_request(&mut link, &delete).status, 403, "each request is decided");
+    assert_eq!(send_request(&mut link, &delete).status, 403, "each request is authorized separately");
     assert_eq!(send_request(&mut connect_egress_socket(&node), &get("/v1/one", "other.test:8080")).status, 403);
-    // On the port that is a request to the supervisor itself.
+    // On the proxy port, an origin-form request addresses the supervisor itself.
     assert_eq!(send_request(&mut node.connect_proxy(POD_X), &get("/v1/one", "plain.test:8080")).status, 400);
 }
 
@@ -62,7 +67,7 @@ fn egress_hello_requires_name_and_token() {
     node.wait_for_records(1, |record| has_fields(record, &[("reason", "wrong_token")]));
 }
 
-/// The first answer to a gRPC call with this authority.
+/// Makes a gRPC call with the given `:authority` and returns the first response.
 fn grpc_call(link: GuestStream, authority: &str) -> H2Response {
     let mut h2 = H2Conn::client(link);
     let fields = [
@@ -79,14 +84,14 @@ fn grpc_call(link: GuestStream, authority: &str) -> H2Response {
 
 fn grpc_message(reply: &H2Response) -> String {
     assert_eq!(reply.status(), 200, "{reply:?}");
-    reply.get("grpc-message").expect("a message").replace("%20", " ")
+    reply.get("grpc-message").unwrap().replace("%20", " ")
 }
 
 #[test]
 fn explains_grpc_authority_mismatch() {
     let node = Node::start();
     let dependency = || node.guest(POD_X).dial(2, boot_token(POD_X), "service-a.t.nova:8443");
-    // What libraries send by themselves over a Unix socket, and what people try.
+    // The default of gRPC clients over a Unix socket, followed by likely manual attempts.
     for authority in ["localhost", "egress.sock", "service-a.t.nova:1"] {
         let reply = grpc_call(dependency(), authority);
         assert_eq!(reply.get("grpc-status"), Some("3"), "{reply:?}");
@@ -96,8 +101,10 @@ fn explains_grpc_authority_mismatch() {
             "{message}"
         );
     }
-    node.wait_for_records(3, |record| has_fields(record, &[("reason", "bad_destination"), ("detail", "authority_mismatch")]));
-    // With the right one the rules decide.
+    node.wait_for_records(3, |record| {
+        has_fields(record, &[("reason", "bad_destination"), ("detail", "authority_mismatch")])
+    });
+    // With the correct authority, the call reaches the policy.
     assert_eq!(grpc_call(dependency(), "service-a.t.nova").get("grpc-status"), Some("7"));
     node.wait_for_records(1, |record| has_fields(record, &[("reason", "l7_mismatch")]));
 }
@@ -111,5 +118,7 @@ fn routes_grpc_by_authority() {
     assert!(text.contains("no rule") && text.contains("http://localhost/v1.Orders/Get"), "{text}");
     assert_eq!(grpc_call(connect_egress_socket(&node), "service-a.t.nova:8443").get("grpc-status"), Some("7"));
     node.wait_for_records(1, |record| has_fields(record, &[("reason", "no_grant"), ("dest_host", "localhost")]));
-    node.wait_for_records(1, |record| has_fields(record, &[("reason", "l7_mismatch"), ("dest_host", "service-a.t.nova")]));
+    node.wait_for_records(1, |record| {
+        has_fields(record, &[("reason", "l7_mismatch"), ("dest_host", "service-a.t.nova")])
+    });
 }

@@ -1,4 +1,4 @@
-//! What an operator sees of the node's own SVIDs, and what a clock that jumps does to them.
+//! Operator-visible status of the node's SVIDs, and the effect of clock jumps on them.
 
 use std::fs;
 use std::io::Write;
@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use nova_testkit::agent::FakeSpireAgent;
-use nova_testkit::{POD_A, POD_B, HTTPS_PORT, Node, NodeOptions, POD_X, issue_cert, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, issue_cert, wait_until};
 use serde_json::json;
 
 use crate::secrecy::contains_secret;
 
 const ORDER_REQUEST: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
-/// Where the private number is in a P-256 key in PKCS#8 form.
+/// Position of the private scalar in a PKCS#8-encoded P-256 key.
 pub(crate) const PRIVATE_SCALAR: Range<usize> = 36..68;
 const WORKLOADS: [(&str, &str); 3] = [("x", POD_X), ("service-a", POD_A), ("b", POD_B)];
 
@@ -21,9 +21,10 @@ pub(crate) fn spiffe_id(workload: &str) -> String {
     format!("spiffe://nova.test/t/t/w/{workload}")
 }
 
-/// An agent with an SVID for each workload, the folder of its socket, and lines of `[identity]` for it.
+/// Starts a fake SPIRE agent with an SVID for each workload. Also returns its socket directory and
+/// the matching `[identity]` settings.
 pub(crate) fn start_agent() -> (FakeSpireAgent, tempfile::TempDir, String) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let agent = FakeSpireAgent::start(&dir.path().join("agent.sock"), "nova.test");
     for (workload, pod) in WORKLOADS {
         agent.set_svids(&format!("nova:pod_uid:{pod}"), &[(&spiffe_id(workload), &agent.issue(&spiffe_id(workload)))]);
@@ -34,20 +35,21 @@ pub(crate) fn start_agent() -> (FakeSpireAgent, tempfile::TempDir, String) {
     (agent, dir, identity)
 }
 
-/// As an operator reads it.
+/// Runs an admin subcommand and returns its standard output.
 fn run_command(node: &Node, name: &str) -> String {
     let mut command = Command::new(nova_testkit::supervisor_binary());
-    let output = command.arg(name).arg("--socket").arg(node.dir.path().join("admin.sock")).output().expect("it runs");
-    String::from_utf8(output.stdout).expect("UTF-8")
+    let output = command.arg(name).arg("--socket").arg(node.dir.path().join("admin.sock")).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
 fn reports_svid_source_and_ttl() {
     let (agent, _dir, identity) = start_agent();
-    let node = Node::start_with(NodeOptions { identity: format!("{identity}max_ttl = \"10m\"\n"), ..NodeOptions::default() });
-    let ttl = node.endpoint("b").expect("there")["svid_seconds_left"].as_u64().expect("a number");
+    let node =
+        Node::start_with(NodeOptions { identity: format!("{identity}max_ttl = \"10m\"\n"), ..NodeOptions::default() });
+    let ttl = node.endpoint("b").unwrap()["svid_seconds_left"].as_u64().unwrap();
     assert!((3000..=3600).contains(&ttl), "{ttl}");
-    let ready = node.admin(&json!({"op": "ready"})).expect("answered");
+    let ready = node.admin(&json!({"op": "ready"})).unwrap();
     assert_eq!((&ready["ready"], &ready["identity"]["source"]), (&json!(true), &json!("spire")), "{ready}");
     assert!(node.warnings().contains("longer than max_ttl (10m)"), "{ready}");
     let metrics = run_command(&node, "metrics");
@@ -56,15 +58,17 @@ fn reports_svid_source_and_ttl() {
     assert!(run_command(&node, "ready").contains("identity: spire, trust domain nova.test"));
     assert!(run_command(&node, "endpoints").contains(" min "));
 
-    // What waits says for what.
+    // A waiting endpoint names the selector that has no SVID.
     agent.set_svids("nova:pod_uid:pod-b", &[]);
-    wait_until("b waits", || node.endpoint("b").is_some_and(|row| row["reason"] == "waiting_for_svid"));
-    let row = node.endpoint("b").expect("there");
-    let message = row["message"].as_str().expect("a text");
+    wait_until("b is waiting for an SVID", || {
+        node.endpoint("b").is_some_and(|row| row["reason"] == "waiting_for_svid")
+    });
+    let row = node.endpoint("b").unwrap();
+    let message = row["message"].as_str().unwrap();
     assert!(message.contains("nova:pod_uid:pod-b") && row["svid_seconds_left"].is_null(), "{row}");
-    assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "its neighbour does not");
+    assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "other endpoints keep serving");
     agent.stop();
-    wait_until("the loss is told", || node.warnings().contains("start SPIRE's agent"));
+    wait_until("the agent outage is reported", || node.warnings().contains("start the SPIRE agent"));
 }
 
 #[test]
@@ -73,28 +77,29 @@ fn never_logs_keys_from_agent() {
     let renewed = agent.issue(&spiffe_id("b"));
     let node = Node::start_with(NodeOptions { identity, log: "trace", ..NodeOptions::default() });
     agent.set_svids("nova:pod_uid:pod-b", &[(&spiffe_id("b"), &renewed)]);
-    // A key that is not the certificate's is refused, and quoted nowhere.
+    // A key that does not match its certificate is rejected without being logged.
     let mut mismatched = nova_testkit::agent::svid_message(&spiffe_id("x"), &agent.issue(&spiffe_id("x")));
     let other = agent.issue(&spiffe_id("x"));
     mismatched.x509_svid_key = other.key_der().to_vec();
     agent.set_response("nova:pod_uid:pod-x", nova_testkit::agent::SvidResponse::Svids(vec![mismatched], vec![]));
-    wait_until("it is refused", || node.log().contains("do not match"));
+    wait_until("the key is rejected", || node.log().contains("do not match"));
     let client_svid = issue_cert(&agent.ca, &spiffe_id("x"), "x.nova");
     let is_renewed = |tls: nova_testkit::TlsClient| tls.server_certificate() == renewed.chain[0];
-    let call = || nova_testkit::TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&client_svid));
-    wait_until("the new SVID is in force", || call().is_ok_and(is_renewed));
-    let log = fs::read(node.dir.path().join("stderr")).expect("a log");
+    let call =
+        || nova_testkit::TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&client_svid));
+    wait_until("the new SVID is active", || call().is_ok_and(is_renewed));
+    let log = fs::read(node.dir.path().join("stderr")).unwrap();
     assert!(contains_secret(&log, b"TRACE"));
     for key in [&renewed, &other] {
         assert!(!contains_secret(&log, &key.key_der()[PRIVATE_SCALAR]));
     }
 }
 
-/// The library that shows a program another clock.
+/// Returns the path of libfaketime.
 fn find_libfaketime() -> PathBuf {
-    let dirs = fs::read_dir("/usr/lib").expect("readable").map(|entry| entry.expect("readable").path());
+    let dirs = fs::read_dir("/usr/lib").unwrap().map(|entry| entry.unwrap().path());
     let library = dirs.map(|dir| dir.join("faketime/libfaketime.so.1")).find(|library| library.is_file());
-    library.expect("libfaketime.so.1 is not under /usr/lib: run `cargo xtask test --ci`")
+    library.expect("libfaketime.so.1 not found under /usr/lib: run `cargo xtask test --ci`")
 }
 
 #[test]
@@ -108,25 +113,29 @@ fn logs_clock_jump_and_keeps_connections() {
         ("FAKETIME_NO_CACHE", "1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let prepare = |dir: &std::path::Path, _: &_| fs::write(dir.join("clock"), "+0").expect("written");
+    let prepare = |dir: &std::path::Path, _: &_| fs::write(dir.join("clock"), "+0").unwrap();
     let node = Node::start_with(NodeOptions { env, prepare, ..NodeOptions::default() });
     let x = node.svid("x");
-    let mut established: Vec<_> = (0..10).map(|_| node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected")).collect();
+    let mut established: Vec<_> = (0..10).map(|_| node.connect_mtls(Some(&x), HTTPS_PORT).unwrap()).collect();
     established.iter_mut().for_each(|tls| assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200));
 
-    // Two hours later every certificate here has ended.
+    // All certificates in this test expire within two hours.
     node.write_file("clock", b"+2h");
-    let jumped = |direction: &str| node.log().lines().any(|line| line.contains("the clock has jumped") && line.contains(direction));
-    wait_until("it is told", || jumped("forward"));
+    let jumped = |direction: &str| {
+        node.log().lines().any(|line| line.contains("system clock jumped") && line.contains(direction))
+    };
+    wait_until("the forward jump is logged", || jumped("forward"));
     let after_jump = node.connect_mtls(Some(&x), HTTPS_PORT).and_then(|mut tls| {
         tls.write_all(ORDER_REQUEST.as_bytes())?;
         tls.read_response()
     });
-    assert!(after_jump.is_err(), "nobody new is let in by a certificate that has ended");
+    assert!(after_jump.is_err(), "new connections with an expired certificate must be rejected");
     established.iter_mut().for_each(|tls| assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200));
 
     node.write_file("clock", b"+0");
-    wait_until("it is told again", || jumped("back"));
-    wait_until("callers come in again", || node.connect_mtls(Some(&x), HTTPS_PORT).is_ok_and(|mut tls| tls.round_trip(ORDER_REQUEST).status == 200));
+    wait_until("the backward jump is logged", || jumped("back"));
+    wait_until("new connections are accepted again", || {
+        node.connect_mtls(Some(&x), HTTPS_PORT).is_ok_and(|mut tls| tls.round_trip(ORDER_REQUEST).status == 200)
+    });
     established.iter_mut().for_each(|tls| assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200));
 }

@@ -1,4 +1,5 @@
-//! Ports of mode `tls`, and what each kind of port offers to whoever asks. Refusals first.
+//! Ports in `tls` mode, and the versions, cipher suites and ALPN protocols that each kind of port
+//! negotiates.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -9,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, TlsClient, dial, has_fields, issue_cert, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, TlsClient, dial, has_fields, issue_cert, wait_until};
 use rustls::HandshakeKind;
 use serde_json::json;
 
@@ -24,7 +25,8 @@ const RULES: &str = "
   - {id: outside-to-bytes, tenant: t, from: {cidr: NET.96/28}, to: {workload: service-a, port: bytes}}
   - {id: x-to-old, tenant: t, from: {workload: x}, to: {workload: service-a, port: old}, http: {methods: [GET], paths: ['/v1/**']}}
 ";
-const CERTIFICATE_CONFIG: &str = "[[certificates]]\nname = \"edge\"\nchain = \"edge/tls.crt\"\nkey = \"edge/tls.key\"\n";
+const CERTIFICATE_CONFIG: &str =
+    "[[certificates]]\nname = \"edge\"\nchain = \"edge/tls.crt\"\nkey = \"edge/tls.key\"\n";
 
 fn plan() -> NodeOptions {
     let plan = NodeOptions::default()
@@ -38,58 +40,63 @@ fn plan() -> NodeOptions {
         rules: format!("{}{RULES}", plan.rules),
         sections: CERTIFICATE_CONFIG.to_owned(),
         prepare: |dir, ca| {
-            // As Kubernetes mounts a secret: the files are links through one link that is swapped.
-            fs::create_dir(dir.join("edge")).expect("made");
+            // Mimics a Kubernetes secret mount: the files are symlinks through `..data`, which is
+            // swapped on update.
+            fs::create_dir(dir.join("edge")).unwrap();
             write_pair(&dir.join("edge/v1"), &issue_edge_certificate(ca), 0o400);
-            symlink("v1", dir.join("edge/..data")).expect("linked");
+            symlink("v1", dir.join("edge/..data")).unwrap();
             for name in ["tls.crt", "tls.key"] {
-                symlink(Path::new("..data").join(name), dir.join("edge").join(name)).expect("linked");
+                symlink(Path::new("..data").join(name), dir.join("edge").join(name)).unwrap();
             }
         },
         ..plan
     }
 }
 
-/// The dev CA stands for an internal one.
+/// Issues the edge certificate, with the development CA standing in for an internal CA.
 fn issue_edge_certificate(ca: &DevCa) -> IssuedCertificate {
     issue_cert(ca, "spiffe://dev.invalid/edge", "edge.test")
 }
 
 fn write_pair(dir: &Path, pair: &IssuedCertificate, mode: u32) {
-    fs::create_dir_all(dir).expect("made");
-    fs::write(dir.join("tls.crt"), pair.chain_pem()).expect("written");
+    fs::create_dir_all(dir).unwrap();
+    fs::write(dir.join("tls.crt"), pair.chain_pem()).unwrap();
     write_key(&dir.join("tls.key"), pair, mode);
 }
 
 fn write_key(path: &Path, pair: &IssuedCertificate, mode: u32) {
     let _ = fs::remove_file(path);
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path).expect("made");
-    file.write_all(pair.key_pem().as_bytes()).expect("written");
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path).unwrap();
+    file.write_all(pair.key_pem().as_bytes()).unwrap();
 }
 
-/// Swaps the mounted secret in one step.
+/// Atomically points the mounted secret at `version`.
 fn swap_mount(node: &Node, version: &str) {
     let dir = node.dir.path().join("edge");
-    symlink(version, dir.join("..tmp")).expect("linked");
-    fs::rename(dir.join("..tmp"), dir.join("..data")).expect("swapped");
+    symlink(version, dir.join("..tmp")).unwrap();
+    fs::rename(dir.join("..tmp"), dir.join("..data")).unwrap();
 }
 
 fn presented_certificate(node: &Node) -> Vec<u8> {
-    node.connect_mtls(None, EDGE_PORT).expect("a handshake").server_certificate().to_vec()
+    node.connect_mtls(None, EDGE_PORT).unwrap().server_certificate().to_vec()
 }
 
 #[test]
 fn denies_unlisted_source_before_parsing() {
     let node = Node::start_with(plan());
     let address = format!("{}:{EDGE_PORT}", node.ip(21));
-    // A certificate of a workload that may call other ports counts for nothing here.
+    // An SVID that is allowed on other ports is ignored here.
     for svid in [None, Some(node.svid("x"))] {
-        let mut tls = TlsClient::connect(&node.ip(50), &address, svid.as_ref()).expect("the handshake is for everybody");
+        let mut tls = TlsClient::connect(&node.ip(50), &address, svid.as_ref()).unwrap();
         let _ = tls.write_all(b"this is not even HTTP\r\n\r\n");
         assert!(tls.read_response().is_err());
     }
-    let denials = node.wait_for_records(2, |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
-    assert!(denials.iter().all(|record| has_fields(record, &[("kind", "connection"), ("reason", "no_grant")])), "{denials:#?}");
+    let denials =
+        node.wait_for_records(2, |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
+    assert!(
+        denials.iter().all(|record| has_fields(record, &[("kind", "connection"), ("reason", "no_grant")])),
+        "{denials:#?}"
+    );
     assert!(denials.iter().all(|record| record["peer"].is_null() && record["input"]["peer"].is_null()), "{denials:#?}");
     assert!(node.guest(POD_A).app.requests().is_empty());
 }
@@ -98,11 +105,12 @@ fn denies_unlisted_source_before_parsing() {
 fn identifies_client_by_address_only() {
     let node = Node::start_with(plan());
     let x = node.svid("x");
-    let mut tls = node.connect_mtls(Some(&x), EDGE_PORT).expect("connected");
-    let spoofed = ORDER_REQUEST.replace("\r\n\r\n", "\r\nX-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/x\r\n\r\n");
+    let mut tls = node.connect_mtls(Some(&x), EDGE_PORT).unwrap();
+    let spoofed =
+        ORDER_REQUEST.replace("\r\n\r\n", "\r\nX-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/x\r\n\r\n");
     assert_eq!(tls.round_trip(spoofed).status, 200);
     assert_eq!(tls.round_trip(ORDER_REQUEST.replace("GET", "POST")).status, 403);
-    assert_eq!(tls.conn().alpn_protocol(), None, "none was offered");
+    assert_eq!(tls.conn().alpn_protocol(), None, "the client offered no ALPN protocol");
     drop(tls);
     let received = node.guest(POD_A).app.requests();
     assert_eq!(received.len(), 1);
@@ -111,29 +119,30 @@ fn identifies_client_by_address_only() {
     let allowed = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
     assert!(has_fields(&allowed, &[("rule", "outside-to-edge")]) && allowed["peer"].is_null(), "{allowed}");
 
-    let mut opaque = node.connect_mtls(None, TCP_PORT).expect("connected");
+    let mut opaque = node.connect_mtls(None, TCP_PORT).unwrap();
     assert_eq!(opaque.round_trip(ORDER_REQUEST).status, 200);
 }
 
 #[test]
 fn strips_bearer_token_when_configured() {
     let node = Node::start_with(plan());
-    let with_token = ORDER_REQUEST.replace("\r\n\r\n", "\r\nAuthorization: Bearer of-the-caller\r\nX-Fine: fine\r\n\r\n");
-    assert_eq!(node.connect_mtls(None, SVID_PORT).expect("connected").round_trip(&with_token).status, 200);
-    assert_eq!(node.connect_mtls(None, EDGE_PORT).expect("connected").round_trip(&with_token).status, 200);
+    let with_token =
+        ORDER_REQUEST.replace("\r\n\r\n", "\r\nAuthorization: Bearer client-token\r\nX-Fine: fine\r\n\r\n");
+    assert_eq!(node.connect_mtls(None, SVID_PORT).unwrap().round_trip(&with_token).status, 200);
+    assert_eq!(node.connect_mtls(None, EDGE_PORT).unwrap().round_trip(&with_token).status, 200);
     let received = node.guest(POD_A).app.requests();
-    assert!(!received[0].contains("of-the-caller") && received[0].contains("fine"), "{}", received[0]);
-    assert!(received[1].contains("of-the-caller"), "{}", received[1]);
+    assert!(!received[0].contains("client-token") && received[0].contains("fine"), "{}", received[0]);
+    assert!(received[1].contains("client-token"), "{}", received[1]);
 }
 
 #[test]
 fn presents_named_certificate_or_svid() {
     let node = Node::start_with(plan());
-    let named = pem_to_der(&fs::read(node.dir.path().join("edge/tls.crt")).expect("there"));
+    let named = pem_to_der(&fs::read(node.dir.path().join("edge/tls.crt")).unwrap());
     assert_eq!(presented_certificate(&node), named);
-    let tls_certificate = node.connect_mtls(None, SVID_PORT).expect("connected").server_certificate();
-    let mtls_certificate = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected").server_certificate();
-    assert_eq!(tls_certificate, mtls_certificate, "the SVID");
+    let tls_certificate = node.connect_mtls(None, SVID_PORT).unwrap().server_certificate();
+    let mtls_certificate = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap().server_certificate();
+    assert_eq!(tls_certificate, mtls_certificate, "both ports should present the SVID");
     assert_ne!(tls_certificate.to_vec(), named);
 }
 
@@ -142,23 +151,23 @@ fn keeps_old_pair_when_new_one_is_invalid() {
     let node = Node::start_with(plan());
     let (original, dir) = (presented_certificate(&node), node.dir.path().join("edge"));
     let new = issue_edge_certificate(&node.ca);
-    // The certificate is there, its key is not yet.
-    fs::create_dir(dir.join("v2")).expect("made");
-    fs::write(dir.join("v2/tls.crt"), new.chain_pem()).expect("written");
+    // A certificate without its key.
+    fs::create_dir(dir.join("v2")).unwrap();
+    fs::write(dir.join("v2/tls.crt"), new.chain_pem()).unwrap();
     swap_mount(&node, "v2");
-    wait_until("the missing key is noticed", || node.warnings().contains("tls.key"));
+    wait_until("the missing key is reported", || node.warnings().contains("tls.key"));
     assert_eq!(presented_certificate(&node), original);
-    // A key that others may read, though the right one.
+    // The matching key, but world-readable.
     write_key(&dir.join("v2/tls.key"), &new, 0o644);
-    wait_until("the exposed key is noticed", || node.warnings().contains("0644"));
+    wait_until("the world-readable key is reported", || node.warnings().contains("0644"));
     assert_eq!(presented_certificate(&node), original);
-    // Somebody else's key.
+    // A key that does not match the certificate.
     write_key(&dir.join("v2/tls.key"), &issue_edge_certificate(&node.ca), 0o400);
-    wait_until("the wrong key is noticed", || node.warnings().contains("do not match"));
+    wait_until("the mismatched key is reported", || node.warnings().contains("do not match"));
     assert_eq!(presented_certificate(&node), original);
     write_key(&dir.join("v2/tls.key"), &new, 0o600);
-    wait_until("the new pair is in force", || presented_certificate(&node) == new.chain[0].to_vec());
-    wait_until("nothing is said of it any more", || !node.warnings().contains("certificate edge"));
+    wait_until("the new pair is active", || presented_certificate(&node) == new.chain[0].to_vec());
+    wait_until("the warning is cleared", || !node.warnings().contains("certificate edge"));
 }
 
 #[test]
@@ -166,34 +175,36 @@ fn activates_certificate_at_not_before() {
     let node = Node::start_with(plan());
     let original = presented_certificate(&node);
     let start = SystemTime::now() + Duration::from_secs(4);
-    let id = SpiffeId::new("spiffe://dev.invalid/edge").expect("an id");
-    let not_yet_valid = node.ca.issue_between(&id, "edge.test", start, start + Duration::from_secs(3600)).expect("issued");
+    let id = SpiffeId::new("spiffe://dev.invalid/edge").unwrap();
+    let not_yet_valid = node.ca.issue_between(&id, "edge.test", start, start + Duration::from_secs(3600)).unwrap();
     write_pair(&node.dir.path().join("edge/v2"), &not_yet_valid, 0o400);
     swap_mount(&node, "v2");
-    wait_until("it is in force", || presented_certificate(&node) != original);
+    wait_until("the new certificate is active", || presented_certificate(&node) != original);
     assert_eq!(presented_certificate(&node), not_yet_valid.chain[0].to_vec());
-    // Certificates tell time in seconds.
+    // Certificate validity has a resolution of one second.
     assert!(SystemTime::now() + Duration::from_secs(1) >= start);
 }
 
 #[test]
 fn reloads_swapped_secret_mount() {
     let node = Node::start_with(plan());
-    let mut established = node.connect_mtls(None, EDGE_PORT).expect("connected");
+    let mut established = node.connect_mtls(None, EDGE_PORT).unwrap();
     assert_eq!(established.round_trip(ORDER_REQUEST).status, 200);
     let new = issue_edge_certificate(&node.ca);
     write_pair(&node.dir.path().join("edge/v2"), &new, 0o400);
     swap_mount(&node, "v2");
-    wait_until("the new pair is in force", || presented_certificate(&node) == new.chain[0].to_vec());
-    assert_eq!(established.round_trip(ORDER_REQUEST).status, 200, "an open connection keeps what it began with");
+    wait_until("the new pair is active", || presented_certificate(&node) == new.chain[0].to_vec());
+    assert_eq!(established.round_trip(ORDER_REQUEST).status, 200, "established connections are unaffected");
 }
 
 #[test]
 fn fails_to_bind_with_unknown_certificate() {
     let node = Node::start_with(plan());
     node.edit_endpoint("service-a", json!({"ports": {"edge": {"certificate": "gone"}}}));
-    wait_until("the mistake is told", || node.endpoint("service-a").is_some_and(|row| row.to_string().contains("gone")));
-    let row = node.endpoint("service-a").expect("a row");
+    wait_until("the missing certificate is reported", || {
+        node.endpoint("service-a").is_some_and(|row| row.to_string().contains("gone"))
+    });
+    let row = node.endpoint("service-a").unwrap();
     assert_eq!(row["reason"], "bind_failed", "{row}");
 }
 
@@ -217,15 +228,23 @@ fn limits_versions_and_cipher_suites() {
             assert_eq!(negotiate(port, &[0x0303], &[suite]), handshake_failure, "{suite:04x} on {port}");
         }
         for suite in [0xc02b, 0xc02c, 0xcca9] {
-            assert_eq!(negotiate(port, &[0x0303], &[suite]), HelloOutcome::ServerHello { version: 0x0303, suite }, "on {port}");
+            assert_eq!(
+                negotiate(port, &[0x0303], &[suite]),
+                HelloOutcome::ServerHello { version: 0x0303, suite },
+                "on {port}"
+            );
         }
         let preferred = negotiate(port, &[0x0304, 0x0303], &[0xc02b, 0x1301]);
-        assert_eq!(preferred, HelloOutcome::ServerHello { version: 0x0304, suite: 0x1301 }, "1.3 where both speak it");
+        assert_eq!(preferred, HelloOutcome::ServerHello { version: 0x0304, suite: 0x1301 }, "TLS 1.3 is preferred");
     }
     for port in [EDGE_PORT, SVID_PORT, HTTPS_PORT, TCP_PORT] {
         assert_eq!(negotiate(port, &[0x0304], &[0x1304, 0x1305]), handshake_failure, "CCM on {port}");
         for suite in [0x1301, 0x1302, 0x1303] {
-            assert_eq!(negotiate(port, &[0x0304], &[suite]), HelloOutcome::ServerHello { version: 0x0304, suite }, "on {port}");
+            assert_eq!(
+                negotiate(port, &[0x0304], &[suite]),
+                HelloOutcome::ServerHello { version: 0x0304, suite },
+                "on {port}"
+            );
         }
     }
 }
@@ -233,14 +252,17 @@ fn limits_versions_and_cipher_suites() {
 #[test]
 fn never_resumes_sessions() {
     let node = Node::start_with(plan());
-    for (port, version) in
-        [(EDGE_PORT, &rustls::version::TLS13), (SVID_PORT, &rustls::version::TLS12), (SVID_PORT, &rustls::version::TLS13)]
-    {
-        // One configuration for both calls: it keeps whatever lets it resume.
+    for (port, version) in [
+        (EDGE_PORT, &rustls::version::TLS13),
+        (SVID_PORT, &rustls::version::TLS12),
+        (SVID_PORT, &rustls::version::TLS13),
+    ] {
+        // Share one configuration, and with it the client's session cache, between both
+        // connections.
         let config = nova_testkit::client_config_with_versions(None, &[version]);
         for _ in 0..2 {
-            let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected");
-            let mut tls = TlsClient::handshake(tcp, Arc::clone(&config), "service-a.t.nova").expect("a handshake");
+            let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap();
+            let mut tls = TlsClient::handshake(tcp, Arc::clone(&config), "service-a.t.nova").unwrap();
             assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200);
             assert_eq!(tls.conn().handshake_kind(), Some(HandshakeKind::Full), "{port} {version:?}");
             assert_eq!(tls.conn().tls13_tickets_received(), 0, "{port} {version:?}");
@@ -254,7 +276,7 @@ fn negotiates_alpn_by_port_protocol() {
     let alpn = |port: u16, offered: &[&str]| {
         let mut config = rustls::ClientConfig::clone(&nova_testkit::client_config(None));
         config.alpn_protocols = offered.iter().map(|name| name.as_bytes().to_vec()).collect();
-        let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected");
+        let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap();
         let tls = TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova").ok()?;
         tls.conn().alpn_protocol().map(|name| String::from_utf8_lossy(name).into_owned())
     };
@@ -267,7 +289,7 @@ fn negotiates_alpn_by_port_protocol() {
         (&["http/1.1"], "http/1.1"),
         (&["x-own/2", "x-own/1"], "x-own/2"),
         (&["grpc-exp", "h2"], "grpc-exp"),
-        // It would do without an agreement, and then speaks HTTP/1.1.
+        // Such a client also works without ALPN, in which case it speaks HTTP/1.1.
         (&["h2", "http/1.1"], "http/1.1"),
     ] {
         assert_eq!(alpn(TCP_PORT, offered).as_deref(), Some(expected), "{offered:?}");
@@ -280,7 +302,7 @@ fn requires_client_cert_on_tls12_and_tls13() {
     let node = Node::start_with(plan());
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let connect = |svid: Option<&IssuedCertificate>| {
-            let tcp = dial(&node.ip(99), &format!("{}:{MTLS12_PORT}", node.ip(21))).expect("connected");
+            let tcp = dial(&node.ip(99), &format!("{}:{MTLS12_PORT}", node.ip(21))).unwrap();
             TlsClient::handshake(tcp, nova_testkit::client_config_with_versions(svid, &[version]), "service-a.t.nova")
         };
         let result = connect(None).and_then(|mut tls| {
@@ -288,20 +310,20 @@ fn requires_client_cert_on_tls12_and_tls13() {
             tls.read_response()
         });
         assert!(result.is_err(), "{version:?}: {result:?}");
-        let untrusted = issue_cert(&DevCa::generate().expect("a CA"), "spiffe://dev.invalid/t/t/w/x", "x.t.nova");
+        let untrusted = issue_cert(&DevCa::generate().unwrap(), "spiffe://dev.invalid/t/t/w/x", "x.t.nova");
         let result = connect(Some(&untrusted)).and_then(|mut tls| {
             let _ = tls.write_all(ORDER_REQUEST.as_bytes());
             tls.read_response()
         });
         assert!(result.is_err(), "{version:?}: {result:?}");
-        assert_eq!(connect(Some(&node.svid("x"))).expect("a handshake").round_trip(ORDER_REQUEST).status, 200, "{version:?}");
+        assert_eq!(connect(Some(&node.svid("x"))).unwrap().round_trip(ORDER_REQUEST).status, 200, "{version:?}");
     }
     node.wait_for_records(2, |record| has_fields(record, &[("verdict", "deny"), ("reason", "no_client_cert")]));
     node.wait_for_records(2, |record| has_fields(record, &[("verdict", "deny"), ("reason", "peer_untrusted")]));
     assert_eq!(node.guest(POD_A).app.requests().len(), 2);
 }
 
-/// What a server says to a ClientHello that was written by hand.
+/// The server's response to a hand-built ClientHello.
 #[derive(Debug, PartialEq, Eq)]
 enum HelloOutcome {
     ServerHello { version: u16, suite: u16 },
@@ -310,14 +332,14 @@ enum HelloOutcome {
 }
 
 fn send_client_hello(node: &Node, port: u16, versions: &[u16], suites: &[u16]) -> HelloOutcome {
-    let mut tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected");
-    tcp.write_all(&client_hello(versions, suites)).expect("sent");
+    let mut tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap();
+    tcp.write_all(&client_hello(versions, suites)).unwrap();
     let mut head = [0; 5];
     if tcp.read_exact(&mut head).is_err() {
         return HelloOutcome::Closed;
     }
     let mut record = vec![0; usize::from(u16::from_be_bytes([head[3], head[4]]))];
-    tcp.read_exact(&mut record).expect("a whole record");
+    tcp.read_exact(&mut record).unwrap();
     match head[0] {
         21 => HelloOutcome::Alert(record[1]),
         22 => parse_server_hello(&record),
@@ -338,23 +360,30 @@ fn client_hello(versions: &[u16], suites: &[u16]) -> Vec<u8> {
     ];
     if versions.contains(&0x0304) {
         let offered = list(versions);
-        extensions.push(extension(43, [vec![u8::try_from(offered.len()).expect("few")], offered].concat()));
-        // The base point of X25519 is a public key like any other.
+        extensions.push(extension(43, [vec![u8::try_from(offered.len()).unwrap()], offered].concat()));
+        // The X25519 base point is a valid public key.
         let mut point = vec![0; 32];
         point[0] = 9;
         extensions.push(extension(51, u16_prefixed([list(&[0x001d]), u16_prefixed(point)].concat())));
     }
-    let legacy = versions.iter().copied().max().expect("a version").min(0x0303);
-    let body =
-        [list(&[legacy]), vec![0x42; 32], vec![0], u16_prefixed(list(suites)), vec![1, 0], u16_prefixed(extensions.concat())].concat();
-    let length = u32::try_from(body.len()).expect("short").to_be_bytes();
+    let legacy = versions.iter().copied().max().unwrap().min(0x0303);
+    let body = [
+        list(&[legacy]),
+        vec![0x42; 32],
+        vec![0],
+        u16_prefixed(list(suites)),
+        vec![1, 0],
+        u16_prefixed(extensions.concat()),
+    ]
+    .concat();
+    let length = u32::try_from(body.len()).unwrap().to_be_bytes();
     let handshake = [vec![1], length[1..].to_vec(), body].concat();
     [vec![22, 3, 1], u16_prefixed(handshake)].concat()
 }
 
-/// With its length in two bytes in front.
+/// Prefixes `body` with its length as a big-endian `u16`.
 fn u16_prefixed(body: Vec<u8>) -> Vec<u8> {
-    let length = u16::try_from(body.len()).expect("short").to_be_bytes();
+    let length = u16::try_from(body.len()).unwrap().to_be_bytes();
     [length.to_vec(), body].concat()
 }
 
@@ -370,19 +399,19 @@ fn parse_server_hello(record: &[u8]) -> HelloOutcome {
     let mut version = legacy;
     while let [k1, k2, l1, l2, tail @ ..] = rest {
         let (kind, length) = (u16::from_be_bytes([*k1, *k2]), usize::from(u16::from_be_bytes([*l1, *l2])));
-        assert_ne!(kind, 35, "a session ticket is offered");
+        assert_ne!(kind, 35, "server offered a session ticket");
         if kind == 43 {
             version = u16::from_be_bytes([tail[0], tail[1]]);
         }
         rest = &tail[length..];
     }
     if version == 0x0303 {
-        assert_eq!(session_id_len, 0, "a session id to come back with");
+        assert_eq!(session_id_len, 0, "server assigned a resumable session ID");
     }
     HelloOutcome::ServerHello { version, suite }
 }
 
 fn pem_to_der(text: &[u8]) -> Vec<u8> {
     use rustls::pki_types::pem::PemObject;
-    rustls::pki_types::CertificateDer::from_pem_slice(text).expect("a certificate").to_vec()
+    rustls::pki_types::CertificateDer::from_pem_slice(text).unwrap().to_vec()
 }

@@ -1,11 +1,11 @@
-//! Bearer tokens on ports of mode `tls`, against the real program. Refusals first.
+//! JWT bearer authentication on ports in `tls` mode, against the supervisor binary.
 
 use std::fs;
 use std::sync::{Arc, LazyLock};
 
 use nova_testkit::h2::{H2Conn, request_headers};
 use nova_testkit::tokens::{ISSUER, IssuerKey, now, sign};
-use nova_testkit::{POD_A, HttpResponse, Node, NodeOptions, TlsClient, has_fields, read_request, wait_until};
+use nova_testkit::{HttpResponse, Node, NodeOptions, POD_A, TlsClient, has_fields, read_request, wait_until};
 use serde_json::{Value, json};
 
 const EDGE_PORT: u16 = 9443;
@@ -22,7 +22,7 @@ const RULES: &str = "
 const TOKENS_CONFIG: &str = "[[tokens]]\nissuer = \"https://issuer.test\"\naudiences = [\"orders\"]\njwks = \"jwks.json\"\n\
     algorithms = [\"ES256\"]\nleeway = \"1s\"\n";
 
-/// The issuer of all tests here.
+/// Signing key of the test issuer.
 static ISSUER_KEY: LazyLock<IssuerKey> = LazyLock::new(|| IssuerKey::ec("k1"));
 
 fn start() -> Node {
@@ -33,7 +33,7 @@ fn start() -> Node {
     Node::start_with(NodeOptions {
         rules: format!("{}{RULES}", plan.rules),
         sections: TOKENS_CONFIG.to_owned(),
-        prepare: |dir, _| fs::write(dir.join("jwks.json"), jwks(&ISSUER_KEY)).expect("written"),
+        prepare: |dir, _| fs::write(dir.join("jwks.json"), jwks(&ISSUER_KEY)).unwrap(),
         ..plan
     })
 }
@@ -54,10 +54,10 @@ fn request(method: &str, token: Option<&str>) -> String {
 }
 
 fn send_request(node: &Node, port: u16, method: &str, token: Option<&str>) -> HttpResponse {
-    node.connect_mtls(None, port).expect("connected").round_trip(request(method, token))
+    node.connect_mtls(None, port).unwrap().round_trip(request(method, token))
 }
 
-/// The line of the decision that an answer names.
+/// Returns the audit record for the decision ID in `response`.
 fn audit_record_for(node: &Node, response: &HttpResponse) -> Value {
     let id = response.decision_id();
     node.wait_for_record(|record| record["decision_id"] == id.as_str())
@@ -72,9 +72,9 @@ fn returns_401_without_required_token() {
     assert!(!response.text().contains("issuer.test") && !response.text().contains("alice"), "{response:?}");
     let record = audit_record_for(&node, &response);
     assert!(has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "token_missing")]), "{record}");
-    // Another scheme is no token.
+    // Other authentication schemes count as a missing token.
     let basic = request("GET", None).replace("\r\n\r\n", "\r\nAuthorization: Basic YTpi\r\n\r\n");
-    let response = node.connect_mtls(None, EDGE_PORT).expect("connected").round_trip(basic);
+    let response = node.connect_mtls(None, EDGE_PORT).unwrap().round_trip(basic);
     assert_eq!((response.status, audit_record_for(&node, &response)["reason"].as_str()), (401, Some("token_missing")));
     assert!(node.guest(POD_A).app.requests().is_empty());
 }
@@ -98,13 +98,20 @@ fn rejects_invalid_token_on_any_rule() {
             assert_eq!(response.status, 401, "{detail}: {response:?}");
             let challenge = response.header("www-authenticate");
             assert_eq!(challenge.as_deref(), Some("Bearer realm=\"nova\", error=\"invalid_token\""), "{detail}");
-            assert!(!response.text().contains(detail), "the caller learns only that it is bad: {response:?}");
+            assert!(!response.text().contains(detail), "the response must not reveal the detail: {response:?}");
             let record = audit_record_for(&node, &response);
-            assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "token_invalid"), ("detail", detail)]), "{record}");
+            assert!(
+                has_fields(&record, &[("verdict", "deny"), ("reason", "token_invalid"), ("detail", detail)]),
+                "{record}"
+            );
         }
     }
     assert!(node.guest(POD_A).app.requests().is_empty());
-    assert_eq!(send_request(&node, MIXED_PORT, "GET", None).status, 200, "the address alone does, without a token");
+    assert_eq!(
+        send_request(&node, MIXED_PORT, "GET", None).status,
+        200,
+        "without a token, the CIDR rule allows the request"
+    );
 }
 
 #[test]
@@ -118,7 +125,7 @@ fn audits_token_subject_and_issuer() {
         (json!("x".repeat(2000)), 403, &long),
         (Value::Null, 403, "token:"),
     ] {
-        let mut tls = node.connect_mtls(None, EDGE_PORT).expect("connected");
+        let mut tls = node.connect_mtls(None, EDGE_PORT).unwrap();
         let response = tls.round_trip(request("GET", Some(&token_for(subject))));
         assert_eq!(response.status, status, "{peer}");
         let record = match status {
@@ -127,7 +134,7 @@ fn audits_token_subject_and_issuer() {
         };
         assert!(has_fields(&record, &[("peer", peer), ("peer_ca", ISSUER)]), "{record}");
     }
-    // What is not verified is nobody's.
+    // An unverified subject is not recorded as the peer.
     let mallory = IssuerKey::ec("k1");
     let forged = sign(&mallory.header(), &json!({"iss": ISSUER, "sub": "alice", "aud": "orders"}), &mallory);
     let record = audit_record_for(&node, &send_request(&node, EDGE_PORT, "GET", Some(&forged)));
@@ -141,9 +148,12 @@ fn rejects_duplicate_authorization_headers() {
     for (first, second) in [(valid.as_str(), "x"), ("x", valid.as_str()), (valid.as_str(), valid.as_str())] {
         let duplicated =
             request("GET", Some(first)).replace("\r\n\r\n", &format!("\r\nauthorization: Bearer {second}\r\n\r\n"));
-        let response = node.connect_mtls(None, EDGE_PORT).expect("connected").round_trip(duplicated);
+        let response = node.connect_mtls(None, EDGE_PORT).unwrap().round_trip(duplicated);
         assert_eq!(response.status, 401, "{response:?}");
-        assert!(has_fields(&audit_record_for(&node, &response), &[("reason", "token_invalid"), ("detail", "token_repeated")]));
+        assert!(has_fields(
+            &audit_record_for(&node, &response),
+            &[("reason", "token_invalid"), ("detail", "token_repeated")]
+        ));
     }
     assert!(node.guest(POD_A).app.requests().is_empty());
 }
@@ -153,9 +163,10 @@ fn records_claims_but_not_token() {
     let node = start();
     let valid = token(|_| {});
     assert_eq!(send_request(&node, EDGE_PORT, "GET", Some(&valid)).status, 200);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "alice")]));
+    let record = node
+        .wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "alice")]));
     assert_eq!(nova_testkit::decision_input(&record)["jwt"], json!({"issuer": ISSUER, "subject": "alice"}), "{record}");
-    // Nobody else, and nobody whose role is not asked for.
+    // Other subjects and roles are denied.
     let bob = send_request(&node, EDGE_PORT, "GET", Some(&token(|claims| claims["sub"] = "bob".into())));
     assert_eq!(bob.status, 403, "{bob:?}");
     let guest = send_request(&node, EDGE_PORT, "DELETE", Some(&token(|claims| claims["role"] = "guest".into())));
@@ -165,15 +176,15 @@ fn records_claims_but_not_token() {
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("rule", "admins")]));
     let expected = json!({"issuer": ISSUER, "subject": "carol", "claims": {"role": ["x", "ops"]}});
     assert_eq!(nova_testkit::decision_input(&record)["jwt"], expected, "{record}");
-    // From the record alone: the issuer's keys and the token are not needed.
-    let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).expect("an answer");
+    // Replay needs only the record, not the token or the issuer's keys.
+    let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
     assert_eq!(
         (&replayed["then"]["verdict"], &replayed["then"]["rule"]),
         (&json!("allow"), &json!("admins")),
         "{replayed}"
     );
-    // Neither the log nor the app has a token.
-    let log = fs::read_to_string(node.dir.path().join("audit.jsonl")).expect("the log");
+    // Tokens reach neither the logs nor the app.
+    let log = fs::read_to_string(node.dir.path().join("audit.jsonl")).unwrap();
     for secret in [valid.as_str(), admin.as_str(), "kept-out"] {
         assert!(!log.contains(secret) && !node.log().contains(secret));
     }
@@ -189,9 +200,9 @@ fn requires_both_cidr_and_token() {
     let node = start();
     let admin = token(|claims| claims["role"] = "admin".into());
     let address = format!("{}:{EDGE_PORT}", node.ip(21));
-    let mut tls = TlsClient::connect(&node.ip(50), &address, None).expect("connected");
+    let mut tls = TlsClient::connect(&node.ip(50), &address, None).unwrap();
     assert_eq!(tls.round_trip(request("DELETE", Some(&admin))).status, 403);
-    assert_eq!(tls.round_trip(request("GET", Some(&admin))).status, 200, "alice may come from anywhere");
+    assert_eq!(tls.round_trip(request("GET", Some(&admin))).status, 200, "alice's rule has no CIDR condition");
     assert_eq!(send_request(&node, EDGE_PORT, "DELETE", Some(&admin)).status, 200);
 }
 
@@ -211,34 +222,37 @@ fn forwards_token_on_port_without_jwt_rules() {
 fn token_expiry_affects_only_new_requests() {
     let node = start();
     let release = node.guest(POD_A).serve_split_response();
-    let [mut tls, mut other] = [(); 2].map(|()| node.connect_mtls(None, EDGE_PORT).expect("connected"));
-    // Long enough for a busy machine to let it in.
+    let [mut tls, mut other] = [(); 2].map(|()| node.connect_mtls(None, EDGE_PORT).unwrap());
+    // Long enough to be accepted on a busy machine.
     let short_lived = token(|claims| claims["exp"] = (now() + 6).into());
     tls.send(request("GET", Some(&short_lived)));
-    wait_until("the app has it", || node.guest(POD_A).app.requests().len() == 1);
-    // On another connection, so that the first one's answer stays where it is.
-    wait_until("the token has ended", || other.round_trip(request("DELETE", Some(&short_lived))).status == 401);
-    release.send(()).expect("the app waits");
-    assert_eq!(tls.read_response().expect("whole").text(), "first-last");
+    wait_until("the app receives the request", || node.guest(POD_A).app.requests().len() == 1);
+    // Poll on a second connection so that the first one's response stays in flight.
+    wait_until("the token expires", || other.round_trip(request("DELETE", Some(&short_lived))).status == 401);
+    release.send(()).unwrap();
+    assert_eq!(tls.read_response().unwrap().text(), "first-last");
     let response = tls.round_trip(request("GET", Some(&short_lived)));
-    assert_eq!(response.status, 401, "decided anew on the same connection, and not from memory");
-    assert!(has_fields(&audit_record_for(&node, &response), &[("reason", "token_invalid"), ("detail", "token_expired")]));
+    assert_eq!(response.status, 401, "the decision must not be served from the cache");
+    assert!(has_fields(
+        &audit_record_for(&node, &response),
+        &[("reason", "token_invalid"), ("detail", "token_expired")]
+    ));
     assert_eq!(node.guest(POD_A).app.requests().len(), 1);
 }
 
 #[test]
 fn reloads_jwks_and_ignores_invalid_file() {
     let node = start();
-    let mut tls = node.connect_mtls(None, EDGE_PORT).expect("connected");
+    let mut tls = node.connect_mtls(None, EDGE_PORT).unwrap();
     let valid = token(|_| {});
     assert_eq!(tls.round_trip(request("GET", Some(&valid))).status, 200);
     node.write_file("jwks.json", b"{\"keys\": [");
-    wait_until("the broken file is noticed", || node.warnings().contains("jwks.json"));
+    wait_until("the invalid file is reported", || node.warnings().contains("jwks.json"));
     assert_eq!(tls.round_trip(request("GET", Some(&valid))).status, 200);
     node.write_file("jwks.json", jwks(&IssuerKey::ec("k2")).as_bytes());
-    // The token was good a moment ago on this very connection: with its key it ends.
+    // Withdrawing the key also invalidates a token that was just accepted on this connection.
     wait_until("the key is withdrawn", || tls.round_trip(request("GET", Some(&valid))).status == 401);
-    wait_until("nothing is said of it any more", || !node.warnings().contains("jwks.json"));
+    wait_until("the warning is cleared", || !node.warnings().contains("jwks.json"));
 }
 
 #[test]
@@ -246,8 +260,8 @@ fn authenticates_each_h2_stream() {
     let node = start();
     let mut config = rustls::ClientConfig::clone(&nova_testkit::client_config(None));
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{EDGE_PORT}", node.ip(21))).expect("connected");
-    let tls = TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova").expect("a handshake");
+    let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{EDGE_PORT}", node.ip(21))).unwrap();
+    let tls = TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova").unwrap();
     let mut h2 = H2Conn::client(tls);
     let bearer = |token: &str| format!("Bearer {token}");
     let (valid, bob) = (bearer(&token(|_| {})), bearer(&token(|claims| claims["sub"] = "bob".into())));
@@ -281,8 +295,8 @@ fn closes_websocket_on_token_expiry() {
             let _ = link.read_remaining();
         }
     });
-    let [mut anonymous, mut tls] = [(); 2].map(|()| node.connect_mtls(None, EDGE_PORT).expect("connected"));
-    // Long enough for a busy machine to let it in.
+    let [mut anonymous, mut tls] = [(); 2].map(|()| node.connect_mtls(None, EDGE_PORT).unwrap());
+    // Long enough to be accepted on a busy machine.
     let short_lived = token(|claims| claims["exp"] = (now() + 6).into());
     let upgrade = "\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     let handshake = |token| request("GET", token).replace("/v1/orders/42", "/ws/room").replace("\r\n\r\n", upgrade);
@@ -290,6 +304,9 @@ fn closes_websocket_on_token_expiry() {
     assert_eq!(tls.round_trip(handshake(Some(&short_lived))).status, 101);
     assert!(tls.is_closed());
     let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
-    assert!(has_fields(&close, &[("close", "token_invalid"), ("detail", "token_expired"), ("rule", "sockets")]), "{close}");
+    assert!(
+        has_fields(&close, &[("close", "token_invalid"), ("detail", "token_expired"), ("rule", "sockets")]),
+        "{close}"
+    );
     assert!(!node.guest(POD_A).app.requests().join("").to_ascii_lowercase().contains("authorization"));
 }

@@ -1,4 +1,4 @@
-//! WebSockets by rule at ingress, against the real program: raw bytes on both sides. Refusals first.
+//! WebSocket upgrades at ingress, driven with raw bytes on both sides of the supervisor binary.
 
 use std::io::{Read, Write};
 use std::sync::Mutex;
@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::{
-    POD_A, AppLog, HTTPS_PORT, GuestStream, Node, NodeOptions, RULES, TlsClient, has_fields, serve_ok, read_response, read_head, read_request, rows, wait_until,
+    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, has_fields, read_head, read_request,
+    read_response, rows, serve_ok, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -42,7 +43,8 @@ fn handshake() -> String {
     handshake_for("/ws/room", "websocket")
 }
 
-/// An app that switches and gives back what it gets, until its caller ends; other requests it answers as usual.
+/// An app that accepts WebSocket upgrades and echoes bytes until EOF. Other requests get a normal
+/// response.
 fn echo(mut link: GuestStream, app: &AppLog) {
     let Ok(head) = read_request(&mut link) else { return };
     app.record(&head);
@@ -61,9 +63,9 @@ fn echo(mut link: GuestStream, app: &AppLog) {
     link.finish();
 }
 
-/// A connection of `who` that is a WebSocket to [`echo`] and has carried something.
+/// Opens a WebSocket to the echo app with `svid` and checks one round trip.
 fn open_websocket(node: &Node, svid: &IssuedCertificate) -> TlsClient {
-    let mut tls = node.connect_mtls(Some(svid), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(svid), HTTPS_PORT).unwrap();
     let response = tls.round_trip(handshake());
     assert_eq!(response.status, 101, "{response:?}");
     assert_echoes(&mut tls);
@@ -73,7 +75,7 @@ fn open_websocket(node: &Node, svid: &IssuedCertificate) -> TlsClient {
 fn assert_echoes(tls: &mut TlsClient) {
     tls.send("ping");
     let mut echoed = [0; 4];
-    tls.read_exact(&mut echoed).expect("the echo");
+    tls.read_exact(&mut echoed).unwrap();
     assert_eq!(&echoed, b"ping");
 }
 
@@ -89,21 +91,24 @@ fn audit_record(node: &Node, id: &str) -> Value {
 fn denies_websocket_without_grant() {
     let node = start();
     node.guest(POD_A).serve(echo);
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     for upgrade in ["websocket", "WebSocket"] {
         let response = tls.round_trip(handshake_for("/v1/orders/1", upgrade));
         assert_eq!(response.status, 403, "{response:?}");
         assert!(response.header("upgrade").is_none(), "{response:?}");
         let record = audit_record(&node, &response.decision_id());
-        assert!(has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch")]), "{record}");
+        assert!(
+            has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch")]),
+            "{record}"
+        );
         assert_eq!(record["input"]["upgrade"], "websocket", "{record}");
     }
     assert!(node.guest(POD_A).app.requests().is_empty());
-    // What follows a refused handshake is the next request, decided on its own.
+    // Bytes after a denied handshake are parsed as the next request and authorized separately.
     let denied = ORDER_REQUEST.replace("GET", "DELETE");
     tls.send(format!("{}{denied}{ORDER_REQUEST}", handshake_for("/v1/orders/1", "websocket")));
     for status in [403, 403, 200] {
-        assert_eq!(tls.read_response().expect("an answer").status, status);
+        assert_eq!(tls.read_response().unwrap().status, status);
     }
     assert_eq!(node.guest(POD_A).app.requests().len(), 1);
     assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
@@ -112,7 +117,7 @@ fn denies_websocket_without_grant() {
 #[test]
 fn strips_non_websocket_upgrades() {
     let node = start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     for upgrade in ["h2c", "TLS/1.0", "evil", "websocket, h2c", "h2c\r\nUpgrade: websocket"] {
         for path in ["/ws/room", "/v1/orders/1"] {
             let response = tls.round_trip(handshake_for(path, upgrade));
@@ -149,13 +154,16 @@ fn returns_502_for_invalid_101() {
                 let _ = link.read_remaining();
             }
         });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
         let response = tls.round_trip(request);
         assert_eq!(response.status, 502, "{switch}: {response:?}");
         assert!(!response.text().contains("EVIL") && response.header("upgrade").is_none(), "{response:?}");
         let record = audit_record(&node, &response.decision_id());
-        assert!(has_fields(&record, &[("kind", "request"), ("verdict", "error"), ("reason", "upstream_malformed")]), "{record}");
-        // Nothing of it is left: the next request finds an app that is itself again.
+        assert!(
+            has_fields(&record, &[("kind", "request"), ("verdict", "error"), ("reason", "upstream_malformed")]),
+            "{record}"
+        );
+        // The bad upstream connection must not be reused for the next request.
         node.guest(POD_A).serve(serve_ok);
         assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200, "after {switch}");
     }
@@ -166,19 +174,21 @@ fn returns_502_for_invalid_101() {
 fn reuses_connection_after_declined_upgrade() {
     let node = start();
     node.guest(POD_A).serve(serve_ok);
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send(format!("{}{ORDER_REQUEST}", handshake()));
     for line in ["GET /ws/room HTTP/1.1", "GET /v1/orders/1 HTTP/1.1"] {
-        let response = tls.read_response().expect("an answer");
+        let response = tls.read_response().unwrap();
         assert!(response.status == 200 && response.text() == line, "{response:?}");
     }
     assert_eq!(node.guest(POD_A).app.connections.load(std::sync::atomic::Ordering::Relaxed), 1);
-    let records = node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress"), ("close", "done")]));
+    let records = node.wait_for_records(2, |record| {
+        has_fields(record, &[("kind", "request"), ("direction", "ingress"), ("close", "done")])
+    });
     assert_eq!(records[0]["status"], 200, "{records:?}");
-    // The end comes in good order although a request on the connection named an upgrade.
+    // The connection closes cleanly even though an earlier request asked for an upgrade.
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: close\r\n\r\n");
-    assert_eq!(read_response(&mut tls).expect("an answer").status, 200);
-    assert_eq!(tls.read(&mut [0; 16]).expect("a good end"), 0);
+    assert_eq!(read_response(&mut tls).unwrap().status, 200);
+    assert_eq!(tls.read(&mut [0; 16]).unwrap(), 0);
 }
 
 #[test]
@@ -188,28 +198,30 @@ fn forwards_frame_sent_with_handshake() {
         node.guest(POD_A).serve(|mut link, app| {
             let Ok(head) = read_head(&mut link) else { return };
             app.record(&head);
-            link.send(format!("{SWITCHING_PROTOCOLS}first of the app"));
+            link.send(format!("{SWITCHING_PROTOCOLS}first app frame!"));
             let mut first = [0; 19];
             if link.read_exact(&mut first).is_ok() {
                 app.record(&String::from_utf8_lossy(&first));
             }
             let _ = link.read_remaining();
         });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
-        tls.send(format!("{}first of the caller", handshake()));
-        let response = read_response(&mut tls).expect("an answer");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+        tls.send(format!("{}first client frame!", handshake()));
+        let response = read_response(&mut tls).unwrap();
         assert_eq!(response.status, 101, "{response:?}");
         let field = |name: &str| response.header(name).unwrap_or_default();
         assert!(field("connection").eq_ignore_ascii_case("upgrade") && field("upgrade") == "websocket", "{response:?}");
         assert_eq!(field("sec-websocket-accept"), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "{response:?}");
         let mut first = [0; 16];
-        tls.read_exact(&mut first).expect("the app's frame");
-        assert_eq!(&first, b"first of the app");
-        wait_until("the app has the caller's frame", || node.guest(POD_A).app.requests().len() == 2);
+        tls.read_exact(&mut first).unwrap();
+        assert_eq!(&first, b"first app frame!");
+        wait_until("the app receives the client's frame", || node.guest(POD_A).app.requests().len() == 2);
         let received = node.guest(POD_A).app.requests();
-        assert_eq!(received[1], "first of the caller");
+        assert_eq!(received[1], "first client frame!");
         let head = received[0].to_ascii_lowercase();
-        for header_line in ["\r\nupgrade: websocket\r\n", "\r\nconnection: upgrade\r\n", "\r\nsec-websocket-version: 13\r\n"] {
+        for header_line in
+            ["\r\nupgrade: websocket\r\n", "\r\nconnection: upgrade\r\n", "\r\nsec-websocket-version: 13\r\n"]
+        {
             assert_eq!(head.matches(header_line).count(), 1, "{header_line:?} in {head}");
         }
         assert!(head.contains("sec-websocket-key") && head.contains("\r\nx-forwarded-client-cert: "), "{head}");
@@ -230,25 +242,25 @@ fn transfers_and_audits_large_payloads() {
             link.send(SWITCHING_PROTOCOLS);
             let mut payload = vec![0; SIZE];
             let intact = link.read_exact(&mut payload).is_ok() && payload == pattern(1);
-            app.record(if intact { "whole" } else { "broken" });
+            app.record(if intact { "intact" } else { "corrupt" });
             link.send(pattern(2));
             let _ = link.read_remaining();
             link.finish();
         });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
         assert_eq!(tls.round_trip(handshake()).status, 101);
         tls.send(pattern(1));
         let mut payload = vec![0; SIZE];
-        tls.read_exact(&mut payload).expect("all of it");
-        assert!(payload == pattern(2), "not what the app sent");
-        assert_eq!(node.guest(POD_A).app.requests(), ["whole"]);
-        // It is listed while it is open, and the log says so.
+        tls.read_exact(&mut payload).unwrap();
+        assert!(payload == pattern(2), "payload differs from the one sent by the app");
+        assert_eq!(node.guest(POD_A).app.requests(), ["intact"]);
+        // While open, the WebSocket is listed and has an `open` audit record.
         assert_eq!(node.connections().len(), 1);
         let open = node.wait_for_record(|record| record["kind"] == "open");
         assert!(has_fields(&open, &[("verdict", "allow"), ("rule", "x-to-a-sockets"), ("path", "/ws/room")]), "{open}");
-        assert!(open["close"].is_null(), "nothing has ended: {open}");
+        assert!(open["close"].is_null(), "the WebSocket is still open: {open}");
         tls.close_notify();
-        assert_eq!(tls.read(&mut [0; 16]).expect("a good end"), 0);
+        assert_eq!(tls.read(&mut [0; 16]).unwrap(), 0);
         let close = node.wait_for_record(|record| record["kind"] == "close");
         assert_eq!(close["decision_id"], open["decision_id"]);
         assert!(close["bytes_in"] == SIZE && close["bytes_out"] == SIZE && close["status"] == 101, "{close}");
@@ -256,7 +268,9 @@ fn transfers_and_audits_large_payloads() {
             has_fields(&close, &[("close", "done"), ("method", "GET")]) && close["duration_us"].as_u64() > Some(0),
             "{close}"
         );
-        node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress"), ("close", "done")]));
+        node.wait_for_record(|record| {
+            has_fields(record, &[("kind", "connection"), ("direction", "ingress"), ("close", "done")])
+        });
         assert!(node.audit_records().iter().all(|record| record["kind"] != "request"), "{:#?}", node.audit_records());
     }
 }
@@ -273,21 +287,24 @@ fn supports_half_close() {
             }
             link.send(SWITCHING_PROTOCOLS);
             app.record(&String::from_utf8_lossy(&link.read_remaining().unwrap_or_default()));
-            let _ = release_rx.lock().expect("no panic").recv();
-            link.send("after your end");
+            let _ = release_rx.lock().unwrap().recv();
+            link.send("final response");
             link.finish();
         });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
         assert_eq!(tls.round_trip(handshake()).status, 101);
-        tls.send("my last words");
+        tls.send("final request");
         tls.close_notify();
-        wait_until("the app sees the end", || node.guest(POD_A).app.requests() == ["my last words"]);
-        release.send(()).expect("the app waits");
+        wait_until("the app reads EOF", || node.guest(POD_A).app.requests() == ["final request"]);
+        release.send(()).unwrap();
         let mut remaining = Vec::new();
-        tls.read_to_end(&mut remaining).expect("a good end");
-        assert_eq!(remaining, b"after your end");
+        tls.read_to_end(&mut remaining).unwrap();
+        assert_eq!(remaining, b"final response");
         let close = node.wait_for_record(|record| record["kind"] == "close");
-        assert!(has_fields(&close, &[("close", "done")]) && close["bytes_in"] == 13 && close["bytes_out"] == 14, "{close}");
+        assert!(
+            has_fields(&close, &[("close", "done")]) && close["bytes_in"] == 13 && close["bytes_out"] == 14,
+            "{close}"
+        );
     }
 }
 
@@ -297,14 +314,14 @@ fn never_pools_upgraded_connection() {
     node.guest(POD_A).serve(echo);
     let x = node.svid("x");
     let mut websocket = open_websocket(&node, &x);
-    let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     let response = other.round_trip(ORDER_REQUEST);
     assert!(response.status == 200 && response.text() == "GET /v1/orders/1 HTTP/1.1", "{response:?}");
     assert_echoes(&mut websocket);
-    // A request of HTTP on the upgraded connection is bytes like others.
+    // An HTTP request on the upgraded connection is opaque payload.
     websocket.send(ORDER_REQUEST);
     let mut echoed = vec![0; ORDER_REQUEST.len()];
-    websocket.read_exact(&mut echoed).expect("the echo");
+    websocket.read_exact(&mut echoed).unwrap();
     assert_eq!(echoed, ORDER_REQUEST.as_bytes());
     websocket.close_notify();
     assert!(is_closed(&mut websocket));
@@ -320,17 +337,20 @@ fn closes_websocket_when_grant_is_revoked() {
     node.guest(POD_A).serve(echo);
     let x = node.svid("x");
     let mut tls = open_websocket(&node, &x);
-    let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     assert_eq!(other.round_trip(ORDER_REQUEST).status, 200);
     node.publish(&format!("{RULES}{WEBSOCKET_RULE}"));
     assert_echoes(&mut tls);
-    // The request itself stays allowed: only what follows it does not.
+    // Revoke only the upgrade. The handshake request itself stays allowed.
     node.publish(&rows::edit_rule(&format!("{RULES}{WEBSOCKET_RULE}"), "x-to-a-sockets", json!({"upgrade": null})));
     assert!(is_closed(&mut tls));
     let close = node.wait_for_record(|record| record["kind"] == "close");
-    assert!(has_fields(&close, &[("close", "policy_revoked")]) && close["bytes_in"] == 8 && close["bytes_out"] == 8, "{close}");
+    assert!(
+        has_fields(&close, &[("close", "policy_revoked")]) && close["bytes_in"] == 8 && close["bytes_out"] == 8,
+        "{close}"
+    );
     node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("close", "policy_revoked")]));
-    assert_eq!(other.round_trip(ORDER_REQUEST).status, 200, "the pair is still allowed");
+    assert_eq!(other.round_trip(ORDER_REQUEST).status, 200, "ordinary requests are still allowed");
     assert_eq!(other.round_trip(handshake()).status, 403);
 }
 
@@ -341,20 +361,20 @@ fn closes_websocket_after_drain_timeout() {
     let mut tls = open_websocket(&node, &node.svid("x"));
     node.edit_endpoint("service-a", json!({"drain_timeout_ms": 6000}));
     node.drain("service-a");
-    wait_until("it drains", || node.stage("service-a").as_deref() == Some("draining"));
+    wait_until("the endpoint is draining", || node.stage("service-a").as_deref() == Some("draining"));
     assert_echoes(&mut tls);
     assert!(is_closed(&mut tls));
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert!(has_fields(&close, &[("close", "draining")]) && close["bytes_in"] == 8, "{close}");
-    wait_until("it is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
+    wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
 }
 
 #[test]
 fn closes_websocket_on_peer_expiry() {
     let node = start_with(NodeOptions { identity: "peer_grace = \"1s\"\n".to_owned(), ..NodeOptions::default() });
     node.guest(POD_A).serve(echo);
-    let id = nova_proto::ids::SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("a SPIFFE ID");
-    let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(8)).expect("issued");
+    let id = nova_proto::ids::SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap();
+    let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(8)).unwrap();
     let mut tls = open_websocket(&node, &short_lived);
     assert!(is_closed(&mut tls));
     let close = node.wait_for_record(|record| record["kind"] == "close");
@@ -363,7 +383,7 @@ fn closes_websocket_on_peer_expiry() {
 
 #[test]
 fn skips_upgrade_if_peer_expires_meanwhile() {
-    // The app answers within the grace, so the answer itself is still the caller's.
+    // The app responds within the grace period, so only the upgrade is affected, not the response.
     let node = start_with(NodeOptions { identity: "peer_grace = \"20s\"\n".to_owned(), ..NodeOptions::default() });
     node.guest(POD_A).serve(|mut link, app| {
         let Ok(head) = read_request(&mut link) else { return };
@@ -372,14 +392,14 @@ fn skips_upgrade_if_peer_expires_meanwhile() {
         link.send(SWITCHING_PROTOCOLS);
         app.record(&format!("then {:?}", link.read_remaining().map(|bytes| bytes.len()).map_err(|error| error.kind())));
     });
-    let id = nova_proto::ids::SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("a SPIFFE ID");
-    let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(6)).expect("issued");
-    let mut tls = node.connect_mtls(Some(&short_lived), HTTPS_PORT).expect("connected");
+    let id = nova_proto::ids::SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap();
+    let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(6)).unwrap();
+    let mut tls = node.connect_mtls(Some(&short_lived), HTTPS_PORT).unwrap();
     tls.send(format!("{}first frame", handshake()));
-    wait_until("the app has the handshake", || node.guest(POD_A).app.requests().len() == 1);
+    wait_until("the app receives the handshake", || node.guest(POD_A).app.requests().len() == 1);
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
-    wait_until("the app's side ends", || node.guest(POD_A).app.requests().len() == 2);
+    wait_until("the app's connection closes", || node.guest(POD_A).app.requests().len() == 2);
     assert!(!node.guest(POD_A).app.requests()[1].contains("Ok(1"), "{:?}", node.guest(POD_A).app.requests());
     let record = node.wait_for_record(|record| has_fields(record, &[("path", "/ws/room")]));
     assert!(has_fields(&record, &[("kind", "request"), ("close", "peer_expired")]), "{record}");
@@ -397,13 +417,13 @@ fn applies_bandwidth_limit_and_idle_timeout() {
             let _ = link.read_remaining();
         }
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let started = std::time::Instant::now();
     assert_eq!(tls.round_trip(handshake()).status, 101);
-    tls.read_exact(&mut vec![0; 250_000]).expect("slowed, not cut");
-    // 100,000 at once, and 150,000 in a second and a half.
+    tls.read_exact(&mut vec![0; 250_000]).unwrap();
+    // A burst of 100,000 bytes, then 150,000 bytes in 1.5 s.
     assert!(started.elapsed() >= Duration::from_millis(1_400), "{:?}", started.elapsed());
-    assert!(is_closed(&mut tls), "silent for too long");
+    assert!(is_closed(&mut tls), "the idle WebSocket should be closed");
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert!(has_fields(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 250_000, "{close}");
 }
@@ -415,31 +435,33 @@ fn completes_slow_read_after_ignored_upgrade() {
     node.guest(POD_A).serve(|mut link, _| {
         if read_request(&mut link).is_ok() {
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n");
-            // The caller decides how much of it comes.
+            // The write fails if the client closes early.
             let _ = link.write_all(head.as_bytes()).and_then(|()| link.write_all(&vec![b'x'; LENGTH]));
         }
     });
-    let mut tcp = nova_testkit::dial(&node.ip(97), &format!("{}:8080", node.ip(21))).expect("connected");
+    let mut tcp = nova_testkit::dial(&node.ip(97), &format!("{}:8080", node.ip(21))).unwrap();
     let request = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a\r\nConnection: close, Upgrade\r\nUpgrade: h2c\r\n\r\n";
-    tcp.write_all(request.as_bytes()).expect("sent");
-    // Everything on the way is full by then.
+    tcp.write_all(request.as_bytes()).unwrap();
+    // Long enough for every buffer along the path to fill up.
     std::thread::sleep(Duration::from_secs(2));
     let mut received = Vec::new();
-    tcp.read_to_end(&mut received).expect("a good end");
-    let head_len = received.windows(4).position(|window| window == b"\r\n\r\n").expect("a head") + 4;
+    tcp.read_to_end(&mut received).unwrap();
+    let head_len = received.windows(4).position(|window| window == b"\r\n\r\n").unwrap() + 4;
     assert_eq!(received.len() - head_len, LENGTH);
 }
 
 #[test]
 fn evicts_idle_connections_past_websockets() {
     nova_testkit::raise_fd_limit();
-    // Who waits for a place asks for one ten times a second, for ten seconds.
-    let node = start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 125}})));
+    // A queued connection tries one eviction every 100 ms for ten seconds, too few attempts to get
+    // through all 120 WebSockets.
+    let node =
+        start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 125}})));
     node.guest(POD_A).serve(echo);
     let x = node.svid("x");
     let _sockets: Vec<_> = (0..120).map(|_| open_websocket(&node, &x)).collect();
     let connect = |octet| TlsClient::connect(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&x));
-    let _idle = [98; 5].map(|octet| connect(octet).expect("connected"));
-    wait_until("all places are taken", || node.open_connections("service-a") == 125);
-    assert_eq!(connect(97).expect("there is a place").round_trip(ORDER_REQUEST).status, 200);
+    let _idle = [98; 5].map(|octet| connect(octet).unwrap());
+    wait_until("the connection limit is reached", || node.open_connections("service-a") == 125);
+    assert_eq!(connect(97).unwrap().round_trip(ORDER_REQUEST).status, 200);
 }

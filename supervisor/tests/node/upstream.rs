@@ -1,12 +1,12 @@
-//! HTTP towards hosts outside that speak TLS: which version carries a request, and which requests share a connection. Judged
-//! by what the host received, and on which connection.
+//! HTTP to external TLS upstreams: version negotiation and connection pooling, checked by the
+//! requests that each upstream connection receives.
 
 use std::io::{Read, Write};
 use std::time::Duration;
 
 use nova_testkit::h2::{Event, GOAWAY, H2Conn};
-use nova_testkit::secure::{TlsUpstream, LeafCert, dns, serve_h2, server_tls_config};
-use nova_testkit::{POD_B, GuestStream, Node, NodeOptions, RULES, POD_X, has_fields, issue_cert, read_response};
+use nova_testkit::secure::{LeafCert, TlsUpstream, dns, serve_h2, server_tls_config};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, has_fields, issue_cert, read_response};
 use serde_json::json;
 
 const H2_FIRST: &[&str] = &["h2", "http/1.1"];
@@ -17,7 +17,7 @@ fn get(host: &str, path: &str) -> String {
 
 fn send_request(link: &mut GuestStream, request: &str) -> nova_testkit::HttpResponse {
     link.send(request);
-    read_response(link).expect("an answer")
+    read_response(link).unwrap()
 }
 
 fn api_address(node: &Node) -> String {
@@ -39,7 +39,7 @@ fn multiplexes_http1_requests_over_h2() {
             "GET http://api.test:9443{path} HTTP/1.1\r\nHost: api.test:9443\r\nConnection: keep-alive, X-Hop\r\n\
              X-Hop: 1\r\nCookie: a=1\r\nX-Kept: yes\r\n\r\n"
         ));
-        let response = read_response(&mut link).expect("an answer");
+        let response = read_response(&mut link).unwrap();
         assert_eq!((response.status, response.text().as_str()), (200, "0"), "{response:?}");
     }
     let requests = host.log.requests();
@@ -55,8 +55,10 @@ fn multiplexes_http1_requests_over_h2() {
             assert!(!request.head.contains(stripped), "{stripped} in {request:?}");
         }
     }
-    // Each record names the address, also of a request that dialled nothing.
-    let records = node.wait_for_records(5, |record| has_fields(record, &[("direction", "egress"), ("kind", "request"), ("verdict", "allow")]));
+    // Every record has the upstream address, including those of requests on a pooled connection.
+    let records = node.wait_for_records(5, |record| {
+        has_fields(record, &[("direction", "egress"), ("kind", "request"), ("verdict", "allow")])
+    });
     assert!(records.iter().all(|record| record["dest_addr"] == api_address(&node)), "{records:#?}");
 }
 
@@ -65,7 +67,7 @@ fn coalesces_concurrent_dials() {
     let node = Node::start();
     let config = server_tls_config(&api_certificate(&node), H2_FIRST);
     let host = TlsUpstream::start(&api_address(&node), config, |connection, tls| {
-        // Whoever dialled again meanwhile would come on a connection of its own.
+        // Any redundant dial during this delay would show up as an extra connection.
         std::thread::sleep(Duration::from_millis(300));
         serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
     });
@@ -74,7 +76,7 @@ fn coalesces_concurrent_dials() {
         link.send(get("api.test:9443", "/v1/a"));
     }
     for link in &mut links {
-        assert_eq!(read_response(link).expect("an answer").status, 200);
+        assert_eq!(read_response(link).unwrap().status, 200);
     }
     assert_eq!(host.log.requests().len(), 40);
     // One for each of the two data-plane threads.
@@ -92,17 +94,17 @@ fn falls_back_to_http1() {
         for link in &mut links {
             assert_eq!(send_request(link, &get("api.test:9443", "/v1/a")).status, 200);
         }
-        let request = host.log.requests().pop().expect("a request");
+        let request = host.log.requests().pop().unwrap();
         assert_eq!(request.alpn, alpn.first().copied().unwrap_or_default());
         assert!(request.has_line("GET /v1/a HTTP/1.1") && request.has_line("host: api.test:9443"), "{request:?}");
-        assert!(host.upstream.accepted() - before <= 2, "idle connections are used again");
+        assert!(host.upstream.accepted() - before <= 2, "idle connections should be reused");
         node.publish(RULES);
     }
-    // The host learns HTTP/2 meanwhile: the next connection uses it.
+    // Once the upstream enables HTTP/2, the next connection uses it.
     host.set_config(server_tls_config(&api_certificate(&node), H2_FIRST));
     node.publish(RULES);
     assert_eq!(send_request(&mut node.connect_proxy(POD_X), &get("api.test:9443", "/v1/a")).status, 200);
-    assert_eq!(host.log.requests().pop().expect("a request").alpn, "h2");
+    assert_eq!(host.log.requests().pop().unwrap().alpn, "h2");
 }
 
 #[test]
@@ -127,7 +129,10 @@ fn isolates_pools_per_workload() {
         let on_connection: Vec<_> = requests.iter().filter(|request| request.connection == connection).collect();
         let is_x = on_connection[0].has_line("x-pod: pod-x");
         let (pod, from) = if is_x { ("x-pod: pod-x", node.ip(11)) } else { ("x-pod: pod-b", node.ip(31)) };
-        assert!(on_connection.iter().all(|request| request.has_line(pod) && request.peer_ip == from), "{on_connection:#?}");
+        assert!(
+            on_connection.iter().all(|request| request.has_line(pod) && request.peer_ip == from),
+            "{on_connection:#?}"
+        );
     }
 }
 
@@ -144,13 +149,15 @@ fn api_rule(workload: &str, host: &str) -> String {
 fn never_coalesces_across_hosts() {
     let rules = format!("{RULES}{}", api_rule("x", "up.test"));
     let node = Node::start_with(NodeOptions { rules, ..NodeOptions::default() });
-    // A certificate that is good for both names, as of a content delivery network.
-    let shared_certificate = LeafCert::issued_by(&node.web_ca, |params| params.subject_alt_names = dns(&["api.test", "up.test"]));
-    let host = TlsUpstream::start(&api_address(&node), shared_certificate.server_config(H2_FIRST), |connection, tls| {
-        serve_h2(connection, tls, |_, head| {
-            vec![(":status", if head.contains("/v1/misdirected") { "421" } else { "200" })]
+    // One certificate that is valid for both names, as on a CDN.
+    let shared_certificate =
+        LeafCert::issued_by(&node.web_ca, |params| params.subject_alt_names = dns(&["api.test", "up.test"]));
+    let host =
+        TlsUpstream::start(&api_address(&node), shared_certificate.server_config(H2_FIRST), |connection, tls| {
+            serve_h2(connection, tls, |_, head| {
+                vec![(":status", if head.contains("/v1/misdirected") { "421" } else { "200" })]
+            });
         });
-    });
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(send_request(&mut link, &get("api.test:9443", "/v1/a")).text(), "0");
     assert_eq!(send_request(&mut link, &get("up.test:9443", "/v1/a")).text(), "1");
@@ -158,7 +165,7 @@ fn never_coalesces_across_hosts() {
     let response = send_request(&mut link, &get("api.test:9443", "/v1/misdirected"));
     assert_eq!((response.status, response.text().as_str()), (421, "0"));
     let requests = host.log.requests();
-    assert_eq!((requests.len(), host.upstream.accepted()), (4, 2), "421 was not tried elsewhere");
+    assert_eq!((requests.len(), host.upstream.accepted()), (4, 2), "421 must not be retried on another connection");
     for request in requests {
         let authority = if request.connection == 0 { ":authority: api.test:9443" } else { ":authority: up.test:9443" };
         assert!(request.has_line(authority), "{request:?}");
@@ -239,16 +246,19 @@ fn streams_bodies_and_trailers() {
          Transfer-Encoding: chunked\r\n\r\n",
     );
     link.send("4\r\nping\r\n");
-    let head = nova_testkit::read_head(&mut link).expect("the head comes before the request has ended");
+    let head = nova_testkit::read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert_eq!(read_chunk(&mut link), "4\r\nping\r\n");
     link.send("4\r\npong\r\n");
     assert_eq!(read_chunk(&mut link), "4\r\npong\r\n");
     link.send("0\r\nx-end: 1\r\n\r\n");
     let mut trailers = vec![0; "0\r\nx-sum: 3\r\ngrpc-status: 0\r\n\r\n".len()];
-    link.read_exact(&mut trailers).expect("trailers");
+    link.read_exact(&mut trailers).unwrap();
     let trailers = String::from_utf8_lossy(&trailers).to_ascii_lowercase();
-    assert!(trailers.starts_with("0\r\n") && trailers.contains("x-sum: 3") && trailers.contains("grpc-status: 0"), "{trailers}");
+    assert!(
+        trailers.starts_with("0\r\n") && trailers.contains("x-sum: 3") && trailers.contains("grpc-status: 0"),
+        "{trailers}"
+    );
     let requests = host.log.requests();
     assert!(requests[0].has_line("te: trailers") && requests[1].has_line("x-end: 1"), "{requests:#?}");
     assert!(!requests[0].head.contains("transfer-encoding"), "{requests:#?}");
@@ -257,42 +267,49 @@ fn streams_bodies_and_trailers() {
 #[test]
 fn forwards_trailers_after_sized_body() {
     let node = Node::start();
-    let _host = TlsUpstream::start(&api_address(&node), server_tls_config(&api_certificate(&node), H2_FIRST), |_, tls| {
-        let Ok(mut h2) = H2Conn::server(tls) else { return };
-        while let Ok(event) = h2.next_event() {
-            let Event::Headers { stream, fields, .. } = event else { continue };
-            let announced = nova_testkit::h2::find_field(&fields, ":path") == Some("/v1/announced");
-            let trailer_header = [("trailer", "x-sum")];
-            let head = [&[(":status", "200"), ("content-length", "4")], &trailer_header[..usize::from(announced)]].concat();
-            h2.headers(stream, &head, nova_testkit::h2::find_field(&fields, ":method") == Some("HEAD"));
-            h2.data(stream, b"fine", false);
-            h2.headers(stream, &[("x-sum", "4")], true);
-        }
-    });
+    let _host =
+        TlsUpstream::start(&api_address(&node), server_tls_config(&api_certificate(&node), H2_FIRST), |_, tls| {
+            let Ok(mut h2) = H2Conn::server(tls) else { return };
+            while let Ok(event) = h2.next_event() {
+                let Event::Headers { stream, fields, .. } = event else { continue };
+                let announced = nova_testkit::h2::find_field(&fields, ":path") == Some("/v1/announced");
+                let trailer_header = [("trailer", "x-sum")];
+                let head = [&[(":status", "200"), ("content-length", "4")], &trailer_header[..usize::from(announced)]]
+                    .concat();
+                h2.headers(stream, &head, nova_testkit::h2::find_field(&fields, ":method") == Some("HEAD"));
+                h2.data(stream, b"fine", false);
+                h2.headers(stream, &[("x-sum", "4")], true);
+            }
+        });
     let fetch = |path: &str, version: &str, extra_headers: &str| {
         let mut link = node.connect_proxy(POD_X);
-        link.send(format!("GET http://api.test:9443{path} HTTP/{version}\r\nHost: api.test:9443\r\n{extra_headers}\r\n"));
-        String::from_utf8_lossy(&link.read_remaining().expect("an answer")).to_ascii_lowercase()
+        link.send(format!(
+            "GET http://api.test:9443{path} HTTP/{version}\r\nHost: api.test:9443\r\n{extra_headers}\r\n"
+        ));
+        String::from_utf8_lossy(&link.read_remaining().unwrap()).to_ascii_lowercase()
     };
     let accepts_trailers = "Connection: TE, close\r\nTE: trailers\r\n";
     let response = fetch("/v1/announced", "1.1", accepts_trailers);
     assert!(response.ends_with("\r\n\r\n4\r\nfine\r\n0\r\nx-sum: 4\r\n\r\n"), "{response}");
     assert!(response.contains("trailer: x-sum") && !response.contains("content-length"), "{response}");
-    // Who reads none, or is promised none, is told the length.
+    // Content-Length is kept if the app does not accept trailers or the upstream announces none.
     for (path, version, extra_headers) in [
         ("/v1/announced", "1.1", "Connection: close\r\n"),
         ("/v1/announced", "1.0", accepts_trailers),
         ("/v1/silent", "1.1", accepts_trailers),
     ] {
         let response = fetch(path, version, extra_headers);
-        assert!(response.contains("content-length: 4") && response.ends_with("\r\n\r\nfine"), "{path} {version}: {response}");
+        assert!(
+            response.contains("content-length: 4") && response.ends_with("\r\n\r\nfine"),
+            "{path} {version}: {response}"
+        );
     }
 }
 
-/// A chunk of ten bytes with its frame.
+/// Reads one chunk with four bytes of data, including its framing.
 fn read_chunk(link: &mut GuestStream) -> String {
     let mut bytes = [0; 9];
-    link.read_exact(&mut bytes).expect("a chunk");
+    link.read_exact(&mut bytes).unwrap();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -301,19 +318,23 @@ fn originates_opaque_tls_without_alpn() {
     let originate_tls = json!({"to": {"ca": "web-ca"}, "tls": "originate"});
     let node = Node::start_with(NodeOptions::default().edit_rule("x-to-tcp", originate_tls));
     let certificate = issue_cert(&node.web_ca, "spiffe://web/tcp", "tcp.test");
-    let host = TlsUpstream::start(&format!("{}:5432", node.ip(80)), server_tls_config(&certificate, H2_FIRST), |connection, mut tls| {
-        let mut bytes = [0; 4];
-        if tls.read_exact(&mut bytes).is_ok() {
-            connection.record(String::from_utf8_lossy(&bytes).into_owned());
-            let _ = tls.write_all(b"pong");
-        }
-    });
+    let host = TlsUpstream::start(
+        &format!("{}:5432", node.ip(80)),
+        server_tls_config(&certificate, H2_FIRST),
+        |connection, mut tls| {
+            let mut bytes = [0; 4];
+            if tls.read_exact(&mut bytes).is_ok() {
+                connection.record(String::from_utf8_lossy(&bytes).into_owned());
+                let _ = tls.write_all(b"pong");
+            }
+        },
+    );
     let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     link.send("ping");
     let mut reply = [0; 4];
-    link.read_exact(&mut reply).expect("an answer");
+    link.read_exact(&mut reply).unwrap();
     let received = host.log.requests().remove(0);
     assert_eq!((&reply, received.head.as_str(), received.alpn.as_str()), (b"pong", "ping", ""));
 }
@@ -328,12 +349,17 @@ fn defaults_to_443_only_when_originating_tls() {
         hosts: vec![("bare.test".to_owned(), "NET.80".to_owned())],
         ..NodeOptions::default()
     });
-    std::net::TcpListener::bind(format!("{}:443", node.ip(90))).expect("this test needs permission to bind port 443");
+    std::net::TcpListener::bind(format!("{}:443", node.ip(90)))
+        .expect("this test requires permission to bind port 443");
     let upstream = nova_testkit::Upstream::http(&format!("{}:443", node.ip(80)));
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(send_request(&mut link, &get("bare.test", "/a")).status, 403);
     let record = node.wait_for_record(|record| has_fields(record, &[("dest_host", "bare.test"), ("kind", "request")]));
     assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "no_grant")]), "{record}");
     assert_eq!(upstream.accepted(), 0);
-    assert_eq!(send_request(&mut link, &get("bare.test:443", "/a")).status, 200, "who says so gets what the rule says");
+    assert_eq!(
+        send_request(&mut link, &get("bare.test:443", "/a")).status,
+        200,
+        "an explicit port 443 matches the rule"
+    );
 }

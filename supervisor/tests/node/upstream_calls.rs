@@ -1,5 +1,5 @@
-//! Calls that care what carries them: gRPC, WebSockets, secrets, and calls between workloads. Judged by what the other side
-//! received, and on which connection.
+//! Upstream connection handling for gRPC, WebSockets, injected credentials and calls between
+//! workloads.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -9,10 +9,11 @@ use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
-use nova_testkit::h2::{Event, GOAWAY, H2Conn, REFUSED_STREAM, H2Response, find_field};
-use nova_testkit::secure::{UpstreamConn, TlsUpstream, TlsServer, server_tls_config};
+use nova_testkit::h2::{Event, GOAWAY, H2Conn, H2Response, REFUSED_STREAM, find_field};
+use nova_testkit::secure::{TlsServer, TlsUpstream, UpstreamConn, server_tls_config};
 use nova_testkit::{
-    POD_A, AppLog, HTTPS_PORT, GuestStream, Node, NodeOptions, RULES, Shared, POD_X, has_fields, issue_cert, read_response, read_head, rows, svids, wait_until,
+    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, Shared, has_fields, issue_cert, read_head,
+    read_response, rows, svids, wait_until,
 };
 use serde_json::json;
 
@@ -21,11 +22,11 @@ use crate::credentials_support::BEARER;
 const GET_METHOD: &str = "/orders.v1.Orders/Get";
 const H2_FIRST: &[&str] = &["h2", "http/1.1"];
 
-/// HTTP/2 inside a tunnel of x.
+/// Opens a CONNECT tunnel from x and starts HTTP/2 inside it.
 fn tunnel(node: &Node, authority: &str) -> H2Conn<GuestStream> {
     let mut link = node.connect_proxy(POD_X);
     link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
-    assert!(read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     H2Conn::client(link)
 }
 
@@ -48,7 +49,7 @@ fn rule(port: u16, extra: &str) -> String {
     )
 }
 
-/// Sends every message back as it comes, and a status at the end.
+/// Echoes each gRPC message and finishes with a status.
 fn echo<S: Read + Write>(h2: &mut H2Conn<S>, event: Event) {
     match event {
         Event::Headers { stream, end: false, .. } => {
@@ -67,23 +68,30 @@ fn echo<S: Read + Write>(h2: &mut H2Conn<S>, event: Event) {
     }
 }
 
-/// A call whose both sides talk in turn, and one that is answered by trailers alone.
+/// Makes one bidirectional streaming call and one call that gets a trailers-only response.
 fn exercise_grpc(h2: &mut H2Conn<GuestStream>, authority: &str, stream: u32) {
     h2.headers(stream, &request_head("POST", authority, GET_METHOD), false);
-    let event = h2.next_event().expect("the head comes before any message");
+    let event = h2.next_event().unwrap();
     assert!(matches!(event, Event::Headers { end: false, .. }), "{event:?}");
     for round in 0..4 {
-        let message = format!("turn {round}").into_bytes();
+        let message = format!("round {round}").into_bytes();
         h2.data(stream, &message, false);
-        assert_eq!(h2.next_event().expect("an echo"), Event::Data { stream, bytes: message, end: false });
+        assert_eq!(h2.next_event().unwrap(), Event::Data { stream, bytes: message, end: false });
     }
     h2.data(stream, b"last", true);
     let reply = h2.read_response(stream);
     let trailers = if reply.trailers.is_empty() { &reply.fields } else { &reply.trailers };
-    assert_eq!((find_field(trailers, "grpc-status"), find_field(trailers, "x-detail-bin")), (Some("0"), Some("AAE=")), "{reply:?}");
+    assert_eq!(
+        (find_field(trailers, "grpc-status"), find_field(trailers, "x-detail-bin")),
+        (Some("0"), Some("AAE=")),
+        "{reply:?}"
+    );
     h2.headers(stream + 2, &request_head("POST", authority, GET_METHOD), true);
     let H2Response { fields, trailers, body, .. } = h2.read_response(stream + 2);
-    assert_eq!((find_field(&fields, "grpc-status"), find_field(&fields, "grpc-message")), (Some("5"), Some("no%20such")));
+    assert_eq!(
+        (find_field(&fields, "grpc-status"), find_field(&fields, "grpc-message")),
+        (Some("5"), Some("no%20such"))
+    );
     assert!(trailers.is_empty() && body.is_empty());
 }
 
@@ -112,12 +120,14 @@ fn proxies_grpc_to_external_host() {
         assert!(expected.iter().all(|line| request.has_line(line)), "{request:?}");
         assert!(request.alpn == "h2" && request.has_line("grpc-timeout: 5S"), "{request:?}");
     }
-    // What no rule grants is a status of gRPC, and nothing of it arrives.
+    // A denied method gets a gRPC status and never reaches the upstream.
     h2.headers(9, &request_head("POST", "api.test:9444", "/orders.v1.Orders/Delete"), true);
     let denied = h2.read_response(9);
     assert_eq!((denied.status(), denied.get("grpc-status")), (200, Some("7")), "{denied:?}");
     assert_eq!(host.log.requests().len(), 4);
-    node.wait_for_records(4, |record| has_fields(record, &[("kind", "request"), ("direction", "egress"), ("rule", "x-to-9444")]));
+    node.wait_for_records(4, |record| {
+        has_fields(record, &[("kind", "request"), ("direction", "egress"), ("rule", "x-to-9444")])
+    });
 }
 
 #[test]
@@ -129,7 +139,7 @@ fn proxies_grpc_between_workloads() {
         ..NodeOptions::default().with_port("{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}")
     });
     node.guest(POD_A).serve(|link, app: &AppLog| {
-        // The check of the app's health connects and says nothing.
+        // Health checks connect without sending anything.
         let Ok(mut h2) = H2Conn::server(link) else { return };
         app.connections.fetch_add(1, Ordering::SeqCst);
         while let Ok(event) = h2.next_event() {
@@ -144,35 +154,45 @@ fn proxies_grpc_between_workloads() {
     exercise_grpc(&mut h2, "service-a.t.nova:50051", 5);
     let app = &node.guest(POD_A).app;
     assert_eq!((app.requests().len(), app.connections.load(Ordering::SeqCst)), (4, 1));
-    assert!(app.requests().iter().all(|request| request.contains("URI=spiffe://dev.invalid/t/t/w/x")), "{:#?}", app.requests());
+    assert!(
+        app.requests().iter().all(|request| request.contains("URI=spiffe://dev.invalid/t/t/w/x")),
+        "{:#?}",
+        app.requests()
+    );
     drop(h2);
-    let is_allowed_request =
-        |record: &serde_json::Value| has_fields(record, &[("kind", "request"), ("rule", "x-to-a-rpc"), ("verdict", "allow")]);
+    let is_allowed_request = |record: &serde_json::Value| {
+        has_fields(record, &[("kind", "request"), ("rule", "x-to-a-rpc"), ("verdict", "allow")])
+    };
     let records = node.wait_for_records(8, is_allowed_request);
     assert_eq!(records.iter().filter(|record| record["direction"] == "egress").count(), 4);
 }
 
-/// A host whose first `turning` connections turn each request away undone, by a reset or by GOAWAY.
+/// Starts an upstream whose first `rejecting_connections` connections reject every request
+/// unprocessed, with `REFUSED_STREAM` or GOAWAY.
 fn start_rejecting_host(node: &Node, rejecting_connections: usize, with_goaway: bool) -> TlsUpstream {
-    TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&api_certificate(node), H2_FIRST), move |connection, tls| {
-        let Ok(mut h2) = H2Conn::server(tls) else { return };
-        while let Ok(event) = h2.next_event() {
-            let Event::Headers { stream, fields, .. } = event else { continue };
-            connection.record_fields(&fields);
-            match (connection.id < rejecting_connections, with_goaway) {
-                (false, _) => h2.headers(stream, &[(":status", "204")], true),
-                (true, false) => h2.reset(stream, REFUSED_STREAM),
-                (true, true) => h2.send(GOAWAY, 0, 0, &[0; 8]),
+    TlsUpstream::start(
+        &format!("{}:9443", node.ip(80)),
+        server_tls_config(&api_certificate(node), H2_FIRST),
+        move |connection, tls| {
+            let Ok(mut h2) = H2Conn::server(tls) else { return };
+            while let Ok(event) = h2.next_event() {
+                let Event::Headers { stream, fields, .. } = event else { continue };
+                connection.record_fields(&fields);
+                match (connection.id < rejecting_connections, with_goaway) {
+                    (false, _) => h2.headers(stream, &[(":status", "204")], true),
+                    (true, false) => h2.reset(stream, REFUSED_STREAM),
+                    (true, true) => h2.send(GOAWAY, 0, 0, &[0; 8]),
+                }
             }
-        }
-    })
+        },
+    )
 }
 
-/// The status that a request of x gets, and what its line says.
+/// Sends a request from x and returns its status and audit record.
 fn request_api(node: &Node, method: &str, extra: &str) -> (u16, serde_json::Value) {
     let mut link = node.connect_proxy(POD_X);
     link.send(format!("{method} http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n{extra}"));
-    let status = read_response(&mut link).expect("an answer").status;
+    let status = read_response(&mut link).unwrap().status;
     drop(link);
     (status, node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", "/v1/a")])))
 }
@@ -187,7 +207,7 @@ fn retries_unprocessed_request() {
         assert!(has_fields(&record, &[("verdict", "allow"), ("close", "done")]) && record["status"] == 204, "{record}");
         assert_eq!(host.log.connections(), [0, 1], "{with_goaway}");
         let requests = host.log.requests();
-        assert_eq!((requests.len(), &requests[0].head), (2, &requests[1].head), "the same request");
+        assert_eq!((requests.len(), &requests[0].head), (2, &requests[1].head), "the retry should be identical");
     }
 }
 
@@ -207,7 +227,10 @@ fn retries_only_once_and_only_without_body() {
 #[test]
 fn translates_h2_to_http1() {
     let node = Node::start();
-    let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), server_tls_config(&api_certificate(&node), &["http/1.1"]));
+    let host = TlsUpstream::start_ok(
+        &format!("{}:9443", node.ip(80)),
+        server_tls_config(&api_certificate(&node), &["http/1.1"]),
+    );
     let mut h2 = tunnel(&node, "api.test:9443");
     for stream in [1, 3] {
         let mut fields = request_head("GET", "api.test:9443", "/v1/a?b=c");
@@ -218,32 +241,42 @@ fn translates_h2_to_http1() {
     }
     for request in host.log.requests() {
         let expected = ["GET /v1/a?b=c HTTP/1.1", "host: api.test:9443", "cookie: a=1; b=2"];
-        assert!(expected.iter().all(|line| request.has_line(line)) && !request.head.contains(":authority"), "{request:?}");
+        assert!(
+            expected.iter().all(|line| request.has_line(line)) && !request.head.contains(":authority"),
+            "{request:?}"
+        );
     }
 }
 
 #[test]
 fn limits_upstream_connections_to_fd_share() {
-    // Of 256 files an endpoint of three has 16 connections of its own, 48 that all share, and 10 spare descriptors.
+    // With 256 descriptors and three endpoints, each has 16 reserved connections, 48 shared ones
+    // and 10 spare descriptors.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
     let silent = |connection: &UpstreamConn, mut tls: TlsServer| {
         connection.record(read_head(&mut tls).unwrap_or_default());
         let _ = tls.read(&mut [0; 8]);
     };
-    let host = TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&api_certificate(&node), &["http/1.1"]), silent);
+    let host = TlsUpstream::start(
+        &format!("{}:9443", node.ip(80)),
+        server_tls_config(&api_certificate(&node), &["http/1.1"]),
+        silent,
+    );
     let mut h2 = tunnel(&node, "api.test:9443");
     for stream in 0..100 {
         h2.headers(2 * stream + 1, &request_head("GET", "api.test:9443", "/v1/a"), true);
     }
-    // One comes with the tunnel's own place, which is one of the 64.
+    // The first stream is covered by the tunnel's own connection, which takes one of the 64.
     let capacity = 1 + 10 + 63;
     for _ in capacity..100 {
-        while !matches!(h2.next_event().expect("a refusal"), Event::Headers { fields, .. } if find_field(&fields, ":status") == Some("503"))
+        while !matches!(h2.next_event().unwrap(), Event::Headers { fields, .. } if find_field(&fields, ":status") == Some("503"))
         {
         }
     }
-    wait_until("the others are there", || host.log.requests().len() == capacity);
-    node.wait_for_records(100 - capacity, |record| has_fields(record, &[("reason", "limit_process"), ("workload", "x"), ("kind", "request")]));
+    wait_until("the remaining streams reach the upstream", || host.log.requests().len() == capacity);
+    node.wait_for_records(100 - capacity, |record| {
+        has_fields(record, &[("reason", "limit_process"), ("workload", "x"), ("kind", "request")])
+    });
 }
 
 #[test]
@@ -252,26 +285,30 @@ fn offers_only_http1_for_websockets() {
     let plain = rule(9446, "http: {methods: [GET], paths: ['/**']}");
     let plan = NodeOptions { rules: format!("{RULES}{ws}{plain}"), ..NodeOptions::default() };
     let node = Node::start_with(plan.edit_rule("x-to-9446", json!({"id": "x-to-other", "to": {"port": 9445}})));
-    let host = TlsUpstream::start(&format!("{}:9445", node.ip(80)), server_tls_config(&api_certificate(&node), H2_FIRST), serve_h2_or_websocket);
+    let host = TlsUpstream::start(
+        &format!("{}:9445", node.ip(80)),
+        server_tls_config(&api_certificate(&node), H2_FIRST),
+        serve_h2_or_websocket,
+    );
     let send_request = |path: &str, extra: &str| {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!("GET http://api.test:9445{path} HTTP/1.1\r\nHost: api.test:9445\r\n{extra}\r\n"));
         link
     };
-    assert_eq!(read_response(&mut send_request("/a", "")).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut send_request("/a", "")).unwrap().status, 200);
     let extra = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                 Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     let mut link = send_request("/ws", extra);
-    assert_eq!(read_response(&mut link).expect("an answer").status, 101);
+    assert_eq!(read_response(&mut link).unwrap().status, 101);
     link.send("frame");
     let mut echoed = [0; 5];
-    link.read_exact(&mut echoed).expect("an echo");
+    link.read_exact(&mut echoed).unwrap();
     assert_eq!(&echoed, b"frame");
     let alpn: Vec<_> = host.log.requests().into_iter().map(|request| request.alpn).collect();
     assert_eq!(alpn, ["h2", "http/1.1"]);
 }
 
-/// One WebSocket that echoes in HTTP/1.1, polite answers in HTTP/2.
+/// Responds with 200 over HTTP/2, and serves one echoing WebSocket over HTTP/1.1.
 fn serve_h2_or_websocket(connection: &UpstreamConn, mut tls: TlsServer) {
     if connection.alpn == "h2" {
         return nova_testkit::secure::serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
@@ -286,6 +323,8 @@ fn serve_h2_or_websocket(connection: &UpstreamConn, mut tls: TlsServer) {
 }
 
 #[test]
+// Secrets must be never-indexed HPACK literals, and a connection must carry only one value of a
+// secret.
 fn isolates_secrets_from_hpack_and_pool() {
     let node = Node::start_with(crate::credentials_support::plan());
     let certificate = issue_cert(&node.web_ca, "spiffe://web/bearer", "bearer.test");
@@ -297,7 +336,7 @@ fn isolates_secrets_from_hpack_and_pool() {
         while let Ok(event) = h2.next_event() {
             let Event::Headers { stream, fields, .. } = event else { continue };
             connection.record_fields(&fields);
-            *never_indexed_slot.lock().expect("no panic") = h2.decoder.never_indexed.clone();
+            *never_indexed_slot.lock().unwrap() = h2.decoder.never_indexed.clone();
             h2.headers(stream, &[(":status", "204")], true);
         }
     });
@@ -309,7 +348,7 @@ fn isolates_secrets_from_hpack_and_pool() {
     let requests = host.log.requests();
     let field = format!("authorization: Bearer {BEARER}");
     assert!(requests.iter().all(|received| received.connection == 0 && received.has_line(&field)), "{requests:#?}");
-    assert_eq!(*never_indexed.lock().expect("no panic"), ["authorization"; 3]);
+    assert_eq!(*never_indexed.lock().unwrap(), ["authorization"; 3]);
     crate::credentials_support::write_secret(node.dir.path(), "bearer", "another-value");
     wait_until("the new value is sent", || {
         assert_eq!(crate::credentials_support::round_trip(&mut link, &request).status, 204);
@@ -326,26 +365,29 @@ fn flushes_pool_on_trust_change() {
         hosts: vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())],
         identity: "federated = [{trust_domain = \"partner.example\", bundle = \"partner.pem\"}]\n".to_owned(),
         prepare: |dir, _| {
-            let partner = DevCa::generate().expect("a CA");
-            std::fs::write(dir.join("partner.pem"), partner.certificate_pem()).expect("written");
+            let partner = DevCa::generate().unwrap();
+            std::fs::write(dir.join("partner.pem"), partner.certificate_pem()).unwrap();
         },
         ..NodeOptions::default()
     });
-    let host = TlsUpstream::start_ok(&format!("{}:{HTTPS_PORT}", node.ip(70)), server_tls_config(&node.svid("service-a"), &[]));
+    let host = TlsUpstream::start_ok(
+        &format!("{}:{HTTPS_PORT}", node.ip(70)),
+        server_tls_config(&node.svid("service-a"), &[]),
+    );
     let mut link = node.connect_proxy(POD_X);
     let mut send_request = || {
         link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
-        read_response(&mut link).expect("an answer").text()
+        read_response(&mut link).unwrap().text()
     };
     assert_eq!([send_request(), send_request()], ["0", "0"]);
-    node.write_file("partner.pem", DevCa::generate().expect("a CA").certificate_pem().as_bytes());
-    // Asked all the time, so that no connection is given up because it is idle.
+    node.write_file("partner.pem", DevCa::generate().unwrap().certificate_pem().as_bytes());
+    // Polling with requests keeps the pooled connection from reaching its idle timeout.
     wait_until("a new connection is used", || send_request() != "0");
     assert_eq!([send_request(), send_request()], ["1", "1"]);
     assert_eq!(host.upstream.accepted(), 2);
 }
 
-/// A node whose SVIDs come from files.
+/// Starts a node that reads its SVIDs from files.
 fn start_with_svid_files(prepare: fn(&Path, &DevCa)) -> Node {
     let plan = NodeOptions::default();
     Node::start_with(NodeOptions {
@@ -364,13 +406,13 @@ fn stops_using_pool_after_svid_expiry() {
     let host = TlsUpstream::start_ok(&format!("{}:{HTTPS_PORT}", node.ip(70)), server_tls_config(&certificate, &[]));
     let send_request = |link: &mut GuestStream| {
         link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
-        read_response(link).expect("an answer")
+        read_response(link).unwrap()
     };
-    // Only now, since the start of a node may take longer.
-    let (id, ttl) = (SpiffeId::new("spiffe://prod.test/t/t/w/x").expect("an id"), Duration::from_secs(8));
-    svids::write_pair(node.dir.path(), "x", &node.ca.issue(&id, "x.t.nova", ttl).expect("issued"));
+    // Issue the short-lived SVID only now, since node startup may outlast it.
+    let (id, ttl) = (SpiffeId::new("spiffe://prod.test/t/t/w/x").unwrap(), Duration::from_secs(8));
+    svids::write_pair(node.dir.path(), "x", &node.ca.issue(&id, "x.t.nova", ttl).unwrap());
     let expiry = SystemTime::now() + ttl;
-    wait_until("it is in force", || {
+    wait_until("the short-lived SVID is active", || {
         let remaining = node.endpoint("x").and_then(|row| row["svid_seconds_left"].as_u64());
         remaining.is_some_and(|remaining| remaining <= ttl.as_secs())
     });
@@ -381,7 +423,7 @@ fn stops_using_pool_after_svid_expiry() {
         if response.status != 200 {
             break response;
         }
-        assert!(now < expiry, "served {:?} too late", now.duration_since(expiry));
+        assert!(now < expiry, "served {:?} after the SVID expired", now.duration_since(expiry));
         std::thread::sleep(Duration::from_millis(50));
     };
     assert_eq!(rejection.status, 503, "{rejection:?}");
@@ -389,10 +431,14 @@ fn stops_using_pool_after_svid_expiry() {
     let record = node.wait_for_record(|record| has_fields(record, &[("decision_id", &id), ("kind", "request")]));
     assert!(has_fields(&record, &[("reason", "endpoint_not_ready")]), "{record}");
     let served = host.log.requests().len();
-    assert!(served > 1 && host.log.connections().iter().all(|connection| *connection == 0), "{:?}", host.log.requests());
-    // A renewed one goes on.
+    assert!(
+        served > 1 && host.log.connections().iter().all(|connection| *connection == 0),
+        "{:?}",
+        host.log.requests()
+    );
+    // Calls resume with a renewed SVID.
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));
-    wait_until("it is used", || send_request(&mut node.connect_proxy(POD_X)).status == 200);
+    wait_until("the renewed SVID is active", || send_request(&mut node.connect_proxy(POD_X)).status == 200);
 }
 
 #[test]
@@ -403,7 +449,7 @@ fn opens_new_connection_for_new_svid() {
     let mut link = node.connect_proxy(POD_X);
     let mut send_request = || {
         link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
-        read_response(&mut link).expect("an answer").text()
+        read_response(&mut link).unwrap().text()
     };
     assert_eq!([send_request(), send_request()], ["0", "0"]);
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));
@@ -420,9 +466,10 @@ fn isolates_pools_per_trusted_ca() {
              addresses: [NET.80/32]}}\n    http: {{methods: [GET], paths: ['{path}']}}\n"
         )
     };
-    // Rules of one destination agree; one of a wildcard above it need not.
-    let exact_rule = external_rule("believes", "api.host.test", "web-ca", "/v1/**");
-    let wildcard_rule = external_rule("doubts", "*.host.test", "partner-ca", "/v2/**");
+    // Rules for the same destination must name the same CA, but a wildcard rule that covers it may
+    // differ.
+    let exact_rule = external_rule("exact", "api.host.test", "web-ca", "/v1/**");
+    let wildcard_rule = external_rule("wildcard", "*.host.test", "partner-ca", "/v2/**");
     let node = Node::start_with(NodeOptions {
         rules: format!("{RULES}{exact_rule}{wildcard_rule}"),
         hosts: vec![("api.host.test".to_owned(), "NET.80".to_owned())],
@@ -433,15 +480,17 @@ fn isolates_pools_per_trusted_ca() {
     let mut link = node.connect_proxy(POD_X);
     for (path, status) in [("/v1/a", 200), ("/v2/a", 502), ("/v1/b", 200)] {
         link.send(format!("GET http://api.host.test:9443{path} HTTP/1.1\r\nHost: api.host.test:9443\r\n\r\n"));
-        assert_eq!(read_response(&mut link).expect("an answer").status, status, "{path}");
+        assert_eq!(read_response(&mut link).unwrap().status, status, "{path}");
     }
-    assert!(host.log.requests().iter().all(|request| request.has_line(":path: /v1/a") || request.has_line(":path: /v1/b")));
+    assert!(
+        host.log.requests().iter().all(|request| request.has_line(":path: /v1/a") || request.has_line(":path: /v1/b"))
+    );
 }
 
 #[test]
 fn isolates_pools_per_pod() {
     let plan = NodeOptions::default().edit_rule("b-to-plain", json!(null));
-    // The pod of b is another one of x.
+    // Turn b's pod into a second pod of x, with the same certificate.
     let patch = json!({"trust_domain": "prod.test", "endpoints": {"b": {"workload_id": "x", "ports": []}}});
     let node = Node::start_with(NodeOptions {
         endpoints: rows::edit(&plan.endpoints, patch),
@@ -449,18 +498,21 @@ fn isolates_pools_per_pod() {
         prepare: svids::write_all,
         ..plan
     });
-    let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), server_tls_config(&api_certificate(&node), H2_FIRST));
+    let host =
+        TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), server_tls_config(&api_certificate(&node), H2_FIRST));
     let send_request = |pod: &str| {
         let mut link = node.connect_proxy(pod);
         link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
         read_response(&mut link).map(|response| response.status).ok()
     };
-    wait_until("both pods may call out", || [POD_X, nova_testkit::POD_B].iter().all(|pod| send_request(pod) == Some(200)));
+    wait_until("both pods can make calls", || {
+        [POD_X, nova_testkit::POD_B].iter().all(|pod| send_request(pod) == Some(200))
+    });
     let before = host.log.requests().len();
-    // Each of the two threads serves each of the two pods.
+    // This order makes each of the two worker threads serve both pods.
     let pods = [POD_X, POD_X, nova_testkit::POD_B, nova_testkit::POD_B, POD_X, POD_X];
     assert!(pods.iter().all(|pod| send_request(pod) == Some(200)));
     let sources: Vec<_> = host.log.requests().into_iter().skip(before).map(|request| request.peer_ip).collect();
     let expected = pods.map(|pod| node.ip(if pod == POD_X { 11 } else { 31 }));
-    assert_eq!(sources, expected, "a call leaves with the address of its own pod");
+    assert_eq!(sources, expected, "each call must use its own pod's source address");
 }

@@ -1,9 +1,13 @@
-//! Every way out of a guest: granted, refused, and tried with tricks.
+//! All egress paths of a guest (HTTP proxy, CONNECT, SOCKS5 and dependencies), with allowed, denied
+//! and evasive requests.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
-use nova_testkit::{POD_A, POD_B, HTTPS_PORT, GuestStream, Node, NodeOptions, Upstream, POD_X, has_fields, read_response, boot_token, wait_until};
+use nova_testkit::{
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, boot_token, has_fields, read_response,
+    wait_until,
+};
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
 use serde_json::Value;
 
@@ -19,9 +23,9 @@ fn is_egress_request(record: &Value) -> bool {
     has_fields(record, &[("direction", "egress"), ("kind", "request")])
 }
 
-/// A SOCKS5 request; the reply code.
+/// Sends a SOCKS5 CONNECT request and returns the reply code.
 fn socks_connect(link: &mut GuestStream, methods: &[u8], host: &str, port: u16) -> Result<u8, std::io::Error> {
-    let mut greeting = vec![5, u8::try_from(methods.len()).expect("few")];
+    let mut greeting = vec![5, u8::try_from(methods.len()).unwrap()];
     greeting.extend(methods);
     link.write_all(&greeting)?;
     let mut auth_method = [0; 2];
@@ -29,7 +33,7 @@ fn socks_connect(link: &mut GuestStream, methods: &[u8], host: &str, port: u16) 
     if auth_method[1] == 0xff {
         return Ok(0xff);
     }
-    let mut request = vec![5, 1, 0, 3, u8::try_from(host.len()).expect("short")];
+    let mut request = vec![5, 1, 0, 3, u8::try_from(host.len()).unwrap()];
     request.extend(host.as_bytes());
     request.extend(port.to_be_bytes());
     link.write_all(&request)?;
@@ -38,7 +42,7 @@ fn socks_connect(link: &mut GuestStream, methods: &[u8], host: &str, port: u16) 
     Ok(reply[1])
 }
 
-/// A server that says hello first, then echoes, and ends when the caller does.
+/// Starts a server that sends a banner, echoes until EOF, then sends `bye` and closes.
 fn banner_echo_server(address: &str) -> Upstream {
     Upstream::start(address, |mut stream| {
         let _ = stream.write_all(b"220 hi\r\n");
@@ -63,12 +67,15 @@ fn never_dials_denied_destination() {
     for (host, port) in denied.into_iter().chain([(ip_literal.as_str(), 8081)]) {
         let response = send_request(&mut node.connect_proxy(POD_X), &get(&format!("http://{host}:{port}/"), host));
         assert_eq!(response.status, 403, "{host}: {response:?}");
-        let response = send_request(&mut node.connect_proxy(POD_X), &format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"));
+        let response = send_request(
+            &mut node.connect_proxy(POD_X),
+            &format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"),
+        );
         assert_eq!(response.status, 403, "{host}: {response:?}");
-        assert_eq!(socks_connect(&mut node.connect_proxy(POD_X), &[0], host, port).expect("a reply"), 2, "{host}");
+        assert_eq!(socks_connect(&mut node.connect_proxy(POD_X), &[0], host, port).unwrap(), 2, "{host}");
         count += 3;
     }
-    // Dependencies: only those of the endpoint's own list, spelt as there.
+    // A dependency must match an entry in the endpoint's list exactly.
     for target in ["other.test:5432", "dep.test:5433", "DEP.test:5432", "dep.test:05432", "dep.test", "dep.test:5432:"]
     {
         let mut link = node.guest(POD_X).dial(2, boot_token(POD_X), target);
@@ -77,12 +84,12 @@ fn never_dials_denied_destination() {
     }
     node.wait_for_records(count, |record| is_egress_request(record) && has_fields(record, &[("verdict", "deny")]));
     assert_eq!(upstream.accepted(), 0);
-    wait_until("nothing is left open", || node.open_connections("x") == 0 && node.connections().is_empty());
+    wait_until("all connections are closed", || node.open_connections("x") == 0 && node.connections().is_empty());
 }
 
 fn send_request(link: &mut GuestStream, request: &str) -> nova_testkit::HttpResponse {
     link.send(request);
-    read_response(link).expect("an answer")
+    read_response(link).unwrap()
 }
 
 #[test]
@@ -131,18 +138,20 @@ fn authorizes_by_uri_and_rewrites_host() {
     for stripped in ["denied", "proxy-", "6.6.6.6", "evil", "x-forwarded"] {
         assert!(!received.contains(stripped), "{stripped}: {received}");
     }
-    // From the workload's own address.
-    assert_eq!(upstream.peers.lock().expect("no panic")[0], node.ip(11));
-    // A second request of the same connection is decided on its own, and a pipelined one as well.
+    // The source address is the workload's own.
+    assert_eq!(upstream.peers.lock().unwrap()[0], node.ip(11));
+    // Later requests on the connection are authorized separately, even when pipelined.
     link.send(format!(
         "{}DELETE http://plain.test:8080/b HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n{}",
         get("http://plain.test:8080/a", "plain.test:8080"),
         get("http://other.test:8080/c", "other.test:8080"),
     ));
-    let statuses = [(); 3].map(|()| read_response(&mut link).expect("an answer").status);
+    let statuses = [(); 3].map(|()| read_response(&mut link).unwrap().status);
     assert_eq!(statuses, [200, 403, 403]);
     assert_eq!(upstream.received().len(), 2);
-    let record = node.wait_for_records(2, |record| is_egress_request(record) && has_fields(record, &[("verdict", "allow")])).remove(0);
+    let record = node
+        .wait_for_records(2, |record| is_egress_request(record) && has_fields(record, &[("verdict", "allow")]))
+        .remove(0);
     assert!(has_fields(&record, &[("rule", "x-to-plain"), ("path", "/a"), ("dest_host", "plain.test")]), "{record}");
     assert_eq!(record["dest_addr"], format!("{}:8080", node.ip(80)));
 }
@@ -153,16 +162,16 @@ fn discards_payload_of_denied_connect() {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let upstream = plain_upstream(&node);
         let mut link = node.connect_proxy(POD_X);
-        // The payload follows at once, and there is much of it.
+        // A large payload follows the CONNECT immediately.
         link.send(format!(
             "CONNECT evil.test:443 HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n{}{}",
             get("http://plain.test:8080/", "plain.test:8080"),
             "x".repeat(100_000)
         ));
-        let response = read_response(&mut link).expect("the 403 is not reset away");
-        assert_eq!(response.status, 403, "Host does not decide: {response:?}");
+        let response = read_response(&mut link).expect("the 403 must not be lost to a reset");
+        assert_eq!(response.status, 403, "the Host header must be ignored: {response:?}");
         assert_eq!(response.header("connection").as_deref(), Some("close"));
-        assert_eq!(link.read_remaining().expect("an end in good order"), b"");
+        assert_eq!(link.read_remaining().unwrap(), b"");
         assert_eq!(upstream.accepted(), 0);
         node.wait_for_records(1, is_egress_request);
     }
@@ -179,28 +188,29 @@ fn relays_opaque_tunnel_with_half_close() {
                 _ => node.connect_proxy(POD_X),
             };
             match mode {
-                "socks" => assert_eq!(socks_connect(&mut link, &[2, 0], "TCP.test", 5432).expect("a reply"), 0),
-                // The Host of a CONNECT is ignored.
+                "socks" => assert_eq!(socks_connect(&mut link, &[2, 0], "TCP.test", 5432).unwrap(), 0),
+                // The Host header of a CONNECT request is ignored.
                 "connect" | "connect with payload" => {
                     let early = if mode == "connect" { "" } else { "early " };
                     link.send(format!("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: 127.0.0.1:3128\r\n\r\n{early}"));
-                    let head = nova_testkit::read_head(&mut link).expect("an answer");
+                    let head = nova_testkit::read_head(&mut link).unwrap();
                     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
                     assert!(!head.to_ascii_lowercase().contains("content-length"), "{head}");
                 }
                 _ => {}
             }
             let mut banner = [0; 8];
-            link.read_exact(&mut banner).expect("the server speaks first");
+            link.read_exact(&mut banner).unwrap();
             assert_eq!(&banner, b"220 hi\r\n");
             link.send("ping");
             link.finish();
             let expected = if mode == "connect with payload" { "early pingbye" } else { "pingbye" };
-            assert_eq!(String::from_utf8_lossy(&link.read_remaining().expect("a good end")), expected, "{mode}");
+            assert_eq!(String::from_utf8_lossy(&link.read_remaining().unwrap()), expected, "{mode}");
         }
         assert_eq!(upstream.accepted(), 4);
         node.wait_for_records(4, |record| has_fields(record, &[("kind", "open"), ("direction", "egress")]));
-        let closes = node.wait_for_records(4, |record| has_fields(record, &[("kind", "close"), ("direction", "egress")]));
+        let closes =
+            node.wait_for_records(4, |record| has_fields(record, &[("kind", "close"), ("direction", "egress")]));
         for close in closes {
             assert!(has_fields(&close, &[("close", "done"), ("phase", "opaque")]), "{close}");
             assert!(close["bytes_in"].as_u64() >= Some(4) && close["bytes_out"].as_u64() >= Some(15), "{close}");
@@ -214,7 +224,7 @@ fn requires_sni_to_match_tunnel_host() {
     let cert = nova_testkit::issue_cert(&node.web_ca, "spiffe://web/tcp", "tcp.test");
     let config = nova_testkit::server_config(&cert);
     let upstream = Upstream::start(&format!("{}:5432", node.ip(80)), move |stream| {
-        let server = ServerConnection::new(config.clone()).expect("a server");
+        let server = ServerConnection::new(config.clone()).unwrap();
         let mut tls = StreamOwned::new(server, stream);
         let mut byte = [0];
         if tls.read_exact(&mut byte).is_ok() {
@@ -224,24 +234,24 @@ fn requires_sni_to_match_tunnel_host() {
     let tunnel = || {
         let mut link = node.connect_proxy(POD_X);
         link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-        assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+        assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         link
     };
     for name in ["evil.test", "service-a.t.nova", "127.0.0.1"] {
-        let client = ClientConnection::new(nova_testkit::client_config(None), name.to_owned().try_into().expect("a name"));
-        let mut tls = StreamOwned::new(client.expect("a client"), tunnel());
+        let client = ClientConnection::new(nova_testkit::client_config(None), name.to_owned().try_into().unwrap());
+        let mut tls = StreamOwned::new(client.unwrap(), tunnel());
         let result = tls.write_all(b"x").and_then(|()| tls.flush()).and_then(|()| tls.read(&mut [0]));
         let error = result.expect_err(name).to_string();
         assert!(error.contains("UnrecognisedName"), "{name}: {error}");
     }
-    let closes = node.wait_for_records(3, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
+    let closes =
+        node.wait_for_records(3, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
     assert!(closes.iter().all(|record| record["bytes_in"] == 0), "{closes:#?}");
-    let client =
-        ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().expect("a name")).expect("a client");
+    let client = ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().unwrap()).unwrap();
     let mut tls = StreamOwned::new(client, tunnel());
-    tls.write_all(b"x").and_then(|()| tls.flush()).expect("sent");
+    tls.write_all(b"x").and_then(|()| tls.flush()).unwrap();
     let mut echoed = [0];
-    tls.read_exact(&mut echoed).expect("an answer");
+    tls.read_exact(&mut echoed).unwrap();
     assert_eq!(&echoed, b"x");
     assert_eq!(upstream.accepted(), 4);
 }
@@ -251,27 +261,27 @@ fn rejects_app_tls_to_workload() {
     let node = Node::start();
     let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT service-a.t.nova:7443 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
-    let client = ClientConnection::new(nova_testkit::client_config(None), "service-a.t.nova".try_into().expect("a name"));
-    let mut tls = StreamOwned::new(client.expect("a client"), link);
+    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+    let client = ClientConnection::new(nova_testkit::client_config(None), "service-a.t.nova".try_into().unwrap());
+    let mut tls = StreamOwned::new(client.unwrap(), link);
     assert!(tls.write_all(b"x").and_then(|()| tls.flush()).is_err() || tls.read(&mut [0]).is_err());
     node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("reason", "app_tls_to_workload")]));
     assert!(node.guest(POD_A).app.requests().is_empty());
-    // TLS inside a tunnel whose rules look at requests: nobody could read it.
+    // TLS is also rejected in a tunnel with HTTP rules, which could not inspect it.
     let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT service-a.t.nova:8443 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     link.wait_closed();
     node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("reason", "app_tls_to_workload")]));
-    // The same towards a host outside, whose rules look at requests.
+    // The same applies to an external host with HTTP rules.
     let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     let mut alert = [0; 7];
-    link.read_exact(&mut alert).expect("an alert");
-    assert_eq!(alert, [0x15, 3, 3, 0, 2, 2, 49], "access denied");
+    link.read_exact(&mut alert).unwrap();
+    assert_eq!(alert, [0x15, 3, 3, 0, 2, 2, 49], "expected an access_denied alert");
     link.wait_closed();
     node.wait_for_record(|record| has_fields(record, &[("direction", "egress"), ("reason", "needs_opaque_grant")]));
 }
@@ -283,10 +293,10 @@ fn authorizes_each_request_in_tunnel() {
     for mode in ["connect", "socks"] {
         let mut link = node.connect_proxy(POD_X);
         if mode == "socks" {
-            assert_eq!(socks_connect(&mut link, &[0], "plain.test", 8080).expect("a reply"), 0);
+            assert_eq!(socks_connect(&mut link, &[0], "plain.test", 8080).unwrap(), 0);
         } else {
             link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-            assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+            assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         }
         let before = upstream.received().len();
         assert_eq!(send_request(&mut link, &get("/a", "plain.test:8080")).status, 200);
@@ -295,19 +305,19 @@ fn authorizes_each_request_in_tunnel() {
         assert_eq!(send_request(&mut link, &get("/a", "other.test")).status, 400);
         assert_eq!(upstream.received().len(), before + 1);
         link.finish();
-        assert_eq!(link.read_remaining().expect("a good end"), b"");
+        assert_eq!(link.read_remaining().unwrap(), b"");
     }
-    // Bytes of no protocol do not fall back to a copy.
+    // Unrecognized bytes do not fall back to an opaque tunnel.
     for bytes in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"PRI * HTTP/3.0\r\n\r\nSM\r\n\r\n"] {
         let mut link = node.connect_proxy(POD_X);
         link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+        assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         let before = upstream.accepted();
         link.send(bytes);
         link.wait_closed();
         assert_eq!(upstream.accepted(), before, "{bytes:?}");
     }
-    wait_until("nothing is left open", || node.open_connections("x") == 0 && node.connections().is_empty());
+    wait_until("all connections are closed", || node.open_connections("x") == 0 && node.connections().is_empty());
 }
 
 #[test]
@@ -317,7 +327,8 @@ fn originates_tls_on_explicit_port() {
         &format!("{}:9443", node.ip(80)),
         &nova_testkit::issue_cert(&node.web_ca, "spiffe://web/api", "api.test"),
     );
-    let response = send_request(&mut node.connect_proxy(POD_X), &get("http://api.test:9443/v1/things", "api.test:9443"));
+    let response =
+        send_request(&mut node.connect_proxy(POD_X), &get("http://api.test:9443/v1/things", "api.test:9443"));
     assert_eq!((response.status, response.text().as_str()), (200, "GET /v1/things HTTP/1.1"), "{response:?}");
     assert_eq!(api.received().len(), 1);
 }
@@ -326,14 +337,19 @@ fn originates_tls_on_explicit_port() {
 #[ignore = "root: needs port 443"]
 fn originates_tls_on_default_port_443() {
     let node = Node::start();
-    std::net::TcpListener::bind(format!("{}:443", node.ip(90))).expect("this test needs permission to bind port 443");
-    let upstream =
-        Upstream::https(&format!("{}:443", node.ip(80)), &nova_testkit::issue_cert(&node.web_ca, "spiffe://web/up", "up.test"));
+    std::net::TcpListener::bind(format!("{}:443", node.ip(90)))
+        .expect("this test requires permission to bind port 443");
+    let upstream = Upstream::https(
+        &format!("{}:443", node.ip(80)),
+        &nova_testkit::issue_cert(&node.web_ca, "spiffe://web/up", "up.test"),
+    );
     let response = send_request(&mut node.connect_proxy(POD_X), &get("http://up.test/a", "up.test"));
     assert_eq!(response.status, 200, "{response:?}");
-    let record = node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("dest_host", "up.test"), ("verdict", "allow")]));
+    let record = node.wait_for_record(|record| {
+        is_egress_request(record) && has_fields(record, &[("dest_host", "up.test"), ("verdict", "allow")])
+    });
     assert!(record["upgraded"] == true && record["dest_port"] == 443, "{record}");
-    // A port that was named is never changed.
+    // An explicit port is never rewritten.
     let response = send_request(&mut node.connect_proxy(POD_X), &get("http://up.test:80/a", "up.test:80"));
     assert_eq!(response.status, 403, "{response:?}");
     assert_eq!(upstream.accepted(), 1);
@@ -342,8 +358,8 @@ fn originates_tls_on_default_port_443() {
 #[test]
 fn rejects_host_with_untrusted_certificate() {
     let node = Node::start();
-    // A certificate of the wrong CA, and one of the right CA for another name.
-    let unknown_ca = nova_supervisor::identity::DevCa::generate().expect("a CA");
+    // The right name, but issued by the wrong CA.
+    let unknown_ca = nova_supervisor::identity::DevCa::generate().unwrap();
     let untrusted = Upstream::https(
         &format!("{}:9443", node.ip(80)),
         &nova_testkit::issue_cert(&unknown_ca, "spiffe://web/api", "api.test"),
@@ -351,17 +367,23 @@ fn rejects_host_with_untrusted_certificate() {
     let response = send_request(&mut node.connect_proxy(POD_X), &get("http://api.test:9443/v1/a", "api.test:9443"));
     assert_eq!(response.status, 502, "{response:?}");
     let record = node.wait_for_record(is_egress_request);
-    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("rule", "x-to-api")]), "{record}");
+    assert!(
+        has_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("rule", "x-to-api")]),
+        "{record}"
+    );
     assert!(untrusted.received().is_empty());
 }
 
 #[test]
 fn rejects_impostor_workload() {
-    // service-a's name leads to an impostor with a good certificate of the same trust domain: b's.
+    // service-a's name resolves to an impostor with b's valid SVID from the same trust domain.
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
     let node = Node::start_with(NodeOptions { hosts, ..NodeOptions::default() });
     let impostor = Upstream::https(&format!("{}:8443", node.ip(70)), &node.svid("b"));
-    let response = send_request(&mut node.connect_proxy(POD_X), &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
+    let response = send_request(
+        &mut node.connect_proxy(POD_X),
+        &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"),
+    );
     assert_eq!(response.status, 502, "{response:?}");
     let record = node.wait_for_record(is_egress_request);
     assert!(has_fields(&record, &[("reason", "upstream_identity"), ("rule", "x-to-a")]), "{record}");
@@ -372,13 +394,16 @@ fn rejects_impostor_workload() {
 fn resolves_local_workload_without_dns() {
     let hosts = ["service-a.t.nova", "plain.test"].map(|name| (name.to_owned(), String::new())).into();
     let node = Node::start_with(NodeOptions { hosts, ..NodeOptions::default() });
-    let response = send_request(&mut node.connect_proxy(POD_X), &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
+    let response = send_request(
+        &mut node.connect_proxy(POD_X),
+        &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"),
+    );
     assert_eq!(response.status, 200, "{response:?}");
     let response = send_request(&mut node.connect_proxy(POD_X), &get("http://plain.test:8080/v1/one", "plain.test"));
     assert_eq!(response.status, 502, "{response:?}");
-    let record = node.wait_for_record(|record| has_fields(record, &[("reason", "resolve_failed"), ("detail", "dns_no_server")]));
-    let replayed =
-        node.admin(&serde_json::json!({"op": "replay", "decision_id": record["decision_id"]})).expect("an answer");
+    let record =
+        node.wait_for_record(|record| has_fields(record, &[("reason", "resolve_failed"), ("detail", "dns_no_server")]));
+    let replayed = node.admin(&serde_json::json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
     assert!(replayed["notes"].to_string().contains("resolve_failed (dns_no_server)"), "{replayed}");
 }
 
@@ -386,14 +411,19 @@ fn resolves_local_workload_without_dns() {
 fn authorizes_both_egress_and_ingress() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let response = send_request(&mut node.connect_proxy(POD_X), &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
+        let response = send_request(
+            &mut node.connect_proxy(POD_X),
+            &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"),
+        );
         assert_eq!(response.status, 200, "{response:?}");
         let received = node.guest(POD_A).app.requests().remove(0);
         assert!(received.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{received}");
         assert!(received.to_ascii_lowercase().contains(&format!("x-forwarded-for: {}\r\n", node.ip(11))), "{received}");
-        let records = node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-a")]));
+        let records = node.wait_for_records(2, |record| {
+            has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-a")])
+        });
         assert_ne!(records[0]["direction"], records[1]["direction"]);
-        // The declared dependency leads there as well, request by request.
+        // The declared dependency reaches the same workload, and each request is authorized.
         let mut link = node.guest(POD_X).dial(2, boot_token(POD_X), "service-a.t.nova:8443");
         assert_eq!(send_request(&mut link, &get("/v1/orders/2", "service-a.t.nova:8443")).status, 200);
         assert_eq!(send_request(&mut link, &get("/admin", "service-a.t.nova:8443")).status, 403);
@@ -439,6 +469,7 @@ rules:
 
 #[test]
 fn blocks_own_listeners_by_alias_or_ip() {
+    // Even in lab mode, the node's listeners are reachable only by their workload's name.
     let rules = "
 rules:
   - id: to-alias
@@ -451,7 +482,8 @@ rules:
     let hosts = vec![("alias.test".to_owned(), "NET.21".to_owned())];
     let node = Node::start_with(NodeOptions { rules: rules.to_owned(), hosts, ..NodeOptions::default() });
     for host in ["alias.test".to_owned(), node.ip(21)] {
-        let response = send_request(&mut node.connect_proxy(POD_X), &format!("CONNECT {host}:8443 HTTP/1.1\r\nHost: x\r\n\r\n"));
+        let response =
+            send_request(&mut node.connect_proxy(POD_X), &format!("CONNECT {host}:8443 HTTP/1.1\r\nHost: x\r\n\r\n"));
         assert_eq!(response.status, 403, "{host}: {response:?}");
     }
     let records = node.wait_for_records(2, is_egress_request);
@@ -470,13 +502,13 @@ fn returns_502_on_upstream_failure() {
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
         let _ = stream.read(&mut [0; 4096]);
     });
-    // It was gone a moment ago, which is believed for a second.
-    wait_until("nonsense is called that", || {
+    // The circuit breaker stays open for a second after the refused connection.
+    wait_until("the malformed response is audited", || {
         let response = send_request(&mut node.connect_proxy(POD_X), &get("http://plain.test:8080/", "plain.test:8080"));
         assert_eq!(response.status, 502, "{response:?}");
         node.audit_records().iter().any(|record| has_fields(record, &[("reason", "upstream_malformed")]))
     });
-    assert_eq!(socks_connect(&mut node.connect_proxy(POD_X), &[0], "tcp.test", 5432).expect("a reply"), 5);
+    assert_eq!(socks_connect(&mut node.connect_proxy(POD_X), &[0], "tcp.test", 5432).unwrap(), 5);
 }
 
 #[test]
@@ -485,13 +517,13 @@ fn audits_malformed_body_as_client_error() {
     let upstream = plain_upstream(&node);
     let mut link = node.connect_proxy(POD_X);
     link.send("POST http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n");
-    wait_until("the request is on its way", || upstream.accepted() == 1);
+    wait_until("the request is in flight", || upstream.accepted() == 1);
     link.send("zz\r\nGET http://plain.test:8080/smuggled HTTP/1.1\r\n\r\n");
-    assert_eq!(read_response(&mut link).expect("an answer").status, 400);
+    assert_eq!(read_response(&mut link).unwrap().status, 400);
     link.wait_closed();
-    wait_until("nothing is left open", || node.open_connections("x") == 0);
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
     let record = node.wait_for_record(is_egress_request);
-    // The host has the head by then, or it had not gone yet.
+    // The verdict depends on whether the request head had already been forwarded.
     assert!(record["reason"] == "malformed" && record["verdict"] != "allow", "{record}");
     assert!(upstream.received().is_empty());
 }
@@ -501,23 +533,23 @@ fn authorizes_socks_ipv6_destination() {
     let node = Node::start();
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 0]);
-    link.read_exact(&mut [0; 2]).expect("a choice");
+    link.read_exact(&mut [0; 2]).unwrap();
     let mut request = vec![5, 1, 0, 4];
-    request.extend("2606:4700::1111".parse::<std::net::Ipv6Addr>().expect("an address").octets());
+    request.extend("2606:4700::1111".parse::<std::net::Ipv6Addr>().unwrap().octets());
     request.extend(443_u16.to_be_bytes());
     link.send(request);
     let mut reply = [0; 10];
-    link.read_exact(&mut reply).expect("a reply");
-    assert_eq!(reply[1], 2, "not allowed by the rules");
+    link.read_exact(&mut reply).unwrap();
+    assert_eq!(reply[1], 2, "expected the reply \"connection not allowed by ruleset\"");
     let record = node.wait_for_record(is_egress_request);
     assert!(has_fields(&record, &[("reason", "no_grant"), ("dest_host", "2606:4700::1111")]), "{record}");
-    // Only CONNECT is carried.
+    // BIND and UDP ASSOCIATE are not supported.
     for command in [2, 3] {
         let mut link = node.connect_proxy(POD_X);
         link.send([5, 1, 0]);
-        link.read_exact(&mut [0; 2]).expect("a choice");
+        link.read_exact(&mut [0; 2]).unwrap();
         link.send([5, command, 0, 1, 1, 1, 1, 1, 1, 187]);
-        link.read_exact(&mut reply).expect("a reply");
+        link.read_exact(&mut reply).unwrap();
         assert_eq!(reply[1], 7);
     }
     node.wait_for_records(2, |record| has_fields(record, &[("reason", "unsupported")]));
@@ -533,8 +565,8 @@ fn dechunks_response_for_http10_client() {
     });
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.0\r\n\r\n");
-    let text = String::from_utf8(link.read_remaining().expect("a good end")).expect("text");
-    let (head, body) = text.split_once("\r\n\r\n").expect("a head");
+    let text = String::from_utf8(link.read_remaining().unwrap()).unwrap();
+    let (head, body) = text.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.0 200") && body == "old", "{text}");
     assert!(!head.to_ascii_lowercase().contains("transfer-encoding"), "{text}");
 }
@@ -545,7 +577,7 @@ fn streams_large_bodies_intact() {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
             while let Ok(request) = nova_testkit::read_request(&mut stream) {
-                let body = request.split_once("\r\n\r\n").expect("a head").1;
+                let body = request.split_once("\r\n\r\n").unwrap().1;
                 let response = format!(
                     "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
                     body.len()
@@ -562,7 +594,7 @@ fn streams_large_bodies_intact() {
             link.send(format!("{:x}\r\n{chunk}\r\n", chunk.len()));
         }
         link.send("0\r\n\r\n");
-        let response = read_response(&mut link).expect("an answer");
+        let response = read_response(&mut link).unwrap();
         let echoed = response.text();
         assert_eq!(response.status, 200);
         assert_eq!(echoed.matches("0123456789").count(), 800_000);

@@ -1,4 +1,4 @@
-//! A namespace whose wire is the loopback interface, and everything of ICMP that is on it.
+//! Captures and injects ICMP echo packets on the loopback interface of a test network namespace.
 
 use std::io::{self, Read};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,7 +10,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 const ECHO_REPLY: u8 = 0;
 const ECHO_REQUEST: u8 = 8;
 
-/// An echo message as it is on the wire.
+/// An ICMP echo request or reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct EchoPacket {
     pub(crate) from: Ipv4Addr,
@@ -21,18 +21,18 @@ pub(crate) struct EchoPacket {
 }
 
 impl EchoPacket {
-    /// As the answer of who was asked.
+    /// Returns the matching reply, with source and destination swapped.
     pub(crate) fn to_reply(&self) -> Self {
         Self { from: self.to, to: self.from, ..self.clone() }
     }
 }
 
-/// Writes a setting of the namespace.
+/// Writes a sysctl of the current network namespace.
 pub(crate) fn set_sysctl(path: &str, value: &str) {
     std::fs::write(path, value).unwrap_or_else(|error| panic!("{path}: {error}"));
 }
 
-/// Sees every ICMP packet of the namespace, and can send as anybody.
+/// A raw socket that receives every ICMP packet in the namespace and can spoof any source address.
 pub(crate) struct IcmpTap {
     socket: Socket,
 }
@@ -40,12 +40,12 @@ pub(crate) struct IcmpTap {
 impl IcmpTap {
     pub(crate) fn open() -> Self {
         let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)).expect("root of the namespace");
-        socket.set_nonblocking(true).expect("set");
-        socket.set_header_included_v4(true).expect("set");
+        socket.set_nonblocking(true).unwrap();
+        socket.set_header_included_v4(true).unwrap();
         Self { socket }
     }
 
-    /// The echo requests that came since.
+    /// Returns all echo requests received since the last read.
     pub(crate) fn requests(&self) -> Vec<EchoPacket> {
         let mut requests = Vec::new();
         while let Some(packet) = self.try_recv() {
@@ -56,7 +56,7 @@ impl IcmpTap {
         requests
     }
 
-    /// Waits for so many echo requests, and takes no more.
+    /// Waits for exactly `count` echo requests, leaving later ones unread.
     pub(crate) fn wait_for_requests(&self, count: usize) -> Vec<EchoPacket> {
         let (mut requests, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
         while requests.len() < count {
@@ -70,14 +70,14 @@ impl IcmpTap {
         requests
     }
 
-    /// Whether no request came since. What the supervisor had sent would be here: loopback delivers at once.
+    /// Returns whether no request arrived since the last read. Loopback delivers synchronously, so
+    /// there is no need to wait.
     pub(crate) fn is_quiet(&self) -> bool {
         self.requests().is_empty()
     }
 
-    /// Sends an echo reply.
     pub(crate) fn send_reply(&self, reply: &EchoPacket) {
-        let length = u16::try_from(28 + reply.payload.len()).expect("short");
+        let length = u16::try_from(28 + reply.payload.len()).unwrap();
         let mut packet = vec![0x45, 0];
         packet.extend(length.to_be_bytes());
         packet.extend([0, 0, 0, 0, 64, 1, 0, 0]);
@@ -90,15 +90,16 @@ impl IcmpTap {
         let sum = checksum(&message).to_be_bytes();
         message[2..4].copy_from_slice(&sum);
         packet.extend(message);
-        self.socket.send_to(&packet, &SockAddr::from(SocketAddr::from((reply.to, 0)))).expect("sent");
+        self.socket.send_to(&packet, &SockAddr::from(SocketAddr::from((reply.to, 0)))).unwrap();
     }
 
     fn try_recv(&self) -> Option<Vec<u8>> {
         let mut buffer = vec![0; 4096];
         match (&self.socket).read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            Err(error) => panic!("the wire: {error}"),
-            // Always with the header of IP, which has no options here, and one of an echo.
+            Err(error) => panic!("failed to read from the raw socket: {error}"),
+            // Packets start with a 20-byte IPv4 header without options, followed by the 8-byte echo
+            // header.
             Ok(length) => {
                 buffer.truncate(length);
                 assert!(length >= 28 && buffer[0] == 0x45, "{buffer:?}");
@@ -109,17 +110,24 @@ impl IcmpTap {
 }
 
 fn parse(packet: &[u8]) -> EchoPacket {
-    let address = |offset: usize| Ipv4Addr::new(packet[offset], packet[offset + 1], packet[offset + 2], packet[offset + 3]);
+    let address =
+        |offset: usize| Ipv4Addr::new(packet[offset], packet[offset + 1], packet[offset + 2], packet[offset + 3]);
     let read_u16 = |offset: usize| u16::from_be_bytes([packet[offset], packet[offset + 1]]);
-    EchoPacket { from: address(12), to: address(16), id: read_u16(24), sequence: read_u16(26), payload: packet[28..].to_vec() }
+    EchoPacket {
+        from: address(12),
+        to: address(16),
+        id: read_u16(24),
+        sequence: read_u16(26),
+        payload: packet[28..].to_vec(),
+    }
 }
 
-/// RFC 1071.
+/// Computes the Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
     let word = |pair: &[u8]| u32::from(u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
     let mut sum: u32 = bytes.chunks(2).map(word).sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
-    !u16::try_from(sum).expect("folded")
+    !u16::try_from(sum).unwrap()
 }

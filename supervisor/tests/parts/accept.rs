@@ -1,4 +1,5 @@
-//! Two instances accept on one address, as after `SO_REUSEPORT` of both. One after the other stops while callers come all the time.
+//! Two instances share an address through `SO_REUSEPORT` and take turns draining under constant
+//! load.
 
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream as StdTcpStream};
@@ -20,17 +21,17 @@ use tokio::sync::watch;
 const IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const PORT: u16 = 9000;
 const DRAINS: usize = 200;
-/// The kernel resets a handshake that ends in the very moment in which its socket is closed: here one in some hundred stops. Where it does
-/// not hand over what is queued (`tcp_migrate_req`), every fifth stop costs a caller.
+/// The kernel resets a handshake that completes just as its listener closes, about once in several
+/// hundred drains. Without `tcp_migrate_req`, every fifth drain loses a queued connection.
 const MAX_LOST: usize = 16;
 const CLIENTS: usize = 4;
 
-/// Answers every caller with one byte.
+/// A service that sends one byte to every client.
 struct OneByteService;
 
 impl Service for OneByteService {
     async fn serve_inbound(self: Rc<Self>, _: Arc<Endpoint>, _: OpenPort, mut stream: TcpStream, _: SocketAddr) {
-        // What the caller got is for the caller to say.
+        // The client checks the outcome.
         let _ = stream.write_all(b"!").await;
     }
 
@@ -60,28 +61,29 @@ endpoints:
     state: ready
     ports: [{name: raw, port: 9000, target_port: 9000, mode: tcp, protocol: tcp}]
 ";
-    let table = parse_with_trust_domain("endpoints.yaml", text, "dev.invalid").unwrap_or_else(|report| panic!("{report}"));
+    let table =
+        parse_with_trust_domain("endpoints.yaml", text, "dev.invalid").unwrap_or_else(|report| panic!("{report}"));
     table.endpoints[0].endpoint.workload.ports[0].clone()
 }
 
-/// Listens on the address, on every thread of an instance.
+/// Starts a new endpoint that listens on every worker thread of `instance`.
 fn serve(instance: &Workers) -> Arc<Endpoint> {
     let endpoint = Endpoint::new(nova_testkit::endpoint::spec("a", "dev.invalid"));
     endpoint.advance(EndpointStage::Serving);
-    let socket = |_| listen::bind(IP, PORT).and_then(listen::listen).expect("both may have it");
+    let socket = |_| listen::bind(IP, PORT).and_then(listen::listen).unwrap();
     let (_open, stage) = watch::channel(PortStage::Open);
     instance.listen(&endpoint, &port(), (0..instance.count()).map(socket).collect(), &stage);
     endpoint
 }
 
-/// One call; how many bytes came back.
+/// Connects once and returns the number of bytes received.
 fn connect_once() -> std::io::Result<usize> {
     let mut tcp = StdTcpStream::connect((IP, PORT))?;
     tcp.set_read_timeout(Some(TIMEOUT))?;
     tcp.read_to_end(&mut Vec::new())
 }
 
-/// Calls until it is over, and says which calls had no answer.
+/// Connects repeatedly until `stop` is set, and returns the failures.
 fn run_client(stop: &AtomicBool, served: &AtomicUsize) -> Vec<String> {
     let mut lost = Vec::new();
     while !stop.load(Ordering::Relaxed) {
@@ -93,7 +95,7 @@ fn run_client(stop: &AtomicBool, served: &AtomicUsize) -> Vec<String> {
     lost
 }
 
-/// Ends the callers, also when the test fails.
+/// Stops the client threads on drop, even if the test panics.
 struct StopGuard<'a>(&'a AtomicBool);
 
 impl Drop for StopGuard<'_> {
@@ -108,9 +110,9 @@ fn fails_over_to_other_instance_on_drain() {
     if !unshared::enter_netns_with_loopback(&fails_over_to_other_instance_on_drain) {
         return;
     }
-    // As the route helper does for the supervisor.
+    // In production, the route helper sets this.
     std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1").expect("root of the namespace");
-    let instances = [0, 1].map(|_| Workers::start(2, || Ok(OneByteService)).expect("started"));
+    let instances = [0, 1].map(|_| Workers::start(2, || Ok(OneByteService)).unwrap());
     let mut endpoints = instances.each_ref().map(serve);
     let (stop, served) = (AtomicBool::new(false), AtomicUsize::new(0));
     let lost: Vec<String> = std::thread::scope(|scope| {
@@ -119,15 +121,15 @@ fn fails_over_to_other_instance_on_drain() {
             let _stop_guard = StopGuard(&stop);
             for round in 0..DRAINS {
                 let before = served.load(Ordering::Relaxed);
-                wait_until("callers come", || served.load(Ordering::Relaxed) > before + 5 * CLIENTS);
+                wait_until("clients are being served", || served.load(Ordering::Relaxed) > before + 5 * CLIENTS);
                 let slot = round % 2;
                 endpoints[slot].advance(EndpointStage::Draining);
-                wait_until("it accepts nobody any more", || endpoints[slot].is_idle());
+                wait_until("the endpoint stops accepting", || endpoints[slot].is_idle());
                 endpoints[slot] = serve(&instances[slot]);
             }
         }
-        clients.into_iter().flat_map(|client| client.join().expect("no panic")).collect()
+        clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     });
-    println!("{} of {} calls were lost in {DRAINS} stops", lost.len(), served.load(Ordering::Relaxed));
+    println!("{} of {} connections were lost in {DRAINS} drains", lost.len(), served.load(Ordering::Relaxed));
     assert!(lost.len() <= MAX_LOST, "{lost:?}");
 }

@@ -1,4 +1,4 @@
-//! The bundle feed: what is refused, and that what was active stays; what is stored; what happens at start and at expiry.
+//! The bundle feed: rejection of invalid bundles, the on-disk store, startup and expiry.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,12 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use nova_bundle::{Claims, KeyPair, SigningKey, build};
 use nova_proto::ids::WorkloadId;
-use nova_supervisor::policy::bundles::{BundleFeed, MAX_STORED_BUNDLES, FeedOutcome, StoreError};
+use nova_supervisor::policy::bundles::{BundleFeed, FeedOutcome, MAX_STORED_BUNDLES, StoreError};
 use nova_testkit::bundles::{
-    ALSO_B, HOUR, KEY_ID, NODE, BundleFixture, ONLY_A, X_READS_A, X_READS_B, compile_rules, later, now, write_atomic, signed_bundle,
+    ALSO_B, BundleFixture, HOUR, KEY_ID, NODE, ONLY_A, X_READS_A, X_READS_B, compile_rules, later, now, signed_bundle,
+    write_atomic,
 };
 
-/// A node where serial 5 is active.
+/// Returns a node with serial 5 active.
 fn node_with_serial_5() -> (BundleFixture, BundleFeed) {
     let node = BundleFixture::start();
     node.publish(&node.bundle(5, ONLY_A));
@@ -23,32 +24,33 @@ fn node_with_serial_5() -> (BundleFixture, BundleFeed) {
     (node, feed)
 }
 
-/// `bytes` are refused for this reason, and serial 5 goes on deciding; the refusal is counted and told.
+/// Asserts that `bytes` is rejected with `reason`, that the failure is counted and reported, and
+/// that serial 5 stays active.
 fn assert_rejected(node: &BundleFixture, feed: &BundleFeed, bytes: &[u8], reason: &'static str) {
     node.publish(bytes);
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected(reason));
-    assert_eq!(node.active_serial(), Some(5), "the old one must stay");
+    assert_eq!(node.active_serial(), Some(5), "the previous bundle must stay active");
     assert!(node.allows(X_READS_A) && !node.allows(X_READS_B));
     let status = feed.status(now());
     assert_eq!(status.serial, Some(5));
     assert_eq!(status.last_error.map(|error| error.reason), Some(reason));
     assert!(status.failures[reason] > 0);
-    assert_eq!(node.stored_files(), ["bundle-5.tar.gz"], "nothing refused is stored");
+    assert_eq!(node.stored_files(), ["bundle-5.tar.gz"], "rejected bundles must not be stored");
 }
 
-/// Takes the signature out of a bundle and packs the rest again.
+/// Repacks a bundle without its signature file.
 fn strip_signature(bundle: &[u8]) -> Vec<u8> {
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(bundle));
     let mut builder = tar::Builder::new(flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast()));
-    for entry in archive.entries().expect("a bundle") {
-        let mut entry = entry.expect("an entry");
-        let path = entry.path().expect("a name").into_owned();
+    for entry in archive.entries().unwrap() {
+        let mut entry = entry.unwrap();
+        let path = entry.path().unwrap().into_owned();
         if path.as_os_str() != ".signatures.json" {
             let mut header = entry.header().clone();
-            builder.append_data(&mut header, path, &mut entry).expect("memory");
+            builder.append_data(&mut header, path, &mut entry).unwrap();
         }
     }
-    builder.into_inner().and_then(flate2::write::GzEncoder::finish).expect("memory")
+    builder.into_inner().and_then(flate2::write::GzEncoder::finish).unwrap()
 }
 
 #[test]
@@ -60,8 +62,8 @@ fn rejects_unsigned_bundle() {
 #[test]
 fn rejects_bundle_signed_with_other_key() {
     let (node, feed) = node_with_serial_5();
-    let other = KeyPair::es256().expect("a key");
-    let other = SigningKey::from_pem(other.private_pem.as_bytes()).expect("a signing key");
+    let other = KeyPair::es256().unwrap();
+    let other = SigningKey::from_pem(other.private_pem.as_bytes()).unwrap();
     let forged = signed_bundle(&other, nova_testkit::bundles::NODE, 6, ALSO_B, HOUR);
     assert_rejected(&node, &feed, &forged, "bad_signature");
 }
@@ -74,7 +76,7 @@ fn rejects_truncated_bundle() {
         assert_rejected(&node, &feed, &complete[..length], "bad_archive");
     }
     node.publish(&complete);
-    assert_eq!(feed.poll(now()), FeedOutcome::Activated(6), "the whole one is taken at once");
+    assert_eq!(feed.poll(now()), FeedOutcome::Activated(6), "the complete bundle should activate immediately");
 }
 
 #[test]
@@ -82,9 +84,9 @@ fn rejects_old_serial_and_wrong_scope() {
     let (node, feed) = node_with_serial_5();
     assert_rejected(&node, &feed, &node.bundle(4, ALSO_B), "older_serial");
     assert_rejected(&node, &feed, &node.bundle(5, ALSO_B), "older_serial");
-    let pair = KeyPair::es256().expect("a key");
+    let pair = KeyPair::es256().unwrap();
     node.trust(&pair);
-    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a signing key");
+    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
     assert_rejected(&node, &feed, &signed_bundle(&key, "node-2", 6, ALSO_B, HOUR), "scope_mismatch");
 }
 
@@ -98,7 +100,7 @@ fn limits_workload_bundle_to_its_supervisor() {
         let feed = node.feed().dedicated_to(WorkloadId::new(dedicated).ok());
         assert_eq!(feed.start(now()), outcome, "{dedicated}");
     }
-    // One for all supervisors of the node, as an earlier release writes them all.
+    // A node-wide bundle, the only kind that earlier releases write, is accepted too.
     node.publish(&node.bundle(7, ONLY_A));
     assert_eq!(node.feed().dedicated_to(WorkloadId::new("b").ok()).start(now()), FeedOutcome::Activated(7));
 }
@@ -106,36 +108,36 @@ fn limits_workload_bundle_to_its_supervisor() {
 #[test]
 fn rejects_bundle_failing_self_test() {
     let (node, feed) = node_with_serial_5();
-    let pair = KeyPair::es256().expect("a key");
+    let pair = KeyPair::es256().unwrap();
     node.trust(&pair);
-    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a signing key");
+    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
     let mut files = BTreeMap::new();
     let bundle = node.bundle(6, ALSO_B);
-    for entry in tar::Archive::new(flate2::read::GzDecoder::new(&bundle[..])).entries().expect("a bundle") {
-        let mut entry = entry.expect("an entry");
-        let name = entry.path().expect("a name").display().to_string();
+    for entry in tar::Archive::new(flate2::read::GzDecoder::new(&bundle[..])).entries().unwrap() {
+        let mut entry = entry.unwrap();
+        let name = entry.path().unwrap().display().to_string();
         let mut content = Vec::new();
-        entry.read_to_end(&mut content).expect("memory");
+        entry.read_to_end(&mut content).unwrap();
         files.insert(name, content);
     }
     files.remove(".signatures.json");
     let allow_all = r#"{"allow": true, "audit": false, "rule_id": "", "credential": "", "reason": "connect"}"#;
-    let rego = files.iter_mut().find(|(name, _)| name.ends_with(".rego")).expect("the policy").1;
+    let rego = files.iter_mut().find(|(name, _)| name.ends_with(".rego")).unwrap().1;
     *rego = format!("package nova.authz\nimport rego.v1\ndecision := {allow_all}\n").into_bytes();
     let claims = Claims { key_id: KEY_ID, scope: NODE, ..Claims::default() };
-    assert_rejected(&node, &feed, &build(&files, &key, &claims).expect("signed"), "self_test_failed");
+    assert_rejected(&node, &feed, &build(&files, &key, &claims).unwrap(), "self_test_failed");
 }
 
 #[test]
 fn rejects_missing_special_or_huge_file() {
     let (node, feed) = node_with_serial_5();
-    fs::remove_file(&node.file).expect("removed");
+    fs::remove_file(&node.file).unwrap();
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("bundle_missing"));
-    nix::unistd::mkfifo(&node.file, nix::sys::stat::Mode::S_IRUSR).expect("a pipe");
-    assert_eq!(feed.poll(now()), FeedOutcome::Rejected("bundle_unreadable"), "and a pipe does not hang the feed");
-    fs::remove_file(&node.file).expect("removed");
-    let huge = fs::File::create(&node.file).expect("created");
-    huge.set_len(nova_supervisor::policy::bundles::MAX_BUNDLE_BYTES + 1).expect("a sparse file");
+    nix::unistd::mkfifo(&node.file, nix::sys::stat::Mode::S_IRUSR).unwrap();
+    assert_eq!(feed.poll(now()), FeedOutcome::Rejected("bundle_unreadable"), "a FIFO must not block the feed");
+    fs::remove_file(&node.file).unwrap();
+    let huge = fs::File::create(&node.file).unwrap();
+    huge.set_len(nova_supervisor::policy::bundles::MAX_BUNDLE_BYTES + 1).unwrap();
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("too_large"));
     assert_eq!(node.active_serial(), Some(5));
 }
@@ -158,30 +160,30 @@ fn activates_new_bundles_at_runtime() {
     changes.mark_unchanged();
     node.publish(&node.bundle(6, ALSO_B));
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6));
-    assert!(changes.has_changed().expect("the cell lives"), "live connections are woken");
+    assert!(changes.has_changed().unwrap(), "open connections should be notified");
     assert!(node.allows(X_READS_B));
     node.publish(&node.bundle(7, ONLY_A));
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(7));
     assert!(!node.allows(X_READS_B) && node.allows(X_READS_A));
     assert!(feed.status(now()).last_error.is_none());
-    let notified = node.activated.lock().expect("no panic").clone();
-    assert_eq!(notified, ["node-1@5", "node-1@6", "node-1@7"], "the hook hears of each policy");
+    let notified = node.activated.lock().unwrap().clone();
+    assert_eq!(notified, ["node-1@5", "node-1@6", "node-1@7"], "the hook should see every activation");
 }
 
 #[test]
 fn ignores_identical_bundle() {
     let (node, feed) = node_with_serial_5();
     let changes = node.cell.watch();
-    node.publish(&fs::read(&node.file).expect("the bundle"));
+    node.publish(&fs::read(&node.file).unwrap());
     assert_eq!(feed.poll(now()), FeedOutcome::Unchanged);
-    assert!(!changes.has_changed().expect("the cell lives"));
+    assert!(!changes.has_changed().unwrap());
     assert!(feed.status(now()).last_error.is_none());
 }
 
 #[test]
 fn activates_once_keys_appear() {
     let node = BundleFixture::start();
-    let keys = fs::read(&node.config.keys).expect("keys");
+    let keys = fs::read(&node.config.keys).unwrap();
     write_atomic(&node.config.keys, b"");
     node.publish(&node.bundle(5, ONLY_A));
     let feed = node.feed();
@@ -200,13 +202,17 @@ fn restores_last_good_bundle_on_start() {
     let feed = node.feed();
     assert_eq!(feed.start(now()), FeedOutcome::Rejected("bad_archive"));
     assert_eq!(node.active_serial(), Some(5));
-    assert_eq!(fs::read(node.stored_path(5)).expect("stored").len(), checked_stored_size(&node), "byte for byte as signed");
+    assert_eq!(
+        fs::read(node.stored_path(5)).unwrap().len(),
+        checked_stored_size(&node),
+        "the stored bundle should be unmodified"
+    );
 }
 
 fn checked_stored_size(node: &BundleFixture) -> usize {
-    let meta = fs::metadata(node.stored_path(5)).expect("stored");
-    assert_eq!(meta.mode() & 0o7137, 0, "only its group may read it, and nobody else write");
-    usize::try_from(meta.size()).expect("fits")
+    let meta = fs::metadata(node.stored_path(5)).unwrap();
+    assert_eq!(meta.mode() & 0o7137, 0, "mode must be at most 0640");
+    usize::try_from(meta.size()).unwrap()
 }
 
 #[test]
@@ -218,23 +224,27 @@ fn skips_and_replaces_corrupt_stored_bundle() {
     drop(feed);
     let mut damaged = bundle_6.clone();
     damaged.truncate(bundle_6.len() * 6 / 10);
-    fs::write(node.stored_path(6), damaged).expect("damaged");
+    fs::write(node.stored_path(6), damaged).unwrap();
     node.publish(&node.bundle(4, ONLY_A));
     let feed = node.feed();
-    assert_eq!(feed.start(now()), FeedOutcome::Rejected("older_serial"), "the mark survives the damage");
-    assert_eq!(node.active_serial(), Some(5), "the one before it decides");
+    assert_eq!(
+        feed.start(now()),
+        FeedOutcome::Rejected("older_serial"),
+        "the serial high-water mark must survive corruption"
+    );
+    assert_eq!(node.active_serial(), Some(5), "the previous stored bundle should be active");
     node.publish(&bundle_6);
-    assert_eq!(feed.poll(now()), FeedOutcome::Activated(6), "the damaged one may come again");
+    assert_eq!(feed.poll(now()), FeedOutcome::Activated(6), "the corrupt serial can be published again");
     drop(feed);
-    assert_eq!(node.feed().start(now()), FeedOutcome::Activated(6), "and is whole in the store");
+    assert_eq!(node.feed().start(now()), FeedOutcome::Activated(6), "the stored copy should be repaired");
 }
 
 #[test]
 fn rejects_renamed_stored_bundle() {
     let (node, feed) = node_with_serial_5();
     drop(feed);
-    fs::rename(node.stored_path(5), node.stored_path(9)).expect("renamed");
-    fs::remove_file(&node.file).expect("removed");
+    fs::rename(node.stored_path(5), node.stored_path(9)).unwrap();
+    fs::remove_file(&node.file).unwrap();
     node.cell.activate(None);
     node.feed().start(now());
     assert_eq!(node.active_serial(), None);
@@ -262,10 +272,10 @@ fn keeps_expired_bundle_for_grace_period() {
     assert_eq!(feed.poll(later(2 * HOUR - 1)), FeedOutcome::Unchanged);
     assert_eq!(node.active_serial(), Some(5));
     assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Expired);
-    assert_eq!(node.active_serial(), None, "nothing decides, so everything is denied");
+    assert_eq!(node.active_serial(), None, "no policy may be active after the grace period");
     assert_eq!(feed.status(later(2 * HOUR)).last_error.map(|error| error.reason), Some("expired"));
     node.publish(&node.bundle_with_ttl(6, ONLY_A, 10 * HOUR));
-    assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Activated(6), "a fresh one ends it");
+    assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Activated(6), "a new bundle should restore service");
 }
 
 #[test]
@@ -296,8 +306,12 @@ fn never_rolls_back_after_expiry() {
     drop(feed);
     let feed = node.feed();
     feed.start(later(2 * HOUR));
-    assert_eq!(node.active_serial(), None, "the older one would allow what the newer one has taken away");
-    assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(6), "the clock was wrong");
+    assert_eq!(node.active_serial(), None, "the older bundle would restore revoked grants");
+    assert_eq!(
+        feed.poll(later(1)),
+        FeedOutcome::Activated(6),
+        "the bundle should activate once the clock is corrected"
+    );
 }
 
 #[test]
@@ -306,19 +320,19 @@ fn never_rolls_back_after_key_removal() {
     node.publish(&node.bundle(5, ALSO_B));
     let feed = node.feed();
     assert_eq!(feed.start(now()), FeedOutcome::Activated(5));
-    let (original_keys, new_pair) = (fs::read(&node.config.keys).expect("keys"), KeyPair::es256().expect("a key"));
-    let key = SigningKey::from_pem(new_pair.private_pem.as_bytes()).expect("a signing key");
+    let (original_keys, new_pair) = (fs::read(&node.config.keys).unwrap(), KeyPair::es256().unwrap());
+    let key = SigningKey::from_pem(new_pair.private_pem.as_bytes()).unwrap();
     node.trust(&new_pair);
     node.publish(&signed_bundle(&key, NODE, 6, ONLY_A, HOUR));
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6));
     write_atomic(&node.config.keys, &original_keys);
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("bad_signature"));
-    assert_eq!(node.active_serial(), Some(6), "what was active decides on");
+    assert_eq!(node.active_serial(), Some(6), "the active bundle should stay active");
     drop(feed);
     node.cell.activate(None);
     let feed = node.feed();
     assert_eq!(feed.start(now()), FeedOutcome::Rejected("bad_signature"));
-    assert_eq!(node.active_serial(), None, "the older one would allow what the newer one has taken away");
+    assert_eq!(node.active_serial(), None, "the older bundle would restore revoked grants");
     node.trust(&new_pair);
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6));
 }
@@ -329,7 +343,7 @@ fn retries_bundle_after_clock_correction() {
     node.publish(&node.bundle_with_ttl(5, ONLY_A, HOUR));
     let feed = node.feed();
     assert_eq!(feed.start(later(HOUR + 100)), FeedOutcome::Rejected("expired"));
-    // The clock was wrong and is set back; the retry is due when the clock passes the moment set for it.
+    // The clock is set back. The pending retry must not wait for its original, far-future time.
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(5));
 }
 
@@ -337,13 +351,13 @@ fn retries_bundle_after_clock_correction() {
 fn reactivates_policy_after_clock_jump() {
     let (node, feed) = node_with_serial_5();
     assert_eq!(feed.poll(later(1000 * HOUR)), FeedOutcome::Expired);
-    assert_eq!(feed.poll(later(1000 * HOUR + 100)), FeedOutcome::Unchanged, "it has really expired");
+    assert_eq!(feed.poll(later(1000 * HOUR + 100)), FeedOutcome::Unchanged, "the bundle is still expired");
     assert_eq!(node.active_serial(), None);
-    assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(5), "nobody has touched the file");
+    assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(5), "the bundle should reactivate without a file change");
     assert!(node.allows(X_READS_A) && feed.status(later(1)).last_error.is_none());
-    // The same when the supervisor starts meanwhile, and its source is away.
+    // The same holds if the supervisor restarts during the jump and the source file is missing.
     drop(feed);
-    fs::remove_file(&node.file).expect("removed");
+    fs::remove_file(&node.file).unwrap();
     node.cell.activate(None);
     let feed = node.feed();
     feed.start(later(1000 * HOUR));
@@ -354,13 +368,13 @@ fn reactivates_policy_after_clock_jump() {
 #[test]
 fn retries_after_store_write_failure() {
     let (node, feed) = node_with_serial_5();
-    // A folder where the new file must go: works for root too, unlike a mode.
+    // Block the temporary file with a directory. Unlike permissions, this also stops root.
     let blocked = node.config.store.join("bundle-6.tar.gz.tmp");
-    fs::create_dir(&blocked).expect("created");
+    fs::create_dir(&blocked).unwrap();
     node.publish(&node.bundle(6, ALSO_B));
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("store_failed"));
     assert_eq!(node.active_serial(), Some(5));
-    fs::remove_dir(&blocked).expect("removed");
+    fs::remove_dir(&blocked).unwrap();
     assert_eq!(feed.poll(later(1)), FeedOutcome::Unchanged);
     assert_eq!(feed.poll(later(10)), FeedOutcome::Activated(6));
 }
@@ -373,10 +387,12 @@ fn stores_recent_bundles_by_revision() {
         assert_eq!(feed.poll(now()), FeedOutcome::Activated(serial));
     }
     assert_eq!(node.stored_files().len(), MAX_STORED_BUNDLES);
-    assert!(feed.by_revision("node-1@9", now()).is_none(), "dropped");
+    assert!(feed.by_revision("node-1@9", now()).is_none(), "should have been evicted");
     assert!(feed.by_revision("nonsense", now()).is_none());
     for serial in 10..=25 {
-        let policy = feed.by_revision(&format!("node-1@{serial}"), later(1000 * HOUR)).expect("kept, though expired");
+        let policy = feed
+            .by_revision(&format!("node-1@{serial}"), later(1000 * HOUR))
+            .expect("expired bundles stay in the store");
         assert_eq!(policy.serial(), serial);
     }
 }
@@ -392,27 +408,28 @@ fn rejects_store_in_use() {
 #[test]
 fn rejects_group_writable_store() {
     let node = BundleFixture::start();
-    fs::create_dir(&node.config.store).expect("created");
-    fs::set_permissions(&node.config.store, fs::Permissions::from_mode(0o770)).expect("chmod");
+    fs::create_dir(&node.config.store).unwrap();
+    fs::set_permissions(&node.config.store, fs::Permissions::from_mode(0o770)).unwrap();
     let opened = BundleFeed::open(&node.config, "node-1", Arc::clone(&node.cell), Box::new(|_| {}));
     assert!(matches!(opened, Err(StoreError::Unsafe { .. })));
 }
 
-/// An attacker who may write the bundle file puts an old bundle there, still well signed and not expired.
+/// An attacker with write access to the bundle file replays an old bundle that is validly signed
+/// and unexpired.
 #[test]
 fn resists_rollback_attack() {
     let (mut node, feed) = node_with_serial_5();
     let old = node.bundle_with_ttl(3, ALSO_B, 10 * HOUR);
     assert_rejected(&node, &feed, &old, "older_serial");
     drop(feed);
-    // The mark outlives the process, and the expiry of everything that is stored.
+    // The serial high-water mark survives both a restart and the expiry of all stored bundles.
     node.cell.activate(None);
     let feed = node.feed();
     assert_eq!(feed.start(later(9 * HOUR)), FeedOutcome::Rejected("older_serial"));
     assert_eq!(node.active_serial(), Some(5));
     drop(feed);
-    // A wiped store has forgotten the mark. What has expired is refused all the same, and what the operator says.
-    fs::remove_dir_all(&node.config.store).expect("wiped");
+    // Wiping the store loses the mark, but expiry and `min_serial` still apply.
+    fs::remove_dir_all(&node.config.store).unwrap();
     node.cell.activate(None);
     let feed = node.feed();
     assert_eq!(feed.start(later(10 * HOUR)), FeedOutcome::Rejected("expired"));
@@ -424,7 +441,7 @@ fn resists_rollback_attack() {
     node.publish(&node.bundle(5, ONLY_A));
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(5));
     drop(feed);
-    // And what is stored is no way around it.
+    // `min_serial` also applies to stored bundles.
     node.config.min_serial = 6;
     node.cell.activate(None);
     assert_eq!(node.feed().start(now()), FeedOutcome::Rejected("older_serial"));
@@ -437,13 +454,13 @@ fn detects_atomic_file_replacement() {
     node.publish(&node.bundle(5, ONLY_A));
     let feed = node.feed();
     assert_eq!(feed.start(SystemTime::now()), FeedOutcome::Activated(5));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let watch = tokio::spawn(Arc::new(feed).watch());
         let mut changes = node.cell.watch();
         changes.mark_unchanged();
         node.publish(&node.bundle(6, ALSO_B));
-        tokio::time::timeout(Duration::from_secs(20), changes.changed()).await.expect("seen").expect("the cell lives");
+        tokio::time::timeout(Duration::from_secs(20), changes.changed()).await.unwrap().unwrap();
         watch.abort();
     });
     assert_eq!(node.active_serial(), Some(6));

@@ -1,4 +1,4 @@
-//! Bundles from a server on the network: plain on loopback, and over TLS under the CA that the operator names.
+//! Fetching bundles over TCP: plain HTTP on loopback, and HTTPS verified against the configured CA.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -7,20 +7,20 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::config::{BundleSource, ServiceUrl, HttpSource, ServiceTransport};
+use nova_supervisor::config::{BundleSource, HttpSource, ServiceTransport, ServiceUrl};
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_supervisor::policy::bundles::BundleFeed;
 use nova_testkit::bundles::{BundleFixture, ONLY_A, fast_timing, write_atomic};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-/// Longer than anything here takes on a busy machine.
+/// Generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 trait ByteStream: Read + Write {}
 impl<T: Read + Write> ByteStream for T {}
 
-/// A server that gives the same answer to every question, and counts them.
+/// A server that sends the same response to every request, and counts the requests.
 struct BundleServer {
     port: u16,
     response: Arc<Mutex<Vec<u8>>>,
@@ -28,16 +28,17 @@ struct BundleServer {
 }
 
 impl BundleServer {
-    /// `who`: with TLS, as this one. `pause`: how long it rests after each piece of 64 bytes.
+    /// Starts the server, with TLS if `certificate` is given. A non-zero `pause` is inserted after
+    /// every 64 bytes of the response.
     fn start(certificate: Option<&IssuedCertificate>, pause: Duration) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-        let port = listener.local_addr().expect("an address").port();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
         let (response, requests) = (Arc::<Mutex<Vec<u8>>>::default(), Arc::<AtomicUsize>::default());
         let config = certificate.map(server_config);
         let (bytes, count) = (Arc::clone(&response), Arc::clone(&requests));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let bytes = bytes.lock().expect("no panic").clone();
+                let bytes = bytes.lock().unwrap().clone();
                 let _ = stream.set_read_timeout(Some(TIMEOUT));
                 let mut io = wrap_stream(stream, config.as_ref());
                 if read_bundle_request(io.as_mut()) {
@@ -52,7 +53,7 @@ impl BundleServer {
     fn publish(&self, bundle: &[u8]) {
         let mut response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", bundle.len()).into_bytes();
         response.extend_from_slice(bundle);
-        *self.response.lock().expect("no panic") = response;
+        *self.response.lock().unwrap() = response;
     }
 
     fn request_count(&self) -> usize {
@@ -72,23 +73,24 @@ fn server_config(certificate: &IssuedCertificate) -> Arc<ServerConfig> {
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(certificate.key_der().to_vec()));
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(certificate.chain.clone(), key);
-    Arc::new(config.expect("a usable key"))
+    Arc::new(config.unwrap())
 }
 
 fn wrap_stream(stream: TcpStream, config: Option<&Arc<ServerConfig>>) -> Box<dyn ByteStream> {
     match config {
         None => Box::new(stream),
         Some(config) => {
-            let server = ServerConnection::new(Arc::clone(config)).expect("a connection");
+            let server = ServerConnection::new(Arc::clone(config)).unwrap();
             Box::new(StreamOwned::new(server, stream))
         }
     }
 }
 
-/// Whether a whole question came; over TLS, one whose sender believed us.
+/// Reads a request head and returns whether it requests the bundle. Returns `false` if the client
+/// aborts the TLS handshake.
 fn read_bundle_request(io: &mut dyn ByteStream) -> bool {
     let (mut head, mut byte) = (Vec::new(), [0; 1]);
     while !head.ends_with(b"\r\n\r\n") {
@@ -109,7 +111,7 @@ fn write_response(io: &mut dyn ByteStream, bytes: &[u8], pause: Duration) {
     }
 }
 
-/// A node that asks a server for its bundles.
+/// A node whose bundle feed polls a server.
 struct BundleClient {
     node: BundleFixture,
     feed: Arc<BundleFeed>,
@@ -117,7 +119,7 @@ struct BundleClient {
 }
 
 impl BundleClient {
-    /// `ca`: what the operator wrote into the file that `policy.ca` names.
+    /// Starts the feed. `ca` is the content of the file configured as `policy.ca`.
     fn start((transport, authority): (ServiceTransport, String), ca: Option<&str>) -> Self {
         let mut node = BundleFixture::with_clock(SystemTime::now());
         let ca = ca.map(|pem| {
@@ -130,7 +132,7 @@ impl BundleClient {
         let feed = Arc::new(node.feed().with_timing(fast_timing()));
         feed.start(SystemTime::now());
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.expect("a runtime");
+        let runtime = runtime.unwrap();
         runtime.spawn(Arc::clone(&feed).watch());
         Self { node, feed, _runtime: runtime }
     }
@@ -151,13 +153,13 @@ impl BundleClient {
 }
 
 fn issue_for_host(ca: &DevCa, dns: &str) -> IssuedCertificate {
-    let id = SpiffeId::new("spiffe://dev.invalid/bundles").expect("an ID");
-    ca.issue(&id, dns, Duration::from_secs(3600)).expect("issued")
+    let id = SpiffeId::new("spiffe://dev.invalid/bundles").unwrap();
+    ca.issue(&id, dns, Duration::from_secs(3600)).unwrap()
 }
 
 #[test]
 fn verifies_https_server_with_configured_ca() {
-    let (ca, other_ca) = (DevCa::generate().expect("a CA"), DevCa::generate().expect("a CA"));
+    let (ca, other_ca) = (DevCa::generate().unwrap(), DevCa::generate().unwrap());
     let server = BundleServer::start(Some(&issue_for_host(&ca, "localhost")), Duration::ZERO);
     let other_name = BundleServer::start(Some(&issue_for_host(&ca, "elsewhere")), Duration::ZERO);
 
@@ -165,7 +167,11 @@ fn verifies_https_server_with_configured_ca() {
     BundleClient::start(server.tls(), None).wait_rejected("server_unreachable");
     BundleClient::start(server.tls(), Some("no certificate")).wait_rejected("server_ca");
     BundleClient::start(other_name.tls(), Some(&ca.certificate_pem())).wait_rejected("server_unreachable");
-    assert_eq!((server.request_count(), other_name.request_count()), (0, 0), "nothing is said to a server that nobody vouches for");
+    assert_eq!(
+        (server.request_count(), other_name.request_count()),
+        (0, 0),
+        "no request may be sent to an unverified server"
+    );
 
     let client = BundleClient::start(server.tls(), Some(&ca.certificate_pem()));
     server.publish(&client.node.bundle(5, ONLY_A));
@@ -185,7 +191,7 @@ fn times_out_slow_download() {
     let server = BundleServer::start(None, Duration::from_millis(100));
     let client = BundleClient::start(server.plain(), None);
     let bundle = client.node.bundle(5, ONLY_A);
-    assert!(bundle.len() > 64 * 50, "it would take longer than anybody waits");
+    assert!(bundle.len() > 64 * 50, "the download must outlast the fetch timeout");
     server.publish(&bundle);
     client.wait_rejected("server_timeout");
 }

@@ -1,4 +1,5 @@
-//! `supervisor.toml`: every mistake is reported, at once, with its place and a remedy; and nothing else is.
+//! Validation of `supervisor.toml`: all errors are reported together, each with its location and a
+//! remedy, and without false positives.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -33,18 +34,19 @@ fn parse(text: &str) -> Result<Config, Report> {
 }
 
 fn diagnostics(text: &str) -> Vec<String> {
-    let errors = parse(text).expect_err("the text has mistakes");
+    let errors = parse(text).expect_err("the configuration should be invalid");
     errors.problems.iter().map(ToString::to_string).collect()
 }
 
-/// The mistakes must be exactly these: each pair is the beginning of a line and a piece of its remedy.
+/// Asserts that `text` yields exactly the expected diagnostics, each given as a message prefix and
+/// part of its remedy.
 fn assert_diagnostics(text: &str, expected: &[(&str, &str)]) {
     let reported = diagnostics(text);
     for (prefix, remedy) in expected {
         let found = reported.iter().any(|line| line.starts_with(prefix) && line.contains(remedy));
-        assert!(found, "no line starts with {prefix:?} and holds {remedy:?} in:\n{}", reported.join("\n"));
+        assert!(found, "no diagnostic starts with {prefix:?} and contains {remedy:?} in:\n{}", reported.join("\n"));
     }
-    assert_eq!(reported.len(), expected.len(), "more was reported than expected:\n{}", reported.join("\n"));
+    assert_eq!(reported.len(), expected.len(), "unexpected extra diagnostics:\n{}", reported.join("\n"));
 }
 
 #[test]
@@ -84,18 +86,18 @@ socket = "admin.sock"
         (located("1:2: node.id: is missing"), "bundles are signed for"),
         (located("2:8: node.mode: \"prod\" is not a mode"), "\"production\""),
         (located("3:8: node.slot: 2 is out of range"), "0 to 1"),
-        (located("4:1: node.uid: stands alone"), "add gid"),
-        (located("7:1: endpoints.file: stands beside control"), "exactly one"),
+        (located("4:1: node.uid: is set without gid"), "add gid"),
+        (located("7:1: endpoints.file: conflicts with control"), "exactly one"),
         (located("8:2: policy.bundle: is missing"), "bundle.tar.gz"),
-        (located("9:1: policy.bundel: there is no such key"), "did you mean bundle?"),
+        (located("9:1: policy.bundel: unknown key"), "did you mean bundle?"),
         (located("12:15: policy.stale_grace: \"24 hours\""), "\"24h\""),
-        (located("13:2: identity.dir: is missing"), "folder"),
+        (located("13:2: identity.dir: is missing"), "directory"),
         (located("13:2: identity.trust_domain: is missing"), "without spiffe://"),
         (located("17:13: guests.host_port: 1025 is out of range"), "15000"),
         (located("20:10: routes.subnet: \"10.64.3.7/24\" has host bits"), "10.64.3.0/24"),
         (located("22:24: resolver.servers: \"dns.example.com\""), "10.0.0.2:53"),
         (located("25:12: audit.required: is not true or false"), "without quotes"),
-        (located("28:2: polcy: there is no such section"), "did you mean policy?"),
+        (located("28:2: polcy: unknown section"), "did you mean policy?"),
     ];
     let expected: Vec<_> = expected.iter().map(|(prefix, remedy)| (prefix.as_str(), *remedy)).collect();
     assert_diagnostics(text, &expected);
@@ -105,7 +107,10 @@ socket = "admin.sock"
 fn lists_required_sections_for_empty_file() {
     let reported = diagnostics("");
     for section in ["node", "endpoints", "policy", "identity", "guests", "audit", "admin"] {
-        assert!(reported.iter().any(|line| line.contains(&format!(" {section}: is missing"))), "{section}: {reported:?}");
+        assert!(
+            reported.iter().any(|line| line.contains(&format!(" {section}: is missing"))),
+            "{section}: {reported:?}"
+        );
     }
     assert_eq!(reported.len(), 7, "{reported:?}");
 }
@@ -114,10 +119,13 @@ fn lists_required_sections_for_empty_file() {
 fn recovers_from_toml_syntax_errors() {
     let text = "[node]\nid = node-1\nslot = 7\n[policy\nbundle = 'b'\n[guests]\nroot = 1\n";
     let reported = diagnostics(text);
-    assert!(reported.iter().any(|line| line.contains(":2:") && line.contains("not valid TOML")), "{reported:?}");
-    assert!(reported.iter().any(|line| line.contains(":4:") && line.contains("not valid TOML")), "{reported:?}");
+    assert!(reported.iter().any(|line| line.contains(":2:") && line.contains("invalid TOML")), "{reported:?}");
+    assert!(reported.iter().any(|line| line.contains(":4:") && line.contains("invalid TOML")), "{reported:?}");
     assert!(reported.iter().any(|line| line.contains(":3:8: node.slot: 7 is out of range")), "{reported:?}");
-    assert!(!reported.iter().any(|line| line.contains("is missing")), "a guess: {reported:?}");
+    assert!(
+        !reported.iter().any(|line| line.contains("is missing")),
+        "syntax errors must not cause missing-key diagnostics: {reported:?}"
+    );
 }
 
 #[test]
@@ -127,14 +135,18 @@ fn rejects_lab_settings_in_production() {
         let reported = diagnostics(&format!("{production}{lab}"));
         assert_eq!(reported.len(), 3, "{reported:?}");
         assert!(
-            reported.iter().any(|diagnostic| diagnostic.contains("lifetime") && diagnostic.contains("shorter than an hour")),
+            reported
+                .iter()
+                .any(|diagnostic| diagnostic.contains("lifetime") && diagnostic.contains("shorter than an hour")),
             "{reported:?}"
         );
-        assert!(reported[0].contains("identity.source: the dev identity source") && reported[0].contains("mode = \"dev\""));
+        assert!(
+            reported[0].contains("identity.source: the dev identity source") && reported[0].contains("mode = \"dev\"")
+        );
         assert!(reported[1].contains("lab: lab exceptions"), "{reported:?}");
     }
-    let config = parse(&format!("{VALID}{lab}")).expect("a lab in dev mode");
-    assert_eq!(config.lab_destinations, ["127.0.0.0/8".parse().expect("a network")]);
+    let config = parse(&format!("{VALID}{lab}")).unwrap();
+    assert_eq!(config.lab_destinations, ["127.0.0.0/8".parse().unwrap()]);
 }
 
 #[test]
@@ -142,7 +154,10 @@ fn rejects_invalid_or_dev_trust_domain() {
     for invalid in ["dev.invalid", "spiffe://prod.example", "Prod.Example", "a/b", ""] {
         let files = format!("source = \"files\"\ndir = \"certs\"\ntrust_domain = \"{invalid}\"");
         let reported = diagnostics(&VALID.replace("source = \"dev\"", &files));
-        assert!(reported.len() == 1 && reported[0].contains(":14:16: identity.trust_domain:"), "{invalid:?}: {reported:?}");
+        assert!(
+            reported.len() == 1 && reported[0].contains(":14:16: identity.trust_domain:"),
+            "{invalid:?}: {reported:?}"
+        );
     }
 }
 
@@ -154,7 +169,10 @@ fn rejects_ineffective_keys() {
         + "[routes]\nsubnet = \"10.0.0.0/8\"\n";
     let reported = diagnostics(&text);
     for key in ["endpoints.novalet_uid", "identity.dir", "routes.subnet"] {
-        assert!(reported.iter().any(|line| line.contains(&format!("{key}: has no meaning without"))), "{key}: {reported:?}");
+        assert!(
+            reported.iter().any(|line| line.contains(&format!("{key}: has no effect without"))),
+            "{key}: {reported:?}"
+        );
     }
     assert_eq!(reported.len(), 3, "{reported:?}");
 }
@@ -190,12 +208,15 @@ fn validates_static_hosts() {
     let reported = diagnostics(&text);
     assert!(reported.iter().any(|line| line.contains("\"bad name\" is not a host name")), "{reported:?}");
     assert!(reported.iter().any(|line| line.contains("empty has no address")), "{reported:?}");
-    assert!(reported.iter().any(|line| line.contains("resolver.hosts.a.example: \"b.example\" is not an IP")), "{reported:?}");
+    assert!(
+        reported.iter().any(|line| line.contains("resolver.hosts.a.example: \"b.example\" is not an IP")),
+        "{reported:?}"
+    );
 }
 
 #[test]
 fn applies_defaults_and_relative_paths() {
-    let config = parse(VALID).expect("no mistakes");
+    let config = parse(VALID).unwrap();
     assert_eq!((config.node.id.as_str(), config.node.mode, config.node.slot), ("node-1", Mode::Dev, 0));
     assert!(config.node.workers >= 1 && config.node.run_as.is_none());
     let EndpointSource::File { path } = &config.endpoints else { unreachable!("{:?}", config.endpoints) };
@@ -256,7 +277,7 @@ bytes_per_hour = 5000000
 [admin]
 socket = "/run/nova/admin.sock"
 "#;
-    let config = parse(text).expect("no mistakes");
+    let config = parse(text).unwrap();
     assert_eq!((config.node.instance.as_str(), config.node.slot, config.node.workers), ("blue", 1, 2));
     assert_eq!(config.node.run_as, Some((64_000, 64_000)));
     assert_eq!(config.node.dedicated.map(String::from).as_deref(), Some("service-a"));
@@ -278,10 +299,10 @@ socket = "/run/nova/admin.sock"
 #[test]
 fn validates_audit_settings() {
     let diagnostics = parse(&VALID.replace("[audit]", "[audit]\nopa_file = \"./audit.jsonl\"\ndenials_per_second = 0"));
-    let diagnostics = diagnostics.expect_err("two mistakes").to_string();
+    let diagnostics = diagnostics.expect_err("expected two diagnostics").to_string();
     assert!(diagnostics.contains("audit.denials_per_second") && diagnostics.contains("1000000"), "{diagnostics}");
     assert!(diagnostics.contains("audit.opa_file: is the audit log itself"), "{diagnostics}");
-    let config = parse(VALID).expect("no mistakes");
+    let config = parse(VALID).unwrap();
     assert!(config.audit.opa_file.is_none() && config.audit.denials_per_second > 0 && config.policy.min_serial == 0);
 }
 
@@ -291,21 +312,27 @@ fn validates_each_table_in_list() {
         format!("{}{sections}", VALID.replace("source = \"dev\"", &format!("source = \"dev\"\n{identity}")))
     };
     for (invalid, expected) in [
-        ("federated = [{trust_domain = \"dev.invalid\", bundle = \"a.pem\"}]", "belongs to the dev identity source"),
-        ("federated = [{trust_domain = \"a.test\"}]", "says no bundle"),
-        ("federated = [{trust_domain = \"a.test\", bundle = \"a.pem\", nmae = \"a\"}]", "has no key \"nmae\""),
+        (
+            "federated = [{trust_domain = \"dev.invalid\", bundle = \"a.pem\"}]",
+            "is reserved for the dev identity source",
+        ),
+        ("federated = [{trust_domain = \"a.test\"}]", "has no bundle"),
+        ("federated = [{trust_domain = \"a.test\", bundle = \"a.pem\", nmae = \"a\"}]", "has unknown key \"nmae\""),
         (
             "federated = [{trust_domain = \"a.test\", bundle = \"a.pem\", name = \"spiffe\"}]",
-            "not the name of an external",
+            "not a valid external CA name",
         ),
         ("federated = [\"a.test\"]", "is not a table"),
         (
             "federated = [{trust_domain = \"a.test\", bundle = \"a\"}, {trust_domain = \"a.test\", bundle = \"b\", name = \"b\"}]",
-            "there twice",
+            "is listed twice",
         ),
     ] {
         let reported = diagnostics(&config_with(invalid, ""));
-        assert!(reported.len() == 1 && reported[0].contains("identity.federated") && reported[0].contains(expected), "{invalid}: {reported:?}");
+        assert!(
+            reported.len() == 1 && reported[0].contains("identity.federated") && reported[0].contains(expected),
+            "{invalid}: {reported:?}"
+        );
     }
     for (invalid, expected) in [
         ("[certificates]\nname = \"a\"\n", "must be a list of tables"),
@@ -315,8 +342,8 @@ fn validates_each_table_in_list() {
             "[[certificates]]\nname = \"a\"\nchian = \"a.crt\"\nchain = \"a.crt\"\nkey = \"a.key\"\n",
             "did you mean chain?",
         ),
-        ("[interception]\nchain = \"a.pem\"\n", "stands alone"),
-        ("[interception]\nkey = \"a.key\"\n", "stands alone"),
+        ("[interception]\nchain = \"a.pem\"\n", "requires key"),
+        ("[interception]\nkey = \"a.key\"\n", "requires chain"),
     ] {
         let reported = diagnostics(&config_with("", invalid));
         assert!(reported.len() == 1 && reported[0].contains(expected), "{invalid}: {reported:?}");
@@ -325,7 +352,7 @@ fn validates_each_table_in_list() {
         "federated = [{trust_domain = \"a.test\", bundle = \"a.pem\"}]\ncrls = \"crls\"\npeer_grace = \"5s\"",
         "[[certificates]]\nname = \"a\"\nchain = \"a.crt\"\nkey = \"a.key\"\n[[certificates]]\nname = \"b\"\nchain = \"b\"\nkey = \"b\"\n",
     );
-    let config = parse(&valid).expect("no mistake");
+    let config = parse(&valid).unwrap();
     assert_eq!(config.trust.federated[0].name, "a-test");
     assert_eq!(config.trust.federated[0].bundle.as_deref(), Some(Path::new("/etc/nova/a.pem")));
     assert_eq!(config.trust.crls, [Path::new("/etc/nova/crls")]);
@@ -343,22 +370,23 @@ fn validates_token_issuers() {
     let production = |text: &str| {
         let text = format!(
             "{}{text}",
-            VALID.replace("mode = \"dev\"\n", "")
+            VALID
+                .replace("mode = \"dev\"\n", "")
                 .replace("source = \"dev\"", "source = \"files\"\ndir = \"d\"\ntrust_domain = \"a.test\"")
         );
         diagnostics(&text)
     };
     for (from, to, expected) in [
         ("audiences = [\"a\"]\n", "", "tokens.audiences: is missing"),
-        ("[\"a\"]", "[]", "no token would be for us"),
+        ("[\"a\"]", "[]", "no token would be accepted"),
         ("algorithms = [\"ES256\"]\n", "", "tokens.algorithms: is missing"),
-        ("ES256", "HS256", "no algorithm with a public key"),
-        ("ES256", "none", "no algorithm with a public key"),
+        ("ES256", "HS256", "not a public-key algorithm"),
+        ("ES256", "none", "not a public-key algorithm"),
         ("jwks = \"jwks.json\"\n", "", "tokens.jwks: is missing"),
-        ("jwks = ", "jwks_url = \"https://i.test/k\"\njwks = ", "stands beside jwks_url"),
-        ("algorithms", "refresh = \"1s\"\nalgorithms", "has no meaning without jwks_url"),
+        ("jwks = ", "jwks_url = \"https://i.test/k\"\njwks = ", "conflicts with jwks_url"),
+        ("algorithms", "refresh = \"1s\"\nalgorithms", "has no effect without jwks_url"),
         ("algorithms", "leeway = \"6m\"\nalgorithms", "longer than 5 minutes"),
-        ("jwks = \"jwks.json\"", "jwks_url = \"http://i.test/k\"", "plaintext to another machine"),
+        ("jwks = \"jwks.json\"", "jwks_url = \"http://i.test/k\"", "plaintext to a remote host"),
     ] {
         let reported = diagnostics_with(&valid.replace(from, to));
         assert!(reported.len() == 1 && reported[0].contains(expected), "{expected}: {reported:?}");
@@ -366,8 +394,8 @@ fn validates_token_issuers() {
     let reported = production(&valid.replace("jwks = \"jwks.json\"", "jwks_url = \"http://127.0.0.1/k\""));
     assert!(reported.len() == 1 && reported[0].contains("is plaintext"), "{reported:?}");
     let reported = diagnostics_with(&format!("{valid}{valid}"));
-    assert!(reported.len() == 1 && reported[0].contains("there twice"), "{reported:?}");
-    let config = parse(&format!("{VALID}{valid}")).expect("no mistake");
+    assert!(reported.len() == 1 && reported[0].contains("is defined twice"), "{reported:?}");
+    let config = parse(&format!("{VALID}{valid}")).unwrap();
     assert_eq!(
         (config.tokens[0].audiences.as_slice(), config.tokens[0].leeway),
         (&["a".to_owned()][..], Duration::from_secs(30))
@@ -377,20 +405,20 @@ fn validates_token_issuers() {
 #[test]
 fn validates_proxies_and_hides_passwords() {
     let text = format!(
-        "{VALID}[egress]\nproxy = \"nobody\"\ndirect = [\"10.0.0.1/8\", \"a b\"]\n\
-         [[proxies]]\nname = \"corp\"\nurl = \"http://user:s3cret@proxy:1\"\n\
-         [[proxies]]\nname = \"plain\"\nurl = \"http://proxy.test:3128\"\nca = \"ca.pem\"\n\
-         [[proxies]]\nname = \"plain\"\nurl = \"https://proxy.test\"\n"
+        "{VALID}[egress]\nproxy = \"undefined\"\ndirect = [\"10.0.0.1/8\", \"a b\"]\n[[proxies]]\nname = \
+         \"corp\"\nurl = \"http://user:s3cret@proxy:1\"\n[[proxies]]\nname = \"plain\"\nurl = \
+         \"http://proxy.test:3128\"\nca = \"ca.pem\"\n[[proxies]]\nname = \"plain\"\nurl = \
+         \"https://proxy.test\"\n"
     );
     let file = "/etc/nova/supervisor.toml";
     let reported = diagnostics(&text);
     for (key, message) in [
-        ("egress.proxy", "no [[proxies]] has the name"),
+        ("egress.proxy", "no [[proxies]] entry is named"),
         ("egress.direct", "has host bits set"),
-        ("egress.direct", "is no host and no network"),
-        ("proxies.url", "holds a user"),
-        ("proxies.ca", "has no meaning without https://"),
-        ("proxies.name", "is there twice"),
+        ("egress.direct", "is neither a host nor a network"),
+        ("proxies.url", "contains user information"),
+        ("proxies.ca", "has no effect without https://"),
+        ("proxies.name", "is defined twice"),
         ("proxies.url", "does not name a host and a port"),
     ] {
         let is_match = |line: &&String| line.starts_with(file) && line.contains(key) && line.contains(message);
@@ -400,13 +428,13 @@ fn validates_proxies_and_hides_passwords() {
     assert!(diagnostics(&format!("{VALID}[egress]\ndirect = [\"a.test\"]\n"))[0].contains("without proxy"));
     let valid = "[egress]\ntls12 = false\nproxy = \"corp\"\ndirect = [\"a.test\", \"*.b.test\", \"10.0.0.0/8\"]\n\
                 [[proxies]]\nname = \"corp\"\nurl = \"https://Proxy.test:3129/\"\nca = \"ca.pem\"\ncredential = \"login\"\n";
-    let config = parse(&format!("{VALID}{valid}")).expect("no mistakes").egress;
+    let config = parse(&format!("{VALID}{valid}")).unwrap().egress;
     assert!(!config.tls12 && config.proxy.as_deref() == Some("corp"));
     let proxy = &config.proxies[0];
     assert!(proxy.url.tls && proxy.url.port == 3129 && proxy.url.host.as_str() == "proxy.test");
     assert!(proxy.credential.as_deref() == Some(Path::new("/etc/nova/login")));
     let is_direct = |host| {
-        let host = nova_model::host::Host::parse(host).expect("a host");
+        let host = nova_model::host::Host::parse(host).unwrap();
         config.direct.iter().any(|direct| direct.matches(&host))
     };
     assert_eq!(["a.test", "x.b.test", "10.1.2.3"].map(is_direct), [true; 3]);

@@ -1,4 +1,5 @@
-//! Streams that end where they should not, say things twice, or say what this build does not know; and none for a long time.
+//! Control stream faults: truncation, duplicate updates, unknown fields and long node agent
+//! outages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ fn current_uid() -> u32 {
 
 #[tokio::test]
 async fn ignores_truncated_snapshot() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("novalet.sock");
     let node = TestNode::start();
     let mut agent = FakeNodeAgent::start_at(socket.clone());
@@ -30,11 +31,11 @@ async fn ignores_truncated_snapshot() {
     session.phase("a", 1, Phase::Serving).await;
     let (before, events) = (node.endpoint("a"), node.events.entries());
     drop((session, agent));
-    // It lacks a, and b comes whole before most of the cuts.
+    // This snapshot omits a and adds b, so applying any part of it would be visible.
     let encoded = with_unknown_fields(&[endpoint("b", 1, 12, State::Ready), endpoint("c", 1, 13, State::Ready)], 1);
     for end in [1, 5, 6, encoded.len() / 2, encoded.len() - 1] {
         let replay = ReplayAgent::start_at(socket.clone(), encoded[..end].to_vec());
-        until("it calls again and again", || replay.call_count() > 1).await;
+        until("the supervisor reconnects", || replay.call_count() > 1).await;
     }
     assert_eq!(node.events.entries(), events);
     let mut agent = FakeNodeAgent::start_at(socket);
@@ -47,13 +48,13 @@ async fn ignores_truncated_snapshot() {
 
 #[tokio::test]
 async fn ignores_unknown_fields() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("novalet.sock");
     let node = TestNode::start();
     let _replay = ReplayAgent::start_at(socket.clone(), with_unknown_fields(&[endpoint("a", 1, 11, State::Ready)], 1));
     node.connect(&socket, current_uid());
-    until("a is known", || node.table.load().len() == 1).await;
-    until("a serves", || node.endpoint("a").stage() == EndpointStage::Serving).await;
+    until("a is in the table", || node.table.load().len() == 1).await;
+    until("a is serving", || node.endpoint("a").stage() == EndpointStage::Serving).await;
 }
 
 #[tokio::test]
@@ -85,30 +86,33 @@ async fn keeps_serving_during_long_agent_outage() {
     let snapshot_of = |pods: &[(&str, u32)]| {
         let row = |(pod, cid): &(&str, u32)| {
             let mut row = endpoint(pod, 1, *cid, State::Ready);
-            // An hour of checks as often as usual.
+            // Use the default health check interval for the simulated hour.
             row.ports[0].health = None;
             convert::endpoint(row, None)
         };
         nova_supervisor::control::Update::Snapshot { epoch: 1, rows: pods.iter().map(row).collect() }
     };
     node.control.apply(snapshot_of(&[("a", 11), ("b", 12)])).await;
-    until("both serve", || ["a", "b"].iter().all(|pod| node.endpoint(pod).stage() == EndpointStage::Serving)).await;
+    until("both endpoints are serving", || {
+        ["a", "b"].iter().all(|pod| node.endpoint(pod).stage() == EndpointStage::Serving)
+    })
+    .await;
     let (a, events) = (node.endpoint("a"), node.events.entries());
-    let connection = a.try_admit().expect("below the cap");
+    let connection = a.try_admit().unwrap();
     for _ in 0..60 {
         tokio::time::sleep(Duration::from_mins(1)).await;
-        // Its app is well one minute and ill the next.
+        // b's health flaps every minute.
         let reason = nova_supervisor::reason::Reason::GuestRefused;
         let is_unhealthy = node.endpoint("b").status.load().as_ref().is_some_and(|status| status.phase == "UNHEALTHY");
         node.plane.set_health("b", if is_unhealthy { Ok(()) } else { Err(reason) });
     }
-    assert_eq!(node.events.entries(), events, "nothing was opened and nothing closed");
+    assert_eq!(node.events.entries(), events, "no socket should have been opened or closed");
     let queued = std::iter::from_fn(|| node.control.statuses().next().now_or_never()).count();
-    assert!((1..=40).contains(&queued), "{queued} statuses wait for its return");
+    assert!((1..=40).contains(&queued), "expected a bounded status queue, found {queued}");
     node.control.apply(snapshot_of(&[("a", 11)])).await;
-    until("b is gone", || node.table.load().len() == 1).await;
+    until("b is removed", || node.table.load().len() == 1).await;
     assert!(Arc::ptr_eq(&a, &node.endpoint("a")) && a.stage() == EndpointStage::Serving);
-    assert_eq!(a.open_connections(), 1, "as when it left");
+    assert_eq!(a.open_connections(), 1, "the connection should still be open");
     drop(connection);
 }
 
@@ -129,7 +133,7 @@ async fn late_removal_spares_new_address_owner() {
     session.send(remove("a", 5)).await;
     session.phase("b", 1, Phase::Healthy).await;
     let b = node.endpoint("b");
-    // Late, and for the second time.
+    // A late duplicate of the removal.
     session.send(remove("a", 5)).await;
     session.phase("a", 5, Phase::Drained).await;
     assert!(Arc::ptr_eq(&b, &node.endpoint("b")) && b.stage() == EndpointStage::EgressOnly);

@@ -1,4 +1,4 @@
-//! Endpoints from a file: the same service, another source.
+//! The control service with an endpoints file as its source.
 
 use nova_daemon::file_watch::POLL_INTERVAL;
 use nova_supervisor::control::file::FileSource;
@@ -21,98 +21,107 @@ endpoints:
 
 #[tokio::test]
 async fn ignores_invalid_file_and_reloads_valid() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("endpoints.yaml");
-    std::fs::write(&path, ONE_ENDPOINT).expect("writable");
+    std::fs::write(&path, ONE_ENDPOINT).unwrap();
     let node = TestNode::start();
     let watcher = tokio::spawn(FileSource::new(path.clone(), "node-1".into()).run(node.control.clone()));
-    until("the endpoint is known", || !node.table.load().is_empty()).await;
+    until("the endpoint is in the table", || !node.table.load().is_empty()).await;
     let a = node.endpoint("pod-a");
-    until("it serves", || a.stage() == EndpointStage::Serving).await;
+    until("the endpoint is serving", || a.stage() == EndpointStage::Serving).await;
 
-    // A second valid endpoint beside a broken row: nothing of the file counts.
+    // A second endpoint with the same address invalidates the whole file.
     let second = ONE_ENDPOINT.replace("endpoints:", "").replace("service-a", "service-b").replace("pod-a", "pod-b");
-    std::fs::write(&path, format!("{ONE_ENDPOINT}{second}")).expect("writable");
-    assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "two endpoints with one address");
+    std::fs::write(&path, format!("{ONE_ENDPOINT}{second}")).unwrap();
+    assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "duplicate addresses must be rejected");
     let renamed = dir.path().join("new");
     let second = second.replace("0.21", "0.22");
-    std::fs::write(&renamed, format!("{ONE_ENDPOINT}{second}")).expect("writable");
-    std::fs::rename(&renamed, &path).expect("same folder");
-    until("the second serves", || node.table.load().iter().filter(|e| e.stage() == EndpointStage::Serving).count() == 2).await;
-    assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("pod-a")), "the first was not touched");
+    std::fs::write(&renamed, format!("{ONE_ENDPOINT}{second}")).unwrap();
+    std::fs::rename(&renamed, &path).unwrap();
+    until("both endpoints are serving", || {
+        node.table.load().iter().filter(|e| e.stage() == EndpointStage::Serving).count() == 2
+    })
+    .await;
+    assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("pod-a")), "the first endpoint must be unchanged");
 
-    std::fs::write(&path, format!("endpoints:{second}")).expect("writable");
-    until("the first is drained and gone", || node.table.load().len() == 1).await;
+    std::fs::write(&path, format!("endpoints:{second}")).unwrap();
+    until("the first endpoint is removed", || node.table.load().len() == 1).await;
     assert_eq!(a.stage(), EndpointStage::Closed);
     watcher.abort();
 }
 
 #[tokio::test]
 async fn drain_waits_for_active_acceptors() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("endpoints.yaml");
     let node = TestNode::start();
     let watcher = watch_until_serving(&path, &node).await;
     let a = node.endpoint("pod-a");
     let acceptor = a.register_acceptor();
-    std::fs::write(&path, ONE_ENDPOINT.replace("state: ready", "state: draining")).expect("writable");
-    until("it drains", || a.stage() == EndpointStage::Draining).await;
+    std::fs::write(&path, ONE_ENDPOINT.replace("state: ready", "state: draining")).unwrap();
+    until("the endpoint is draining", || a.stage() == EndpointStage::Draining).await;
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    assert_eq!(a.stage(), EndpointStage::Draining, "somebody may be in a queue");
-    let late = a.try_admit().expect("one of them");
+    assert_eq!(a.stage(), EndpointStage::Draining, "the accept queue may still hold connections");
+    let late = a.try_admit().unwrap();
     drop(acceptor);
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    assert_eq!(a.stage(), EndpointStage::Draining, "and is served now");
+    assert_eq!(a.stage(), EndpointStage::Draining, "the late connection is still open");
     drop(late);
-    until("it is closed", || a.stage() == EndpointStage::Closed).await;
-    let status = a.status.load_full().expect("told");
+    until("the endpoint is closed", || a.stage() == EndpointStage::Closed).await;
+    let status = a.status.load_full().unwrap();
     assert!(status.reason != "drain_timeout", "{status:?}");
     watcher.abort();
 }
 
-/// Watches `path` like a running supervisor, until the endpoint of `ONE` serves.
-async fn watch_until_serving(path: &std::path::Path, node: &TestNode) -> tokio::task::JoinHandle<std::convert::Infallible> {
-    std::fs::write(path, ONE_ENDPOINT).expect("writable");
+/// Writes and watches `path`, and waits until its endpoint is serving.
+async fn watch_until_serving(
+    path: &std::path::Path,
+    node: &TestNode,
+) -> tokio::task::JoinHandle<std::convert::Infallible> {
+    std::fs::write(path, ONE_ENDPOINT).unwrap();
     let source = FileSource::new(path.to_owned(), "node-1".into());
     let watcher = tokio::spawn(source.run(node.control.clone()));
-    until("it serves", || node.table.load().iter().any(|endpoint| endpoint.stage() == EndpointStage::Serving)).await;
+    until("the endpoint is serving", || {
+        node.table.load().iter().any(|endpoint| endpoint.stage() == EndpointStage::Serving)
+    })
+    .await;
     watcher
 }
 
 #[tokio::test]
 async fn ignores_partially_written_file() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("endpoints.yaml");
     let node = TestNode::start();
     let watcher = watch_until_serving(&path, &node).await;
     let a = node.endpoint("pod-a");
-    // Somebody writes in place and is never done for long: at every look the file is another beginning of a list.
+    // Simulates a slow in-place write: every poll sees different content that is valid on its own.
     for round in 0..40 {
-        std::fs::write(&path, format!("endpoints: []\n{}", "#\n".repeat(round))).expect("writable");
+        std::fs::write(&path, format!("endpoints: []\n{}", "#\n".repeat(round))).unwrap();
         tokio::time::sleep(POLL_INTERVAL / 2).await;
     }
-    std::fs::write(&path, ONE_ENDPOINT).expect("writable");
+    std::fs::write(&path, ONE_ENDPOINT).unwrap();
     tokio::time::sleep(POLL_INTERVAL * 5).await;
     assert_eq!(a.stage(), EndpointStage::Serving);
-    assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("pod-a")), "it was not touched");
+    assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("pod-a")), "the endpoint must be unchanged");
     watcher.abort();
 }
 
 #[tokio::test]
 async fn survives_fifo_or_device_as_file() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("endpoints.yaml");
     let node = TestNode::start();
     let watcher = watch_until_serving(&path, &node).await;
-    std::fs::remove_file(&path).expect("removable");
-    nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).expect("a pipe");
-    assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a pipe is no list");
-    std::fs::remove_file(&path).expect("removable");
-    std::os::unix::fs::symlink("/dev/zero", &path).expect("a link");
-    assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a device is no list");
-    std::fs::remove_file(&path).expect("removable");
-    std::fs::write(&path, ONE_ENDPOINT.replace("generation: 1", "generation: 2")).expect("writable");
-    until("the mended file is followed", || {
+    std::fs::remove_file(&path).unwrap();
+    nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a FIFO must be rejected");
+    std::fs::remove_file(&path).unwrap();
+    std::os::unix::fs::symlink("/dev/zero", &path).unwrap();
+    assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a device must be rejected");
+    std::fs::remove_file(&path).unwrap();
+    std::fs::write(&path, ONE_ENDPOINT.replace("generation: 1", "generation: 2")).unwrap();
+    until("the restored file is loaded", || {
         node.table.load().iter().any(|e| e.spec().generation == 2 && e.stage() == EndpointStage::Serving)
     })
     .await;

@@ -1,4 +1,5 @@
-//! The whole control service, with everything that can happen to it in any order, against the books of its data plane.
+//! Property test that drives the control service with random events and checks the event log of a
+//! fake data plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::ids::PodUid;
-use nova_supervisor::control::{EndpointKey, Phase, EndpointResult, Timing, Update, convert};
+use nova_supervisor::control::{EndpointKey, EndpointResult, Phase, Timing, Update, convert};
 use nova_supervisor::endpoint::EndpointStage;
 use nova_supervisor::reason::Reason;
 use proptest::prelude::*;
@@ -17,7 +18,8 @@ use crate::control_support::{TestNode, endpoint, fast_timing, port, until};
 const PODS: [&str; 3] = ["a", "b", "c"];
 const STATES: [proto::State; 3] = [proto::State::Pending, proto::State::Ready, proto::State::Draining];
 
-/// An endpoint of a source: pod, generation, CID and address, state, whether it has a second port and a hybrid socket.
+/// Pod index, generation, CID (which also selects the address), state index, second port, and
+/// hybrid vsock backend.
 type EndpointParams = (usize, u64, u32, usize, bool, bool);
 
 #[derive(Debug, Clone)]
@@ -25,12 +27,12 @@ enum Action {
     Upsert(EndpointParams),
     Remove(usize, u64),
     Snapshot(Vec<EndpointParams>),
-    /// The presence connection of a guest has ended, or is back.
+    /// The guest's presence connection is restored (`true`) or lost (`false`).
     Presence(usize, u64, bool),
     Health(usize, bool),
     Revoke(usize, bool),
     Policy(bool),
-    /// Somebody connects and stays.
+    /// A client connects and stays connected.
     Connect(usize),
     Wait(u64),
 }
@@ -67,16 +69,18 @@ fn build_endpoint((pod, generation, cid, state, has_second, is_hybrid): Endpoint
     convert::endpoint(row, None)
 }
 
-/// In every snapshot, and never changed.
+/// Returns the endpoint that is in every snapshot and never changes.
 fn steady_endpoint() -> EndpointResult {
     convert::endpoint(endpoint("steady", 1, 99, proto::State::Ready), None)
 }
 
 async fn apply_action(node: &TestNode, action: Action, connections: &mut Vec<Box<dyn Send>>) {
-    let uid = |pod: usize| PODS[pod].parse::<PodUid>().expect("valid");
+    let uid = |pod: usize| PODS[pod].parse::<PodUid>().unwrap();
     match action {
         Action::Upsert(params) => node.control.apply(Update::Upsert(Box::new(build_endpoint(params)))).await,
-        Action::Remove(pod, generation) => node.control.apply(Update::Remove(EndpointKey { pod: uid(pod), generation })).await,
+        Action::Remove(pod, generation) => {
+            node.control.apply(Update::Remove(EndpointKey { pod: uid(pod), generation })).await
+        }
         Action::Snapshot(endpoints) => {
             let rows = endpoints.into_iter().map(build_endpoint).chain([steady_endpoint()]).collect();
             node.control.apply(Update::Snapshot { epoch: 1, rows }).await;
@@ -89,7 +93,9 @@ async fn apply_action(node: &TestNode, action: Action, connections: &mut Vec<Box
         Action::Revoke(pod, is_revoked) => node.identity.set_revoked(PODS[pod], is_revoked),
         Action::Policy(is_known) => node.policy.set_has_workloads(is_known),
         Action::Connect(pod) => {
-            if let Some(endpoint) = node.table.load().get(&uid(pod)).filter(|current| current.stage() == EndpointStage::Serving) {
+            if let Some(endpoint) =
+                node.table.load().get(&uid(pod)).filter(|current| current.stage() == EndpointStage::Serving)
+            {
                 connections.extend(endpoint.try_admit().ok().map(|admission| Box::new(admission) as Box<dyn Send>));
             }
         }
@@ -97,13 +103,13 @@ async fn apply_action(node: &TestNode, action: Action, connections: &mut Vec<Box
     }
 }
 
-/// What is held after everything in the diary, which must make sense line by line.
+/// Resources held after replaying the data plane's event log, validated event by event.
 #[derive(Default)]
 struct Ledger {
     held: BTreeSet<String>,
     /// The newest generation of each pod.
     newest: BTreeMap<String, u64>,
-    /// Every generation that began.
+    /// Every generation that was started.
     started: BTreeSet<(String, u64)>,
 }
 
@@ -111,30 +117,32 @@ impl Ledger {
     fn replay(lines: &[String]) -> Self {
         let mut ledger = Self::default();
         for line in lines {
-            let (event, subject) = line.split_once(' ').expect("two words");
+            let (event, subject) = line.split_once(' ').unwrap();
             match event {
                 "acceptor+" => ledger.start_generation(subject),
-                "acceptor-" => assert!(ledger.held.remove(&format!("acceptor {subject}")), "{line}: it was closed"),
-                "listen" => assert!(ledger.held.insert(format!("listener {subject}")), "{line}: it listens already"),
-                "close" => assert!(ledger.held.remove(&format!("listener {subject}")), "{line}: it does not listen"),
-                // Asked for again when a guest is back.
+                "acceptor-" => {
+                    assert!(ledger.held.remove(&format!("acceptor {subject}")), "{line}: acceptor is not open")
+                }
+                "listen" => assert!(ledger.held.insert(format!("listener {subject}")), "{line}: already listening"),
+                "close" => assert!(ledger.held.remove(&format!("listener {subject}")), "{line}: not listening"),
+                // The route is requested again when a guest returns.
                 "route+" => {
                     ledger.held.insert(format!("route {subject}"));
                 }
-                "route-" => assert!(ledger.held.remove(&format!("route {subject}")), "{line}: there is none"),
-                // Bound sockets close themselves, and listeners close at the begin of a drain.
+                "route-" => assert!(ledger.held.remove(&format!("route {subject}")), "{line}: no such route"),
+                // Bound sockets close on drop, and listeners close when a drain starts.
                 "bind" | "closed" => {}
-                other => panic!("{other}?"),
+                other => panic!("unknown event {other}"),
             }
         }
         ledger
     }
 
     fn start_generation(&mut self, subject: &str) {
-        let (pod, generation) = subject.split_once(':').expect("pod and generation");
-        let generation = generation.parse().expect("a number");
+        let (pod, generation) = subject.split_once(':').unwrap();
+        let generation = generation.parse().unwrap();
         let prefix = format!("acceptor {pod}:");
-        assert!(!self.held.iter().any(|held| held.starts_with(&prefix)), "two generations of {pod} at a time");
+        assert!(!self.held.iter().any(|held| held.starts_with(&prefix)), "two generations of {pod} are active at once");
         let newest = self.newest.entry(pod.to_owned()).or_default();
         assert!(generation >= *newest, "{subject} is stale");
         *newest = generation;
@@ -144,28 +152,30 @@ impl Ledger {
 }
 
 async fn run_scenario(actions: Vec<Action>) {
-    // Short, so that they pass while things happen.
+    // Short enough to expire during the run.
     let (svid_timeout, abort_timeout) = (Duration::from_millis(500), Duration::from_secs(2));
     let node = TestNode::with_timing(Timing { svid_timeout, abort_timeout, ..fast_timing() });
     node.control.apply(Update::Snapshot { epoch: 1, rows: vec![steady_endpoint()] }).await;
-    until("the steady one serves", || node.endpoint("steady").stage() == EndpointStage::Serving).await;
+    until("the steady endpoint is serving", || node.endpoint("steady").stage() == EndpointStage::Serving).await;
     let before = node.endpoint("steady");
-    let mut connections: Vec<Box<dyn Send>> = vec![Box::new(before.try_admit().expect("below the cap"))];
+    let mut connections: Vec<Box<dyn Send>> = vec![Box::new(before.try_admit().unwrap())];
     for action in actions {
         apply_action(&node, action, &mut connections).await;
     }
     let steady = node.endpoint("steady");
-    assert!(Arc::ptr_eq(&before, &steady) && steady.stage() == EndpointStage::Serving && steady.open_connections() == 1);
+    assert!(
+        Arc::ptr_eq(&before, &steady) && steady.stage() == EndpointStage::Serving && steady.open_connections() == 1
+    );
     let lines = node.events.entries();
     let steady_events: Vec<_> = lines.iter().filter(|line| line.contains("steady")).collect();
     assert_eq!(steady_events, ["bind steady:1 443", "acceptor+ steady:1", "listen steady:1 443"]);
 
     node.control.apply(Update::Snapshot { epoch: 1, rows: Vec::new() }).await;
-    until("everything has ended, also what is connected", || node.table.load().is_empty()).await;
+    until("all endpoints are removed, including those with connections", || node.table.load().is_empty()).await;
     let ledger = Ledger::replay(&node.events.entries());
     assert!(ledger.held.is_empty(), "{:?}", ledger.held);
-    let released = || node.subscriptions.entries().iter().filter(|line| line.ends_with("is forgotten")).count();
-    until("nobody follows an SVID", || released() * 2 == node.subscriptions.entries().len()).await;
+    let released = || node.subscriptions.entries().iter().filter(|line| line.ends_with("unsubscribed")).count();
+    until("all SVID subscriptions are released", || released() * 2 == node.subscriptions.entries().len()).await;
 
     let mut drained = BTreeSet::new();
     while let Ok(status) = tokio::time::timeout(Duration::from_secs(1), node.control.statuses().next()).await {
@@ -173,7 +183,7 @@ async fn run_scenario(actions: Vec<Action>) {
             drained.insert((status.pod, status.generation));
         }
     }
-    assert!(ledger.started.is_subset(&drained), "{:?} of {:?}", drained, ledger.started);
+    assert!(ledger.started.is_subset(&drained), "drained {:?}, but started {:?}", drained, ledger.started);
 }
 
 proptest! {
@@ -184,6 +194,6 @@ proptest! {
         actions in prop::collection::vec(arb_action(), 0..40),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
-        runtime.expect("a runtime").block_on(run_scenario(actions));
+        runtime.unwrap().block_on(run_scenario(actions));
     }
 }

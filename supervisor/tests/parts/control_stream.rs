@@ -1,4 +1,4 @@
-//! The control service against a novalet and a data plane of the test.
+//! The control service against a fake node agent and a fake data plane.
 
 use std::path::Path;
 
@@ -12,13 +12,15 @@ use nova_supervisor::reason::Reason;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixListener;
 
-use crate::control_support::{SESSION_TIMEOUT, FakeNodeAgent, TestNode, Session, endpoint, port, remove, snapshot, until};
+use crate::control_support::{
+    FakeNodeAgent, SESSION_TIMEOUT, Session, TestNode, endpoint, port, remove, snapshot, until,
+};
 
 fn current_uid() -> u32 {
     nix::unistd::getuid().as_raw()
 }
 
-/// A node on a stream, with a first snapshot.
+/// Starts a node, connects it to a fake agent and sends the first snapshot.
 async fn start_with_snapshot(endpoints: Vec<proto::Endpoint>) -> (TestNode, FakeNodeAgent, Session) {
     let mut agent = FakeNodeAgent::start();
     let node = TestNode::start();
@@ -28,37 +30,38 @@ async fn start_with_snapshot(endpoints: Vec<proto::Endpoint>) -> (TestNode, Fake
     (node, agent, session)
 }
 
-/// A socket that somebody else listens on, and the uid that novalet would have.
+/// Returns a listener owned by an untrusted user, and the UID to configure for the node agent.
 pub(crate) fn foreign_socket(path: &Path) -> (UnixListener, u32) {
     if !nix::unistd::getuid().is_root() {
-        return (UnixListener::bind(path).expect("the path is free"), current_uid() + 1);
+        return (UnixListener::bind(path).unwrap(), current_uid() + 1);
     }
-    // Root is believed as well, so the socket must be of neither; a thread may be somebody else.
+    // Root is always trusted, so bind as a third user. On Linux, a single thread can change its
+    // UID.
     let (path, untrusted_uid) = (path.to_owned(), rustix::thread::Uid::from_raw(65_534));
     let listener = std::thread::spawn(move || {
         rustix::thread::set_thread_res_uid(untrusted_uid, untrusted_uid, untrusted_uid).expect("root may");
-        let listener = std::os::unix::net::UnixListener::bind(path).expect("the path is free");
+        let listener = std::os::unix::net::UnixListener::bind(path).unwrap();
         listener.set_nonblocking(true).map(|()| listener)
     });
-    let listener = listener.join().expect("no panic").expect("a socket");
-    (UnixListener::from_std(listener).expect("a runtime"), 1)
+    let listener = listener.join().unwrap().unwrap();
+    (UnixListener::from_std(listener).unwrap(), 1)
 }
 
 #[tokio::test]
 async fn sends_nothing_to_untrusted_socket() {
     use std::os::unix::fs::PermissionsExt;
-    let dir = tempfile::tempdir().expect("a folder");
-    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).expect("ours");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
     let socket = dir.path().join("novalet.sock");
     let (listener, agent_uid) = foreign_socket(&socket);
     let node = TestNode::start();
     let client = node.connect(&socket, agent_uid);
     for _ in 0..2 {
-        let accepted = tokio::time::timeout(SESSION_TIMEOUT, listener.accept()).await.expect("it calls, and calls again");
-        let (mut stream, _) = accepted.expect("a connection");
+        let accepted = tokio::time::timeout(SESSION_TIMEOUT, listener.accept()).await.unwrap();
+        let (mut stream, _) = accepted.unwrap();
         let mut bytes = Vec::new();
-        let read = tokio::time::timeout(SESSION_TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("it hangs up");
-        assert_eq!((read.expect("an end"), bytes.len()), (0, 0), "nothing is sent to a stranger");
+        let read = tokio::time::timeout(SESSION_TIMEOUT, stream.read_to_end(&mut bytes)).await.unwrap();
+        assert_eq!((read.unwrap(), bytes.len()), (0, 0), "no bytes may be sent to an untrusted peer");
     }
     client.abort();
 }
@@ -83,13 +86,13 @@ async fn shared_instance_rejects_dedicated_pods() {
     assert_eq!(node.subscriptions.entries(), ["spiffe://dev.invalid/t/t/w/x of b"]);
     assert!(
         node.events.entries().iter().all(|line| !line.contains("a:1") && !line.contains("10.64.3.11")),
-        "nothing is held"
+        "a rejected endpoint must hold no resources"
     );
     let before = node.endpoint("b");
     session.send(Op::Upsert(dedicated(b))).await;
     session.phase("b", 1, Phase::Drained).await;
     assert!(before.stage() == EndpointStage::Closed && before.svid.current().is_none());
-    assert!(node.events.contains("route- 10.64.3.12"), "the other instance can have the address");
+    assert!(node.events.contains("route- 10.64.3.12"), "the route must be released for the other instance");
 }
 
 #[tokio::test]
@@ -120,7 +123,10 @@ async fn warns_while_disconnected() {
     let source_error = || node.table.rejections().source_error();
     assert_eq!(source_error(), None);
     drop((session, agent));
-    until("the stream is missed", || source_error().is_some_and(|text| text.contains("no stream with the node agent"))).await;
+    until("the disconnection is reported", || {
+        source_error().is_some_and(|text| text.contains("not connected to the node agent"))
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -142,20 +148,21 @@ async fn divides_limits_among_live_instances() {
     session.phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
     let source = |number: u8| [10, 64, 9, number].into();
-    // All are held until they are counted.
+    // Collecting keeps every permit held until all are counted.
     let capacity = || (0..20).map_while(|_| a.try_admit().ok()).collect::<Vec<_>>().len();
     let handshakes =
         || (0..20).map_while(|number| a.acquire_handshake(source(number)).now_or_never()).collect::<Vec<_>>().len();
-    assert_eq!((capacity(), handshakes()), (6, 16), "alone");
+    assert_eq!((capacity(), handshakes()), (6, 16), "a single instance gets the full limits");
     session.send_with_live_slots(2, snapshot(vec![row()])).await;
-    until("half of it", || capacity() == 3).await;
+    until("the limit is halved", || capacity() == 3).await;
     assert_eq!(handshakes(), 8);
-    // One a second now: the last of a hundred would have its turn within a minute at two.
+    // The rate is now 1/s. At 2/s, the hundredth connection would wait less than a minute.
     let max_delay = (0..100).map(|_| a.charge_connection()).max();
     assert!(max_delay > Some(std::time::Duration::from_secs(60)), "{max_delay:?}");
-    // The other one is gone; who leaves novalet's stream for a moment keeps what it was told.
+    // The other instance is gone. Only an update changes the share, not a brief disconnection from
+    // the agent.
     session.send_with_live_slots(1, snapshot(vec![row()])).await;
-    until("all of it", || capacity() == 6).await;
+    until("the full limit is restored", || capacity() == 6).await;
 }
 
 #[tokio::test]
@@ -165,14 +172,14 @@ async fn reconnects_after_protocol_violation() {
     node.connect(&agent.socket, current_uid());
     let (mut session, _) = agent.accept().await;
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Ready))).await;
-    assert!(session.wait_closed().await, "a delta before the snapshot");
+    assert!(session.wait_closed().await, "a delta before the snapshot must close the stream");
     let (mut session, _) = agent.accept().await;
     session.send_with_revision(5, 1, snapshot(vec![endpoint("a", 1, 11, State::Ready)])).await;
     session.phase("a", 1, Phase::Serving).await;
     session.send_with_revision(5, 1, snapshot(vec![])).await;
-    assert!(session.wait_closed().await, "a revision that does not grow");
+    assert!(session.wait_closed().await, "a repeated revision must close the stream");
     agent.accept().await;
-    assert_eq!(node.endpoint("a").stage(), EndpointStage::Serving, "what a broken stream said last counts for nothing");
+    assert_eq!(node.endpoint("a").stage(), EndpointStage::Serving, "the invalid snapshot must be ignored");
 }
 
 #[tokio::test]
@@ -214,7 +221,7 @@ async fn reports_missing_svid_then_timeout() {
     let node = TestNode::start();
     node.connect(&agent.socket, current_uid());
     let (mut session, _) = agent.accept().await;
-    // The dev source issues nothing of another trust domain.
+    // The dev source does not issue SVIDs for other trust domains.
     let foreign =
         proto::Endpoint { spiffe_id: "spiffe://prod.test/t/t/w/x".into(), ..endpoint("a", 1, 11, State::Ready) };
     session.send(snapshot(vec![foreign, endpoint("b", 1, 12, State::Ready)])).await;
@@ -222,14 +229,14 @@ async fn reports_missing_svid_then_timeout() {
     while reasons.last().is_none_or(|reason| reason != "svid_timeout") {
         let status = session.phase("a", 1, Phase::Waiting).await;
         let has_detail =
-            status.message.contains("spiffe://prod.test/t/t/w/x") || status.message.contains("being opened");
+            status.message.contains("spiffe://prod.test/t/t/w/x") || status.message.contains("opening ports");
         assert!(has_detail, "{status:?}");
         reasons.push(status.reason);
     }
     assert!(reasons.contains(&"waiting_for_svid".to_owned()), "{reasons:?}");
     assert_eq!(node.endpoint("a").stage(), EndpointStage::Waiting);
     assert!(!node.events.contains("listen a:1 443"));
-    until("the other one serves", || node.endpoint("b").stage() == EndpointStage::Serving).await;
+    until("b is serving", || node.endpoint("b").stage() == EndpointStage::Serving).await;
 }
 
 #[tokio::test]
@@ -264,19 +271,22 @@ async fn aborts_old_generation_before_starting_new() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 7, 11, State::Ready)]).await;
     session.phase("a", 7, Phase::Serving).await;
     let old = node.endpoint("a");
-    let connection = old.try_admit().expect("below the cap");
+    let connection = old.try_admit().unwrap();
     let mut stage = old.watch_stage();
     let events = node.events.clone();
     tokio::spawn(async move {
-        stage.wait_for(|stage| *stage == EndpointStage::Closed).await.map(drop).expect("the endpoint lives");
-        events.push("cut a:7".into());
+        stage.wait_for(|stage| *stage == EndpointStage::Closed).await.map(drop).unwrap();
+        events.push("abort a:7".into());
         drop(connection);
     });
     session.send(Op::Upsert(endpoint("a", 8, 11, State::Ready))).await;
     assert_eq!(session.phase("a", 7, Phase::Drained).await.reason, "superseded");
     session.phase("a", 8, Phase::Serving).await;
-    assert!(node.events.position("cut a:7") < node.events.position("bind a:8 443"));
-    assert!(node.events.position("acceptor- a:7") < node.events.position("acceptor+ a:8"), "they share a socket path");
+    assert!(node.events.position("abort a:7") < node.events.position("bind a:8 443"));
+    assert!(
+        node.events.position("acceptor- a:7") < node.events.position("acceptor+ a:8"),
+        "both generations use the same socket path"
+    );
 }
 
 #[tokio::test]
@@ -297,40 +307,41 @@ async fn drains_listeners_then_connections_then_route() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
     session.phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
-    let connection = a.try_admit().expect("below the cap");
+    let connection = a.try_admit().unwrap();
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
     let status = session.phase("a", 1, Phase::DrainingNow).await;
     assert_eq!(status.open_connections, 1);
-    until("listeners closed", || node.events.contains("closed a:1 443")).await;
+    until("the listeners are closed", || node.events.contains("closed a:1 443")).await;
     assert_eq!(a.stage(), EndpointStage::Draining);
-    assert!(!node.events.contains("route- 10.64.3.11"), "a connection without a route hangs");
-    node.events.push("connection ends".into());
+    assert!(!node.events.contains("route- 10.64.3.11"), "the route must outlive open connections");
+    node.events.push("connection closed".into());
     drop(connection);
     let status = session.phase("a", 1, Phase::Drained).await;
     assert_eq!((status.open_connections, status.reason.as_str()), (0, "ordered"));
-    let closed_at = node.events.position("connection ends");
-    assert!(closed_at < node.events.position("acceptor- a:1"), "an open request may still call out");
+    let closed_at = node.events.position("connection closed");
+    assert!(closed_at < node.events.position("acceptor- a:1"), "an open request may still need egress");
     assert!(closed_at < node.events.position("route- 10.64.3.11"));
     assert_eq!(a.stage(), EndpointStage::Closed);
     assert!(a.svid.current().is_none());
     session.send(remove("a", 1)).await;
     session.phase("a", 1, Phase::Drained).await;
-    until("forgotten", || node.table.load().is_empty()).await;
+    until("the endpoint is removed", || node.table.load().is_empty()).await;
 }
 
 #[tokio::test]
 async fn keeps_svid_subscription_until_drained() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
     session.phase("a", 1, Phase::Serving).await;
-    let connection = node.endpoint("a").try_admit().expect("below the cap");
+    let connection = node.endpoint("a").try_admit().unwrap();
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
     session.phase("a", 1, Phase::DrainingNow).await;
-    until("listeners closed", || node.events.contains("closed a:1 443")).await;
-    // SPIRE's source would withdraw the trust domain of the caller that is still served.
-    assert!(!node.subscriptions.contains("a is forgotten"));
+    until("the listeners are closed", || node.events.contains("closed a:1 443")).await;
+    // On unsubscribe, the SPIRE source would withdraw a trust domain that a connected caller may
+    // still need.
+    assert!(!node.subscriptions.contains("a unsubscribed"));
     drop(connection);
     session.phase("a", 1, Phase::Drained).await;
-    until("it is forgotten", || node.subscriptions.contains("a is forgotten")).await;
+    until("the SVID subscription is released", || node.subscriptions.contains("a unsubscribed")).await;
 }
 
 #[tokio::test]
@@ -340,10 +351,10 @@ async fn aborts_connections_on_drain_timeout() {
     let (node, _agent, mut session) = start_with_snapshot(vec![short_drain.clone()]).await;
     session.phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
-    let connection = a.try_admit().expect("below the cap");
+    let connection = a.try_admit().unwrap();
     let mut stage = a.watch_stage();
     tokio::spawn(async move {
-        stage.wait_for(|stage| *stage == EndpointStage::Closed).await.map(drop).expect("the endpoint lives");
+        stage.wait_for(|stage| *stage == EndpointStage::Closed).await.map(drop).unwrap();
         drop(connection);
     });
     session.send(Op::Upsert(proto::Endpoint { state: State::Draining as i32, ..short_drain })).await;
@@ -354,20 +365,20 @@ async fn aborts_connections_on_drain_timeout() {
 #[tokio::test]
 async fn remove_aborts_without_draining() {
     for drains_first in [false, true] {
-        // An hour: longer than this test waits for anything.
+        // One hour, far beyond the test timeout.
         let long_drain = proto::Endpoint { drain_timeout_ms: Some(3_600_000), ..endpoint("a", 1, 11, State::Ready) };
         let (node, _agent, mut session) = start_with_snapshot(vec![long_drain.clone()]).await;
         session.phase("a", 1, Phase::Serving).await;
         let a = node.endpoint("a");
-        let connection = a.try_admit().expect("below the cap");
+        let connection = a.try_admit().unwrap();
         if drains_first {
             session.send(Op::Upsert(proto::Endpoint { state: State::Draining as i32, ..long_drain })).await;
             session.phase("a", 1, Phase::DrainingNow).await;
         }
         session.send(remove("a", 1)).await;
-        until("everything is cut", || a.stage() == EndpointStage::Closed).await;
-        until("the guest reaches nobody", || node.events.contains("acceptor- a:1")).await;
-        assert!(!node.events.contains("route- 10.64.3.11"), "a connection without a route hangs");
+        until("the endpoint is closed", || a.stage() == EndpointStage::Closed).await;
+        until("the guest acceptor is closed", || node.events.contains("acceptor- a:1")).await;
+        assert!(!node.events.contains("route- 10.64.3.11"), "the route must outlive open connections");
         drop(connection);
         let status = session.phase("a", 1, Phase::Drained).await;
         assert_eq!((status.open_connections, status.reason.as_str()), (1, "ordered"));
@@ -378,21 +389,22 @@ async fn remove_aborts_without_draining() {
 async fn acknowledges_remove_racing_with_drain() {
     let node = TestNode::start();
     let row = |state| Update::Upsert(Box::new(convert::endpoint(endpoint("a", 1, 11, state), None)));
-    let key = EndpointKey { pod: "a".parse().expect("valid"), generation: 1 };
+    let key = EndpointKey { pod: "a".parse().unwrap(), generation: 1 };
     let wait_drained = async || while node.control.statuses().next().await.phase != control::Phase::Drained {};
     for _ in 0..50 {
         node.control.apply(row(State::Ready)).await;
         node.control.apply(row(State::Draining)).await;
         wait_drained().await;
-        // Its life has just told its end: the service may know of it or not.
+        // The endpoint's task has just reported `Drained`, and the service may not have seen it
+        // exit yet.
         node.control.apply(Update::Remove(key.clone())).await;
-        tokio::time::timeout(SESSION_TIMEOUT, wait_drained()).await.expect("the remove is answered");
+        tokio::time::timeout(SESSION_TIMEOUT, wait_drained()).await.expect("the remove should be acknowledged");
     }
 }
 
 #[tokio::test]
 async fn keeps_serving_across_agent_restart() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("novalet.sock");
     let mut agent = FakeNodeAgent::start_at(socket.clone());
     let node = TestNode::start();
@@ -400,9 +412,9 @@ async fn keeps_serving_across_agent_restart() {
     let (mut session, _) = agent.accept().await;
     session.send(snapshot(vec![endpoint("a", 1, 11, State::Ready), endpoint("b", 1, 12, State::Ready)])).await;
     session.phase("b", 1, Phase::Serving).await;
-    until("a serves", || node.endpoint("a").stage() == EndpointStage::Serving).await;
+    until("a is serving", || node.endpoint("a").stage() == EndpointStage::Serving).await;
     let before = node.events.entries();
-    let (a, connection) = (node.endpoint("a"), node.endpoint("a").try_admit().expect("below the cap"));
+    let (a, connection) = (node.endpoint("a"), node.endpoint("a").try_admit().unwrap());
 
     drop(session);
     agent.stop();
@@ -410,12 +422,12 @@ async fn keeps_serving_across_agent_restart() {
     let (session, _) = agent.accept().await;
     drop(session);
     let (mut session, _) = agent.accept().await;
-    assert_eq!(node.events.entries(), before, "two streams without a snapshot remove nothing");
+    assert_eq!(node.events.entries(), before, "streams without a snapshot must not remove endpoints");
 
     session.send(snapshot(vec![endpoint("a", 1, 11, State::Ready)])).await;
     session.phase("a", 1, Phase::Serving).await;
     session.phase("b", 1, Phase::Drained).await;
-    assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("a")), "the same endpoint, with its connections");
+    assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("a")), "the endpoint and its connections must be preserved");
     assert_eq!(a.open_connections(), 1);
     drop(connection);
     let new_events: Vec<_> = node.events.entries().split_off(before.len());
@@ -431,10 +443,10 @@ async fn suspends_lost_guest_until_new_generation() {
     node.control.presence_lost(&a.spec().pod_uid, 1);
     assert_eq!(session.phase("a", 1, Phase::Waiting).await.reason, "presence_lost");
     assert_eq!(a.stage(), EndpointStage::Waiting);
-    assert!(node.events.contains("acceptor- a:1"), "nobody with its CID or socket is let in");
+    assert!(node.events.contains("acceptor- a:1"), "its CID and socket must no longer be accepted");
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Ready))).await;
     session.wait_for_applied().await;
-    assert_eq!(a.stage(), EndpointStage::Waiting, "the same generation does not revive it");
+    assert_eq!(a.stage(), EndpointStage::Waiting, "the same generation must not resume the endpoint");
     session.send(Op::Upsert(endpoint("a", 2, 11, State::Ready))).await;
     session.phase("a", 2, Phase::Serving).await;
 }
@@ -444,15 +456,15 @@ async fn detects_silently_vanished_guest() {
     let portless = proto::Endpoint { ports: Vec::new(), ..endpoint("c", 1, 13, State::Ready) };
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready), portless]).await;
     session.phase("a", 1, Phase::Serving).await;
-    until("the other one serves", || node.endpoint("c").stage() == EndpointStage::Serving).await;
-    // One that only hangs is not.
+    until("c is serving", || node.endpoint("c").stage() == EndpointStage::Serving).await;
+    // An unresponsive guest is unhealthy, not lost.
     node.plane.set_health("a", Err(Reason::GuestUnreachable));
     assert_eq!(session.phase("a", 1, Phase::Unhealthy).await.reason, "guest_unreachable");
     node.plane.set_gone("a");
     assert_eq!(session.phase("a", 1, Phase::Waiting).await.reason, "presence_lost");
     node.plane.set_gone("c");
     assert_eq!(session.phase("c", 1, Phase::Waiting).await.reason, "presence_lost");
-    // One that never came may come.
+    // A guest that has never been up is not lost either, since it may still be starting.
     node.plane.set_gone("b");
     node.plane.set_health("b", Err(Reason::GuestUnreachable));
     session.send(Op::Upsert(endpoint("b", 1, 12, State::Ready))).await;
@@ -468,7 +480,7 @@ async fn updates_ports_in_place() {
     let mut changed = endpoint("a", 1, 11, State::Ready);
     changed.ports = vec![port("other", 8443)];
     session.send(Op::Upsert(changed)).await;
-    until("the new port listens", || node.events.contains("listen a:1 8443")).await;
+    until("the new port is listening", || node.events.contains("listen a:1 8443")).await;
     assert!(node.events.contains("close a:1 443"));
     assert_eq!(node.events.entries().iter().filter(|line| line.starts_with("acceptor")).count(), 1);
 }

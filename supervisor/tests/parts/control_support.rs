@@ -1,4 +1,5 @@
-//! A data plane that only writes down what it is told, and what else a control service needs.
+//! Fakes for testing the control service: a recording data plane, routes, an identity source and a
+//! policy.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -23,20 +24,20 @@ use nova_supervisor::net::pair::InstancePair;
 use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
 use nova_supervisor::reason::Reason;
-pub(crate) use nova_testkit::novalet::{SESSION_TIMEOUT, FakeNodeAgent, Session, endpoint, port, remove, snapshot};
+pub(crate) use nova_testkit::novalet::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, remove, snapshot};
 use tokio::sync::watch;
 
-/// What happened, in order.
+/// A shared, ordered log of events.
 #[derive(Clone, Default)]
 pub(crate) struct EventLog(Arc<Mutex<Vec<String>>>);
 
 impl EventLog {
     pub(crate) fn push(&self, event: String) {
-        self.0.lock().expect("no panic while held").push(event);
+        self.0.lock().unwrap().push(event);
     }
 
     pub(crate) fn entries(&self) -> Vec<String> {
-        self.0.lock().expect("no panic while held").clone()
+        self.0.lock().unwrap().clone()
     }
 
     pub(crate) fn contains(&self, event: &str) -> bool {
@@ -45,7 +46,7 @@ impl EventLog {
 
     pub(crate) fn position(&self, event: &str) -> usize {
         let entries = self.entries();
-        entries.iter().position(|entry| entry == event).unwrap_or_else(|| panic!("{event:?} in {entries:?}"))
+        entries.iter().position(|entry| entry == event).unwrap_or_else(|| panic!("{event:?} not found in {entries:?}"))
     }
 }
 
@@ -53,17 +54,17 @@ impl EventLog {
 pub(crate) struct FakeDataPlane {
     pub(crate) events: EventLog,
     unhealthy: Mutex<HashMap<String, Reason>>,
-    /// Pods behind whose link nobody is.
+    /// Pods whose guest has vanished.
     gone: Mutex<HashSet<String>>,
 }
 
 impl FakeDataPlane {
     pub(crate) fn set_gone(&self, pod: &str) {
-        self.gone.lock().expect("no panic while held").insert(pod.to_owned());
+        self.gone.lock().unwrap().insert(pod.to_owned());
     }
 
     pub(crate) fn set_health(&self, pod: &str, health: Result<(), Reason>) {
-        let mut unhealthy = self.unhealthy.lock().expect("no panic while held");
+        let mut unhealthy = self.unhealthy.lock().unwrap();
         match health {
             Ok(()) => unhealthy.remove(pod),
             Err(reason) => unhealthy.insert(pod.to_owned(), reason),
@@ -91,7 +92,7 @@ impl DataPlane for FakeDataPlane {
     }
 
     fn listen(&self, endpoint: &Arc<Endpoint>, port: &Port, sockets: Vec<OwnedFd>) -> io::Result<()> {
-        assert_eq!(sockets.len(), 1, "what was bound is what listens");
+        assert_eq!(sockets.len(), 1, "listen should receive the bound socket");
         self.events.push(format!("listen {} {}", endpoint_label(endpoint), port.port));
         let (events, event) = (self.events.clone(), format!("closed {} {}", endpoint_label(endpoint), port.port));
         let mut stage = endpoint.watch_stage();
@@ -120,12 +121,12 @@ impl DataPlane for FakeDataPlane {
 
     fn check_health(&self, endpoint: &Arc<Endpoint>, _: &Port) -> BoxFuture<'static, Result<(), HealthFailure>> {
         let pod = endpoint.spec().pod_uid.to_string();
-        let unhealthy = self.unhealthy.lock().expect("no panic while held").get(&pod).copied();
+        let unhealthy = self.unhealthy.lock().unwrap().get(&pod).copied();
         Box::pin(async move { unhealthy.map_or(Ok(()), |reason| Err(reason.into())) })
     }
 
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {
-        let is_gone = self.gone.lock().expect("no panic while held").contains(endpoint.spec().pod_uid.as_str());
+        let is_gone = self.gone.lock().unwrap().contains(endpoint.spec().pod_uid.as_str());
         Box::pin(async move { is_gone })
     }
 }
@@ -144,14 +145,15 @@ impl RouteManager for FakeRoutes {
     }
 }
 
-/// The first SVIDs of the dev source, and whose it was asked for and how long.
+/// An identity source that serves the dev source's initial SVIDs and logs each subscribe and
+/// unsubscribe.
 pub(crate) struct RecordingSource {
     dev: Arc<DevSource>,
     subscriptions: EventLog,
     subscribers: Mutex<Vec<Subscriber>>,
 }
 
-/// What one subscriber was told first, and where more can be said.
+/// A subscriber's initial state, and the sender for later updates.
 struct Subscriber {
     pod: String,
     initial: SvidState,
@@ -159,11 +161,14 @@ struct Subscriber {
 }
 
 impl RecordingSource {
-    /// Takes the SVIDs of a pod back, or gives it its first ones again.
+    /// Revokes a pod's SVIDs, or restores its initial ones.
     pub(crate) fn set_revoked(&self, pod: &str, is_revoked: bool) {
-        for subscriber in self.subscribers.lock().expect("no panic while held").iter().filter(|subscriber| subscriber.pod == pod) {
-            let state =
-                if is_revoked { SvidState::Revoked("as the test says".to_owned()) } else { subscriber.initial.clone() };
+        for subscriber in self.subscribers.lock().unwrap().iter().filter(|subscriber| subscriber.pod == pod) {
+            let state = if is_revoked {
+                SvidState::Revoked("revoked by the test".to_owned())
+            } else {
+                subscriber.initial.clone()
+            };
             if let Some(sender) = subscriber.sender.upgrade() {
                 sender.send_replace(state);
             }
@@ -179,10 +184,10 @@ impl IdentitySource for RecordingSource {
         let (sender, subscription) = watch::channel(initial.clone());
         let sender = Arc::new(sender);
         let subscriber = Subscriber { pod: pod.clone(), initial, sender: Arc::downgrade(&sender) };
-        self.subscribers.lock().expect("no panic while held").push(subscriber);
+        self.subscribers.lock().unwrap().push(subscriber);
         tokio::spawn(async move {
             sender.closed().await;
-            events.push(format!("{pod} is forgotten"));
+            events.push(format!("{pod} unsubscribed"));
         });
         subscription
     }
@@ -196,7 +201,7 @@ impl IdentitySource for RecordingSource {
     }
 }
 
-/// A bundle that knows everybody or nobody.
+/// A policy that contains either every workload or none.
 pub(crate) struct FakePolicy(watch::Sender<u64>, std::sync::atomic::AtomicBool);
 
 impl FakePolicy {
@@ -224,7 +229,7 @@ impl PolicyView for FakePolicy {
     }
 }
 
-/// A supervisor's control side with fakes around it.
+/// The control service, wired to fakes.
 pub(crate) struct TestNode {
     pub(crate) control: ControlHandle,
     pub(crate) table: Arc<EndpointTable>,
@@ -232,7 +237,7 @@ pub(crate) struct TestNode {
     pub(crate) policy: Arc<FakePolicy>,
     pub(crate) identity: Arc<RecordingSource>,
     pub(crate) events: EventLog,
-    /// SVIDs that somebody asked for.
+    /// Log of SVID subscriptions.
     pub(crate) subscriptions: EventLog,
     _dir: tempfile::TempDir,
 }
@@ -243,7 +248,7 @@ pub(crate) fn fast_timing() -> Timing {
         min_retry_delay: short,
         max_retry_delay: Duration::from_millis(20),
         status_interval: Duration::from_millis(1),
-        // Time to see what is before them, also on a busy machine.
+        // Long enough to observe the preceding phases on a busy machine.
         svid_timeout: Duration::from_secs(5),
         abort_timeout: Duration::from_secs(30),
         min_reconnect_delay: short,
@@ -257,14 +262,15 @@ impl TestNode {
     }
 
     pub(crate) fn with_timing(timing: Timing) -> Self {
-        let ca = DevCa::generate().expect("a CA");
+        let ca = DevCa::generate().unwrap();
         let (events, subscriptions) = (EventLog::default(), EventLog::default());
         let plane = Arc::new(FakeDataPlane { events: events.clone(), ..FakeDataPlane::default() });
         let policy = Arc::new(FakePolicy(watch::Sender::new(0), true.into()));
-        let dev = Arc::new(DevSource::new(true, ca).expect("dev mode"));
-        let identity = Arc::new(RecordingSource { dev, subscriptions: subscriptions.clone(), subscribers: Mutex::default() });
+        let dev = Arc::new(DevSource::new(true, ca).unwrap());
+        let identity =
+            Arc::new(RecordingSource { dev, subscriptions: subscriptions.clone(), subscribers: Mutex::default() });
         let table = Arc::new(EndpointTable::default());
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let services = Services {
             plane: plane.clone(),
             identity: identity.clone(),
@@ -273,7 +279,7 @@ impl TestNode {
             policy: policy.clone(),
             sockets: Arc::default(),
             table: Arc::clone(&table),
-            pair: InstancePair { slot: 0, run_dir: RunDir::open(&dir.path().join("run"), None).expect("created") },
+            pair: InstancePair { slot: 0, run_dir: RunDir::open(&dir.path().join("run"), None).unwrap() },
             timing,
         };
         let (control, service) = ControlHandle::new(services);
@@ -281,19 +287,19 @@ impl TestNode {
         Self { control, table, plane, policy, identity, events, subscriptions, _dir: dir }
     }
 
-    /// Calls novalet at `socket`, which must be served by `novalet_uid`.
+    /// Spawns a client for the node agent at `socket`, which must be served by `agent_uid`.
     pub(crate) fn connect(&self, socket: &Path, agent_uid: u32) -> tokio::task::JoinHandle<std::convert::Infallible> {
         self.connect_as(None, socket, agent_uid)
     }
 
-    /// The same as the instance of one workload.
+    /// Like `connect`, but optionally as the dedicated instance of one workload.
     pub(crate) fn connect_as(
         &self,
         dedicated: Option<&str>,
         socket: &Path,
         agent_uid: u32,
     ) -> tokio::task::JoinHandle<std::convert::Infallible> {
-        let dedicated = dedicated.map(|workload| WorkloadId::new(workload).expect("a workload id"));
+        let dedicated = dedicated.map(|workload| WorkloadId::new(workload).unwrap());
         let client = AgentClient {
             socket: socket.to_owned(),
             agent_uid,
@@ -307,16 +313,18 @@ impl TestNode {
 
     pub(crate) fn endpoint(&self, pod: &str) -> Arc<Endpoint> {
         let endpoints = self.table.load();
-        endpoints.iter().find(|endpoint| endpoint.spec().pod_uid.as_str() == pod).cloned().expect("the endpoint is known")
+        endpoints.iter().find(|endpoint| endpoint.spec().pod_uid.as_str() == pod).cloned().unwrap()
     }
 }
 
-/// Waits until `condition` holds.
+/// Polls until `condition` holds, and panics on timeout.
 pub(crate) async fn until(description: &str, condition: impl Fn() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(SESSION_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never: {description}"));
+    tokio::time::timeout(SESSION_TIMEOUT, wait)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }

@@ -1,4 +1,4 @@
-//! The supervisor logs in to a credential store with a JWT-SVID of its own: the real Vault, over TLS.
+//! Login to a real Vault server over TLS with the supervisor's own JWT-SVID.
 
 use std::fs::{Permissions, set_permissions};
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use nova_daemon::part::Component;
-use nova_supervisor::config::{ServiceUrl, CredentialConfig, ServiceTransport, VaultConfig, VaultLogin};
+use nova_supervisor::config::{CredentialConfig, ServiceTransport, ServiceUrl, VaultConfig, VaultLogin};
 use nova_supervisor::credentials::Credentials;
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
@@ -29,18 +29,18 @@ use zeroize::Zeroizing;
 
 use crate::control_stream::foreign_socket;
 
-/// What stands in front of a point of P-256 in a public key.
+/// DER `SubjectPublicKeyInfo` prefix that precedes a P-256 point.
 const P256_SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce,
     0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 const SUPERVISOR_ID: &str = "spiffe://prod.example/supervisor/node-1";
 
-/// A source that has JWT-SVIDs.
+/// An identity source that also issues JWT-SVIDs.
 struct JwtSource {
     certificates: DevSource,
     key: IssuerKey,
-    /// Whoever asks for the first token panics.
+    /// Makes the next token request panic, to test that the refresh task restarts.
     panic_once: AtomicBool,
 }
 
@@ -58,7 +58,7 @@ impl IdentitySource for JwtSource {
     }
 
     fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
-        assert!(!self.panic_once.swap(false, Ordering::SeqCst), "the thread that asks has to start again");
+        assert!(!self.panic_once.swap(false, Ordering::SeqCst), "injected panic");
         let claims = json!({"sub": SUPERVISOR_ID, "aud": [audience], "iat": now(), "exp": now() + 300});
         ready(Ok(Zeroizing::new(sign(&self.key.header(), &claims, &self.key)))).boxed()
     }
@@ -68,7 +68,7 @@ impl IdentitySource for JwtSource {
 #[ignore = "interop: needs Vault"]
 fn logs_in_and_renews_with_jwt_svid() {
     let address = SocketAddr::from(([127, 0, 0, 1], nova_testkit::free_port()));
-    let ca = DevCa::generate().expect("a CA");
+    let ca = DevCa::generate().unwrap();
     let certificate = issue_cert(&ca, "spiffe://stores/vault", "localhost");
     let vault = Vault::start_with(Some((&address.to_string(), &certificate)));
     let key = IssuerKey::ec("k1");
@@ -87,12 +87,12 @@ fn logs_in_and_renews_with_jwt_svid() {
     let endpoints = Arc::new(EndpointTable::default());
     let x = EndpointSpec { credentials: ["pay-key".to_owned()].into(), ..spec("x", "prod.example") };
     endpoints.insert(&Endpoint::new(x.clone()));
-    let certificates = DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab");
-    let identity: Arc<dyn IdentitySource> = Arc::new(JwtSource { certificates, key, panic_once: AtomicBool::new(true) });
-    let dir = tempfile::tempdir().expect("a folder");
-    std::fs::write(dir.path().join("ca.pem"), ca.certificate_pem()).expect("written");
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+    let certificates = DevSource::new(true, DevCa::generate().unwrap()).unwrap();
+    let identity: Arc<dyn IdentitySource> =
+        Arc::new(JwtSource { certificates, key, panic_once: AtomicBool::new(true) });
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("ca.pem"), ca.certificate_pem()).unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let start_refresh = |role: &str| {
         let transport = ServiceTransport::Tls { host: "localhost".to_owned(), port: address.port() };
         let config = VaultConfig {
@@ -104,34 +104,39 @@ fn logs_in_and_renews_with_jwt_svid() {
             refresh: Duration::from_millis(300),
             max_stale: Duration::from_secs(3600),
         };
-        let credentials =
-            Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).expect("nothing is read yet"));
+        let credentials = Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).unwrap());
         runtime.spawn(Arc::clone(&credentials).run_refresh(Arc::clone(&endpoints), Arc::clone(&identity)));
         credentials
     };
 
     let credentials = start_refresh("node");
-    wait_until("the value is there", || credentials.get(&x.workload, "pay-key").is_ok());
+    wait_until("the secret is loaded", || credentials.get(&x.workload, "pay-key").is_ok());
     let logins = || vault.request_counts().get("auth/jwt/login").copied().unwrap_or_default();
-    wait_until("it logs in again and again", || logins() >= 3);
-    wait_until("nothing is wrong", || !credentials.warnings(SystemTime::now()).iter().any(|warning| warning.contains("store")));
-    let rejected = start_refresh("nobody");
-    wait_until("a login that is refused is told, with what the store says", || {
-        let parts = ["bound_audiences", "role \"nobody\" could not be found"];
+    wait_until("the login is renewed repeatedly", || logins() >= 3);
+    wait_until("there is no store warning", || {
+        !credentials.warnings(SystemTime::now()).iter().any(|warning| warning.contains("store"))
+    });
+    let rejected = start_refresh("missing");
+    wait_until("the rejected login is reported with Vault's error", || {
+        let parts = ["bound_audiences", "role \"missing\" could not be found"];
         rejected.warnings(SystemTime::now()).iter().any(|warning| parts.iter().all(|part| warning.contains(part)))
     });
 }
 
 #[tokio::test]
 async fn sends_no_token_to_untrusted_socket() {
-    let (dir, shared) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+    let (dir, shared) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (token, socket) = (dir.path().join("token"), shared.path().join("vault.sock"));
-    std::fs::write(&token, "hvs.s3cr3t").expect("written");
-    set_permissions(&token, Permissions::from_mode(0o600)).expect("ours");
-    set_permissions(shared.path(), Permissions::from_mode(0o777)).expect("ours");
+    std::fs::write(&token, "hvs.s3cr3t").unwrap();
+    set_permissions(&token, Permissions::from_mode(0o600)).unwrap();
+    set_permissions(shared.path(), Permissions::from_mode(0o777)).unwrap();
     let (listener, vault_uid) = foreign_socket(&socket);
     let config = VaultConfig {
-        url: ServiceUrl { transport: ServiceTransport::Unix(socket), authority: "localhost".to_owned(), path: "/".to_owned() },
+        url: ServiceUrl {
+            transport: ServiceTransport::Unix(socket),
+            authority: "localhost".to_owned(),
+            path: "/".to_owned(),
+        },
         uid: Some(vault_uid),
         ca: None,
         path: "secret/data/nova/{tenant}/{workload}/{name}".to_owned(),
@@ -139,14 +144,14 @@ async fn sends_no_token_to_untrusted_socket() {
         refresh: Duration::from_millis(300),
         max_stale: Duration::from_secs(3600),
     };
-    let credentials = Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).expect("nothing is read yet"));
-    let identity = Arc::new(DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab"));
+    let credentials = Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).unwrap());
+    let identity = Arc::new(DevSource::new(true, DevCa::generate().unwrap()).unwrap());
     let refresh_task = tokio::spawn(Arc::clone(&credentials).run_refresh(Arc::new(EndpointTable::default()), identity));
-    let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.expect("it calls").expect("a connection");
+    let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
     let mut sent = Vec::new();
-    timeout(TIMEOUT, stream.read_to_end(&mut sent)).await.expect("it hangs up").expect("an end");
-    assert_eq!(sent, b"", "a stranger gets nothing");
-    wait_until("the operator is told", || {
+    timeout(TIMEOUT, stream.read_to_end(&mut sent)).await.unwrap().unwrap();
+    assert_eq!(sent, b"", "no bytes may be sent to an untrusted peer");
+    wait_until("the untrusted socket is reported", || {
         credentials.warnings(SystemTime::now()).iter().any(|warning| warning.contains("set [credentials] vault_uid"))
     });
     refresh_task.abort();

@@ -1,20 +1,20 @@
-//! A grant counts as long as the policy gives it and somebody can write it down.
+//! A permit requires both a granting rule in the active policy and a writable audit log.
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use nova_engine::input::{Direction, Input};
-use nova_supervisor::audit::{AuditSink, RecordKind, Record};
+use nova_supervisor::audit::{AuditSink, Record, RecordKind};
 use nova_supervisor::authz::{Decider, Permit};
 use nova_supervisor::config::{AuditConfig, Mode, NodeConfig};
 use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_supervisor::reason::Reason;
-use nova_testkit::bundles::{NODE, BundleFixture, ONLY_A, X_READS_A, now};
+use nova_testkit::bundles::{BundleFixture, NODE, ONLY_A, X_READS_A, now};
 use nova_testkit::endpoint::spec;
 use nova_testkit::wait_until;
 
-/// Decides with what is active on `node`, and writes into the log `file`.
+/// Returns a decider for the active policy of `node`, and its audit sink, which writes to `file`.
 pub(crate) fn new_decider(node: &BundleFixture, file: &Path) -> (Decider, Arc<AuditSink>) {
     let audit = AuditConfig {
         file: file.to_owned(),
@@ -32,13 +32,13 @@ pub(crate) fn new_decider(node: &BundleFixture, file: &Path) -> (Decider, Arc<Au
         workers: 1,
         run_as: None,
     };
-    let sink = AuditSink::open(&audit, &config).expect("a log");
+    let sink = AuditSink::open(&audit, &config).unwrap();
     (Decider::new(Arc::clone(&node.cell), Arc::clone(&sink), Arc::default()), sink)
 }
 
-/// x reads an order of service-a.
+/// Decides a request in which x reads an order from service-a.
 fn decide_request(decider: &Decider, sink: &Arc<AuditSink>) -> Result<Permit, Reason> {
-    let input: Input = serde_json::from_str(X_READS_A).expect("an input");
+    let input: Input = serde_json::from_str(X_READS_A).unwrap();
     let mut record = Record::open(sink, RecordKind::Request, Direction::Egress, &Arc::new(spec("x", "dev.invalid")));
     decider.decide(input, &mut record)
 }
@@ -48,11 +48,11 @@ fn denies_while_audit_log_is_unwritable() {
     let node = BundleFixture::start();
     assert_eq!(node.feed().offer(&node.bundle(1, ONLY_A), now()), FeedOutcome::Activated(1));
     let logs = node.dir.path().join("logs");
-    fs::create_dir(&logs).expect("a folder");
+    fs::create_dir(&logs).unwrap();
     let (decider, sink) = new_decider(&node, &logs.join("audit.jsonl"));
     assert!(decide_request(&decider, &sink).is_ok());
-    fs::remove_dir_all(&logs).expect("removed");
-    wait_until("the log is missed", || !sink.is_writable());
+    fs::remove_dir_all(&logs).unwrap();
+    wait_until("the audit log becomes unwritable", || !sink.is_writable());
     assert_eq!(decide_request(&decider, &sink).err(), Some(Reason::AuditUnavailable));
 }
 
@@ -62,9 +62,9 @@ fn revokes_permit_when_rule_is_removed() {
     let feed = node.feed();
     assert_eq!(feed.offer(&node.bundle(1, ONLY_A), now()), FeedOutcome::Activated(1));
     let (decider, sink) = new_decider(&node, &node.dir.path().join("audit.jsonl"));
-    let permit = decide_request(&decider, &sink).expect("granted");
+    let permit = decide_request(&decider, &sink).unwrap();
     assert_eq!(feed.offer(&node.bundle(2, ONLY_A), now()), FeedOutcome::Activated(2));
-    assert!(decider.still_allows(&permit), "another bundle gives the same");
+    assert!(decider.still_allows(&permit), "the new bundle has the same grant");
     let only_b = ONLY_A.replace("workload: service-a", "workload: b");
     assert_eq!(feed.offer(&node.bundle(3, &only_b), now()), FeedOutcome::Activated(3));
     assert!(!decider.still_allows(&permit));

@@ -1,4 +1,4 @@
-//! A bundle that is well signed, and sends a credential where its declaration does not allow it.
+//! Validly signed bundles that try to inject a credential where its declaration forbids it.
 
 use std::sync::Arc;
 
@@ -6,17 +6,18 @@ use nova_engine::data::NodeData;
 use nova_engine::input::{Direction, Input};
 use nova_engine::path::CanonicalPath;
 use nova_model::host::Host;
-use nova_supervisor::audit::{RecordKind, Record};
+use nova_supervisor::audit::{Record, RecordKind};
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_supervisor::reason::Reason;
-use nova_testkit::bundles::{NODE, BundleFixture, now};
+use nova_testkit::bundles::{BundleFixture, NODE, now};
 use nova_testkit::endpoint::spec;
 use serde_json::{Value, json};
 
 use crate::decide::new_decider;
 
-/// x may call pay.example with a credential. `hosts` are what its declaration lists.
+/// Returns bundle data in which x may call pay.example with a credential that is declared for
+/// `hosts`.
 fn rules(hosts: &Value) -> NodeData {
     let rule = json!({"id": "x-to-pay", "rank": 1, "methods": {"GET": true}, "prefix": ["/"], "credential": "pay-key"});
     let target = json!({"kind": "external", "host": "pay.example", "port": 443, "tls": "originate"});
@@ -27,23 +28,28 @@ fn rules(hosts: &Value) -> NodeData {
         "workloads": {"x": {"tenant": "t", "spiffe_id": "spiffe://prod.example/t/t/w/x"}},
         "credentials": {"pay-key": {"form": "bearer", "hosts": hosts, "owner": "security"}},
     });
-    serde_json::from_value(data).expect("the data of a bundle")
+    serde_json::from_value(data).unwrap()
 }
 
-/// What the node says of x calling pay.example under these rules, and its audit line.
+/// Decides a GET from x to pay.example, and returns the denial reason, if any, and the audit
+/// record.
 fn decide_with_hosts(hosts: &Value) -> (Option<Reason>, Value) {
     decide_with_rules(&rules(hosts), get_input())
 }
 
 fn get_input() -> Input {
-    let path = CanonicalPath::parse(b"/v1").expect("a path");
-    Input::egress_request("x", &Host::parse("pay.example").expect("a host"), 443, "GET", &path)
+    let path = CanonicalPath::parse(b"/v1").unwrap();
+    Input::egress_request("x", &Host::parse("pay.example").unwrap(), 443, "GET", &path)
 }
 
 fn decide_with_rules(rules: &NodeData, input: Input) -> (Option<Reason>, Value) {
     let node = BundleFixture::start();
     let feed = node.feed();
-    assert_eq!(feed.offer(&node.sign(1, rules), now()), FeedOutcome::Activated(1), "well signed, it is taken");
+    assert_eq!(
+        feed.offer(&node.sign(1, rules), now()),
+        FeedOutcome::Activated(1),
+        "a validly signed bundle should activate"
+    );
     let file = node.dir.path().join("audit.jsonl");
     let (decider, sink) = new_decider(&node, &file);
     let x = EndpointSpec { credentials: ["pay-key".to_owned()].into(), ..spec("x", "prod.example") };
@@ -51,8 +57,8 @@ fn decide_with_rules(rules: &NodeData, input: Input) -> (Option<Reason>, Value) 
     let denial = decider.decide(input, &mut record).err();
     drop(record);
     sink.flush();
-    let line = std::fs::read_to_string(&file).expect("the log");
-    (denial, serde_json::from_str(line.trim()).expect("one line"))
+    let line = std::fs::read_to_string(&file).unwrap();
+    (denial, serde_json::from_str(line.trim()).unwrap())
 }
 
 #[test]
@@ -60,36 +66,44 @@ fn denies_credential_for_undeclared_host() {
     for hosts in [json!(["other.example"]), json!([]), json!(["*.example"]), json!(["example"])] {
         let (denial, record) = decide_with_hosts(&hosts);
         assert_eq!(denial, Some(Reason::CredentialUnavailable), "{hosts}");
-        assert_eq!((&record["verdict"], &record["detail"]), (&json!("deny"), &json!("credential_host")), "{hosts}: {record}");
+        assert_eq!(
+            (&record["verdict"], &record["detail"]),
+            (&json!("deny"), &json!("credential_host")),
+            "{hosts}: {record}"
+        );
         assert_eq!((&record["rule"], &record["credential"]), (&json!("x-to-pay"), &json!("pay-key")), "{record}");
     }
     let (_, record) = decide_with_hosts(&json!(["other.example", "pay.example"]));
-    assert_eq!(record["detail"], "credential_missing", "where it may go, this is no reason against it: {record}");
+    assert_eq!(record["detail"], "credential_missing", "a declared host must pass the host check: {record}");
 }
 
 #[test]
 fn denies_credential_without_originated_tls() {
     let valid = rules(&json!(["pay.example"]));
     let edited = |edit: fn(&mut Value)| {
-        let mut data = serde_json::to_value(&valid).expect("JSON");
+        let mut data = serde_json::to_value(&valid).unwrap();
         edit(&mut data);
-        serde_json::from_value::<NodeData>(data).expect("the data of a bundle")
+        serde_json::from_value::<NodeData>(data).unwrap()
     };
     let with_tls_mode = |with_tls_mode: &str| {
-        let mut data = serde_json::to_value(&valid).expect("JSON");
+        let mut data = serde_json::to_value(&valid).unwrap();
         data["targets"]["x"]["x-to-pay"][0]["tls"] = json!(with_tls_mode);
-        serde_json::from_value::<NodeData>(data).expect("the data of a bundle")
+        serde_json::from_value::<NodeData>(data).unwrap()
     };
     let opaque = edited(|data| data["egress"]["x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));
     let without_target = edited(|data| data["targets"]["x"]["x-to-pay"] = json!([]));
     for (rules, input) in [
         (with_tls_mode("none"), get_input()),
         (with_tls_mode("passthrough"), get_input()),
-        (opaque, Input::egress_opaque("x", &Host::parse("pay.example").expect("a host"), 443)),
+        (opaque, Input::egress_opaque("x", &Host::parse("pay.example").unwrap(), 443)),
         (without_target, get_input()),
     ] {
         let (denial, record) = decide_with_rules(&rules, input);
         assert_eq!(denial, Some(Reason::CredentialUnavailable), "{record}");
-        assert_eq!((&record["verdict"], &record["detail"]), (&json!("deny"), &json!("credential_plaintext")), "{record}");
+        assert_eq!(
+            (&record["verdict"], &record["detail"]),
+            (&json!("deny"), &json!("credential_plaintext")),
+            "{record}"
+        );
     }
 }

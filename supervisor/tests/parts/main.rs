@@ -1,6 +1,6 @@
-//! Parts of the supervisor, each through its own interface.
+//! Component tests: each supervisor subsystem is tested through its own public API.
 
-#![allow(clippy::panic, reason = "a test that cannot go on fails")]
+#![allow(clippy::panic, reason = "tests fail by panicking")]
 
 mod accept;
 mod bundles_feed;

@@ -1,4 +1,4 @@
-//! SPIRE as identity source, against an agent that says whatever a test wants.
+//! Tests the SPIRE identity source against a scripted fake agent.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,11 +21,11 @@ const A: &str = "spiffe://nova.test/t/t/w/a";
 const B: &str = "spiffe://nova.test/t/t/w/b";
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// An agent, and a source that follows it.
+/// A fake SPIRE agent and a `SpireSource` connected to it.
 struct Fixture {
     agent: FakeSpireAgent,
     source: Arc<SpireSource>,
-    #[allow(dead_code, reason = "the folder of the socket")]
+    #[allow(dead_code, reason = "keeps the socket directory alive")]
     dir: tempfile::TempDir,
 }
 
@@ -37,7 +37,7 @@ impl Fixture {
     fn with_grace(withdrawal_grace: Duration) -> Self {
         Self::with_timing(SpireTiming {
             min_backoff: Duration::from_millis(5),
-            // Also how long the agent may take for an answer about roots, on a busy machine too.
+            // Also the timeout for bundle requests, so it must allow for a loaded machine.
             max_backoff: Duration::from_millis(500),
             withdrawal_grace,
             reopen_interval: Duration::from_millis(200),
@@ -47,7 +47,7 @@ impl Fixture {
     }
 
     fn with_timing(timing: SpireTiming) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let agent = FakeSpireAgent::start(&dir.path().join("agent.sock"), DOMAIN);
         let config = SpireConfig {
             socket: agent.socket.clone(),
@@ -56,21 +56,21 @@ impl Fixture {
             selectors: vec![SelectorTemplate::default()],
             supervisor_id: None,
         };
-        let source = Arc::new(SpireSource::new(config, timing).expect("a trust domain"));
+        let source = Arc::new(SpireSource::new(config, timing).unwrap());
         tokio::spawn(Arc::clone(&source).run());
         Self { agent, source, dir }
     }
 
     fn subscribe(&self, workload: &str) -> Subscription {
         self.source.subscribe(IdentityRequest {
-            spiffe_id: SpiffeId::new(format!("spiffe://{DOMAIN}/t/t/w/{workload}")).expect("an ID"),
-            workload: WorkloadId::new(workload).expect("a name"),
-            tenant: TenantId::new("t").expect("a name"),
-            pod_uid: PodUid::new(format!("pod-{workload}")).expect("a name"),
+            spiffe_id: SpiffeId::new(format!("spiffe://{DOMAIN}/t/t/w/{workload}")).unwrap(),
+            workload: WorkloadId::new(workload).unwrap(),
+            tenant: TenantId::new("t").unwrap(),
+            pod_uid: PodUid::new(format!("pod-{workload}")).unwrap(),
         })
     }
 
-    /// An SVID that is registered for its workload, and good.
+    /// Registers a valid SVID for `workload`.
     fn register(&self, workload: &str) {
         let id = format!("spiffe://{DOMAIN}/t/t/w/{workload}");
         self.agent.set_svids(&selector(workload), &[(&id, &self.agent.issue(&id))]);
@@ -87,7 +87,7 @@ fn selector(workload: &str) -> String {
 
 async fn wait_for<T: Clone>(receiver: &mut watch::Receiver<T>, predicate: impl FnMut(&T) -> bool) -> T {
     let wait = tokio::time::timeout(TIMEOUT, receiver.wait_for(predicate));
-    wait.await.expect("in time").expect("the source lives").clone()
+    wait.await.unwrap().unwrap().clone()
 }
 
 async fn wait_ready(svids: &mut Subscription) -> Svid {
@@ -97,7 +97,7 @@ async fn wait_ready(svids: &mut Subscription) -> Svid {
     }
 }
 
-/// Why there is no SVID, once the source says `part` of it.
+/// Waits for a pending state whose reason contains `needle`, and returns the reason.
 async fn wait_pending(svids: &mut Subscription, needle: &str) -> String {
     match wait_for(svids, |state| matches!(state, SvidState::Pending(reason) if reason.contains(needle))).await {
         SvidState::Pending(reason) => reason,
@@ -110,8 +110,11 @@ async fn selects_own_svid_across_rotations() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
     let reason = wait_pending(&mut svids, "no entry").await;
-    assert!(reason.contains("nova:pod_uid:pod-a") && reason.contains(A), "it says what to register: {reason}");
-    // Another workload's first, and one that cannot be read.
+    assert!(
+        reason.contains("nova:pod_uid:pod-a") && reason.contains(A),
+        "reason should name the selector and SPIFFE ID to register: {reason}"
+    );
+    // Another workload's SVID and a malformed one precede the matching SVID.
     let (own, other) = (fixture.agent.issue(A), fixture.agent.issue(B));
     let mut malformed = svid_message(A, &fixture.agent.issue(A));
     malformed.x509_svid_key.truncate(10);
@@ -126,15 +129,17 @@ async fn selects_own_svid_across_rotations() {
             |state: &SvidState| matches!(state, SvidState::Ready { svid, .. } if svid.certified_key.cert == next.chain);
         wait_for(&mut svids, is_next).await;
     }
-    assert_eq!(fixture.agent.request_count(), 1, "one stream brings them all");
+    assert_eq!(fixture.agent.request_count(), 1, "all rotations should arrive on one stream");
 }
 
 #[tokio::test]
 async fn rejects_svid_of_other_workload() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
-    // The agent says that it is A's, and the certificate says B.
-    fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid_message(A, &fixture.agent.issue(B))], vec![]));
+    // The message names A, but the certificate is for B.
+    fixture
+        .agent
+        .set_response(&selector("a"), SvidResponse::Svids(vec![svid_message(A, &fixture.agent.issue(B))], vec![]));
     wait_pending(&mut svids, "spiffe://nova.test/t/t/w/b").await;
     fixture.agent.set_svids(&selector("a"), &[(B, &fixture.agent.issue(B))]);
     let reason = wait_pending(&mut svids, "are for").await;
@@ -149,25 +154,25 @@ async fn rejects_svid_of_other_workload() {
     mismatched.x509_svid_key = fixture.agent.issue(B).key_der().to_vec();
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![mismatched], vec![]));
     wait_pending(&mut svids, "do not match").await;
-    // One that another CA has signed.
-    let untrusted_ca = DevCa::generate().expect("a CA");
+    // An SVID signed by an untrusted CA.
+    let untrusted_ca = DevCa::generate().unwrap();
     fixture.agent.set_svids(&selector("a"), &[(A, &issue_cert(&untrusted_ca, A, "a.nova"))]);
     wait_pending(&mut svids, "does not verify").await;
     fixture.register("a");
     wait_ready(&mut svids).await;
-    // An endpoint of another trust domain is not even asked for.
+    // An ID in another trust domain is rejected without querying the agent.
     let foreign = fixture.source.subscribe(IdentityRequest {
-        spiffe_id: SpiffeId::new("spiffe://other.test/t/t/w/a").expect("an ID"),
-        workload: WorkloadId::new("a").expect("a name"),
-        tenant: TenantId::new("t").expect("a name"),
-        pod_uid: PodUid::new("pod-a").expect("a name"),
+        spiffe_id: SpiffeId::new("spiffe://other.test/t/t/w/a").unwrap(),
+        workload: WorkloadId::new("a").unwrap(),
+        tenant: TenantId::new("t").unwrap(),
+        pod_uid: PodUid::new("pod-a").unwrap(),
     });
     assert!(matches!(&*foreign.borrow(), SvidState::Pending(reason) if reason.contains("other.test")));
 }
 
 #[tokio::test]
 async fn deleted_entry_revokes_only_its_svid() {
-    // Nobody waits for an agent that has been there all the time.
+    // The grace period applies only after a reconnect, so it does not delay this revocation.
     let fixture = Fixture::with_grace(HOUR);
     fixture.register("a");
     fixture.register("b");
@@ -179,13 +184,13 @@ async fn deleted_entry_revokes_only_its_svid() {
     wait_for(&mut a, |state| matches!(state, SvidState::Revoked(reason) if reason.contains("no entry"))).await;
     fixture.register("a");
     wait_ready(&mut a).await;
-    assert!(!b.has_changed().expect("the source lives"));
+    assert!(!b.has_changed().unwrap());
 }
 
 #[tokio::test]
 async fn keeps_svid_and_federation_during_reissue() {
     let fixture = Fixture::with_grace(HOUR);
-    let partner = ca_der(&DevCa::generate().expect("a CA"));
+    let partner = ca_der(&DevCa::generate().unwrap());
     fixture.agent.set_bundles(&[(DOMAIN, ca_der(&fixture.agent.ca)), ("partner.example", partner)]);
     let publish = |svid: &IssuedCertificate| {
         let domains = vec!["partner.example".to_owned()];
@@ -197,17 +202,19 @@ async fn keeps_svid_and_federation_during_reissue() {
     wait_for(&mut trusted, |trusted| trusted.federated("partner.example").is_some()).await;
     for _ in 0..3 {
         let calls = fixture.agent.request_count();
-        let has_update = |svids: &Subscription| svids.has_changed().expect("the source lives");
+        let has_update = |svids: &Subscription| svids.has_changed().unwrap();
         fixture.agent.set_response(&selector("a"), SvidResponse::Signing);
-        nova_testkit::wait_until("the agent is asked again", || fixture.agent.request_count() > calls || has_update(&svids));
+        nova_testkit::wait_until("a second call to the agent", || {
+            fixture.agent.request_count() > calls || has_update(&svids)
+        });
         assert!(!has_update(&svids), "{:?}", *svids.borrow());
         let next = fixture.agent.issue(A);
         publish(&next);
-        tokio::time::timeout(TIMEOUT, svids.changed()).await.expect("in time").expect("the source lives");
+        tokio::time::timeout(TIMEOUT, svids.changed()).await.unwrap().unwrap();
         let state = svids.borrow_and_update().clone();
         assert!(matches!(&state, SvidState::Ready { svid, .. } if svid.certified_key.cert == next.chain), "{state:?}");
     }
-    assert!(!trusted.has_changed().expect("the source lives"));
+    assert!(!trusted.has_changed().unwrap());
 }
 
 #[tokio::test]
@@ -236,7 +243,7 @@ async fn withdrawal_survives_failing_calls() {
             1 => fixture.agent.stop(),
             _ => {
                 // An unusable SVID does not contradict the withdrawal.
-                let untrusted = issue_cert(&DevCa::generate().expect("a CA"), A, "a.nova");
+                let untrusted = issue_cert(&DevCa::generate().unwrap(), A, "a.nova");
                 fixture.agent.set_svids(&selector("a"), &[(A, &untrusted)]);
             }
         }
@@ -271,12 +278,13 @@ async fn unusable_root_does_not_keep_withdrawn_roots() {
 async fn deleted_entry_revokes_expired_svid() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
-    let issue_between =
-        |not_before, not_after| fixture.agent.ca.issue_between(&SpiffeId::new(A).expect("an ID"), "a.nova", not_before, not_after).expect("issued");
+    let issue_between = |not_before, not_after| {
+        fixture.agent.ca.issue_between(&SpiffeId::new(A).unwrap(), "a.nova", not_before, not_after).unwrap()
+    };
     let now = SystemTime::now();
     fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(now - HOUR, now + Duration::from_secs(10)))]);
     wait_ready(&mut svids).await;
-    // What comes after it cannot be used, so that there is none when its time is over.
+    // The replacement is unusable, so the workload has no SVID once the first one expires.
     fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(now - 2 * HOUR, now - HOUR))]);
     wait_pending(&mut svids, "expired").await;
     fixture.agent.set_svids(&selector("a"), &[]);
@@ -287,12 +295,13 @@ async fn deleted_entry_revokes_expired_svid() {
 async fn defers_not_yet_valid_svid() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
-    let issue_between =
-        |not_before, not_after| fixture.agent.ca.issue_between(&SpiffeId::new(A).expect("an ID"), "a.nova", not_before, not_after).expect("issued");
+    let issue_between = |not_before, not_after| {
+        fixture.agent.ca.issue_between(&SpiffeId::new(A).unwrap(), "a.nova", not_before, not_after).unwrap()
+    };
     let now = SystemTime::now();
     fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(now - 2 * HOUR, now - HOUR))]);
     wait_pending(&mut svids, "expired").await;
-    // Its time comes some seconds from now, and nobody sends it again.
+    // This SVID becomes valid in a few seconds, and the agent does not resend it.
     let soon = SystemTime::now() + Duration::from_secs(10);
     fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(soon, soon + HOUR))]);
     wait_pending(&mut svids, "not valid yet").await;
@@ -306,16 +315,17 @@ async fn defers_not_yet_valid_svid() {
 #[tokio::test]
 async fn retries_rejected_svid_on_local_root_change() {
     let fixture = Fixture::with_timing(SpireTiming { min_backoff: HOUR, max_backoff: HOUR, ..SpireTiming::default() });
-    let next = DevCa::generate().expect("a CA");
+    let next = DevCa::generate().unwrap();
     fixture.agent.set_svids(&selector("a"), &[(A, &issue_cert(&next, A, "a.nova"))]);
     let mut rejected = fixture.subscribe("a");
     wait_pending(&mut rejected, "does not verify").await;
-    // A federated domain comes.
-    let (own, partner) = (ca_der(&fixture.agent.ca), ca_der(&DevCa::generate().expect("a CA")));
+    // Add a federated trust domain, which must not trigger a retry.
+    let (own, partner) = (ca_der(&fixture.agent.ca), ca_der(&DevCa::generate().unwrap()));
     fixture.agent.set_bundles(&[(DOMAIN, own.clone()), ("partner.example", partner.clone())]);
-    let with_partner = SvidResponse::Svids(vec![svid_message(B, &fixture.agent.issue(B))], vec!["partner.example".to_owned()]);
+    let with_partner =
+        SvidResponse::Svids(vec![svid_message(B, &fixture.agent.issue(B))], vec!["partner.example".to_owned()]);
     fixture.agent.set_response(&selector("b"), with_partner);
-    // The domain counts as long as this one is followed.
+    // The federated domain is trusted only while this subscription lives.
     let mut federated = fixture.subscribe("b");
     wait_ready(&mut federated).await;
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
@@ -333,11 +343,7 @@ async fn prefers_longest_lived_svid() {
     let mut svids = fixture.subscribe("a");
     let issue_for_hours = |hours| {
         let now = SystemTime::now();
-        fixture
-            .agent
-            .ca
-            .issue_between(&SpiffeId::new(A).expect("an ID"), "a.nova", now - HOUR, now + hours * HOUR)
-            .expect("issued")
+        fixture.agent.ca.issue_between(&SpiffeId::new(A).unwrap(), "a.nova", now - HOUR, now + hours * HOUR).unwrap()
     };
     let (short, long) = (issue_for_hours(1), issue_for_hours(3));
     fixture.agent.set_svids(&selector("a"), &[(A, &short), (A, &long), (A, &short)]);
@@ -352,7 +358,7 @@ async fn oversized_chain_keeps_current_svid() {
     let valid = wait_ready(&mut svids).await;
     let issued = fixture.agent.issue(A);
     let mut svid = svid_message(A, &issued);
-    svid.x509_svid.as_mut().expect("there").cert_chain.extend(vec![ca_der(&fixture.agent.ca); 3000]);
+    svid.x509_svid.as_mut().unwrap().cert_chain.extend(vec![ca_der(&fixture.agent.ca); 3000]);
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid], vec![]));
     let state = wait_for(&mut svids, |state| matches!(state, SvidState::Ready { update_error: Some(_), .. })).await;
     assert!(matches!(state, SvidState::Ready { svid, .. } if svid.serial == valid.serial));
@@ -365,7 +371,7 @@ async fn accepts_large_svid_with_intermediate() {
     let intermediate = root.intermediate("between", |_| {});
     fixture.agent.set_bundles(&[(DOMAIN, root.der().to_vec())]);
     let inflate = |params: &mut CertificateParams| {
-        let name = |n| SanType::DnsName(format!("{}.{n}.nova", "a".repeat(60)).try_into().expect("a name"));
+        let name = |n| SanType::DnsName(format!("{}.{n}.nova", "a".repeat(60)).try_into().unwrap());
         params.subject_alt_names.extend((0..60).map(name));
         params.custom_extensions.push(CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 99999, 1], vec![7; 4000]));
     };
@@ -373,7 +379,7 @@ async fn accepts_large_svid_with_intermediate() {
     let chain = vec![leaf.chain[0].to_vec(), intermediate.der().to_vec()];
     assert!(chain[0].len() > 8000, "{}", chain[0].len());
     let mut svid = svid_message(A, &fixture.agent.issue(A));
-    svid.x509_svid.as_mut().expect("there").cert_chain = chain;
+    svid.x509_svid.as_mut().unwrap().cert_chain = chain;
     svid.x509_svid_key = leaf.key.serialize_der();
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid], vec![]));
     assert_eq!(wait_ready(&mut fixture.subscribe("a")).await.certified_key.cert.len(), 2);
@@ -388,12 +394,13 @@ async fn survives_agent_outage() {
     let trusted = fixture.wait_for_bundles(|trusted| !trusted.local_roots().is_empty()).await;
     svids.mark_unchanged();
     fixture.agent.stop();
-    // An answer that did not come in time may be told first.
-    let has_warning = || fixture.source.warnings().first().is_some_and(|warning| warning.contains("start SPIRE's agent"));
-    nova_testkit::wait_until("the loss is told", has_warning);
-    assert!(fixture.source.readiness_error().is_none(), "there are roots");
-    assert!(!svids.has_changed().expect("the source lives"));
-    // Who comes meanwhile waits, and reads why.
+    // A timeout may be reported first.
+    let has_warning =
+        || fixture.source.warnings().first().is_some_and(|warning| warning.contains("start the SPIRE agent"));
+    nova_testkit::wait_until("the agent outage warning", has_warning);
+    assert!(fixture.source.readiness_error().is_none(), "cached roots should keep the source ready");
+    assert!(!svids.has_changed().unwrap());
+    // A subscription created during the outage stays pending and reports the cause.
     let mut late = fixture.subscribe("b");
     wait_pending(&mut late, "agent.sock").await;
     fixture.agent.resume();
@@ -401,11 +408,14 @@ async fn survives_agent_outage() {
     wait_ready(&mut late).await;
     let next = fixture.agent.issue(A);
     fixture.agent.set_svids(&selector("a"), &[(A, &next)]);
-    wait_for(&mut svids, |state| matches!(state, SvidState::Ready { svid, .. } if svid.certified_key.cert == next.chain))
-        .await;
+    wait_for(
+        &mut svids,
+        |state| matches!(state, SvidState::Ready { svid, .. } if svid.certified_key.cert == next.chain),
+    )
+    .await;
     assert!(trusted.same_as(&fixture.source.trust_bundles().borrow()));
     assert_ne!(before.certified_key.cert, next.chain);
-    nova_testkit::wait_until("nothing is warned of", || fixture.source.warnings().is_empty());
+    nova_testkit::wait_until("warnings to clear", || fixture.source.warnings().is_empty());
 }
 
 #[tokio::test]
@@ -415,22 +425,25 @@ async fn delays_revocation_after_agent_restart() {
     fixture.register("a");
     let mut svids = fixture.subscribe("a");
     wait_ready(&mut svids).await;
-    // It knows nothing at first, or only another entry for the same selectors.
+    // The restarted agent has no entries, or only a different entry for the same selectors.
     for entries in [vec![], vec![(B, &other)]] {
         svids.mark_unchanged();
         fixture.agent.stop();
         fixture.agent.set_svids(&selector("a"), &entries);
         let calls = fixture.agent.request_count();
         fixture.agent.resume();
-        nova_testkit::wait_until("it is asked again", || fixture.agent.request_count() > calls);
-        // Who comes now is told that there is nothing.
+        nova_testkit::wait_until("a new call to the agent", || fixture.agent.request_count() > calls);
+        // A new subscription learns that there is no entry.
         wait_pending(&mut fixture.subscribe("b"), "no entry").await;
-        assert!(!svids.has_changed().expect("the source lives"), "and who has an SVID keeps it");
+        assert!(!svids.has_changed().unwrap(), "an existing subscription should keep its SVID");
         fixture.register("a");
-        tokio::time::timeout(TIMEOUT, svids.changed()).await.expect("in time").expect("the source lives");
-        assert!(matches!(&*svids.borrow(), SvidState::Ready { update_error: None, .. }), "it was never taken back");
+        tokio::time::timeout(TIMEOUT, svids.changed()).await.unwrap().unwrap();
+        assert!(
+            matches!(&*svids.borrow(), SvidState::Ready { update_error: None, .. }),
+            "the SVID should not have been revoked"
+        );
     }
-    // One that stays without them is.
+    // If the entry is still missing after the grace period, the SVID is revoked.
     let fixture = Fixture::with_grace(Duration::from_millis(50));
     fixture.register("a");
     let mut svids = fixture.subscribe("a");
@@ -452,18 +465,18 @@ async fn isolates_failing_subscriptions() {
     assert!(matches!(&*stalled.borrow_and_update(), SvidState::Requested));
     fixture.register("a");
     wait_ready(&mut stalled).await;
-    wait_ready(stalled_subscriptions.last_mut().expect("many")).await;
+    wait_ready(stalled_subscriptions.last_mut().unwrap()).await;
     drop(stalled_subscriptions);
     fixture.agent.set_response(&selector("c"), SvidResponse::Error(Code::PermissionDenied));
     let mut denied = fixture.subscribe("c");
     let reason = wait_pending(&mut denied, "authorized_delegates").await;
-    assert!(reason.contains("as the test says"), "{reason}");
+    assert!(reason.contains("injected error"), "{reason}");
     fixture.register("c");
     wait_ready(&mut denied).await;
-    // What was refused once is asked for again, and a message that ends in the middle is none.
+    // A truncated message is discarded and the request is retried.
     fixture.agent.set_response(&selector("d"), SvidResponse::Truncated);
     let mut truncated = fixture.subscribe("d");
-    wait_pending(&mut truncated, "gives nothing").await;
+    wait_pending(&mut truncated, "request to the SPIRE agent at").await;
     fixture.register("d");
     wait_ready(&mut truncated).await;
 }
@@ -474,23 +487,24 @@ async fn retries_after_response_timeout() {
     let fixture = Fixture::with_timing(SpireTiming { response_timeout, min_backoff, ..SpireTiming::default() });
     fixture.agent.set_response(&selector("a"), SvidResponse::Silent);
     let mut stalled = fixture.subscribe("a");
-    wait_pending(&mut stalled, "no SVIDs within 50ms").await;
+    wait_pending(&mut stalled, "no SVIDs received within 50ms").await;
     let retried = async {
         while fixture.agent.requests().iter().filter(|selectors| **selectors == selector("a")).count() < 2 {
             tokio::time::sleep(min_backoff).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, retried).await.expect("asked anew");
+    tokio::time::timeout(TIMEOUT, retried).await.unwrap();
 }
 
 #[tokio::test]
 async fn shares_one_agent_connection() {
     const WORKLOADS: usize = 2000;
     // A call that times out behind the others would reconnect and repeat them.
-    let fixture = Fixture::with_timing(SpireTiming { max_backoff: HOUR, response_timeout: HOUR, ..SpireTiming::default() });
+    let fixture =
+        Fixture::with_timing(SpireTiming { max_backoff: HOUR, response_timeout: HOUR, ..SpireTiming::default() });
     let shared = fixture.agent.issue(A);
     let mut subscriptions: Vec<_> = (0..WORKLOADS).map(|n| fixture.subscribe(&format!("w{n}"))).collect();
-    // One certificate for all of them, since this is about streams: the ID is A's.
+    // The SVID's ID does not match, which is irrelevant because only streams are counted.
     fixture.agent.set_response(&selector("w0"), SvidResponse::Svids(vec![svid_message(A, &shared)], vec![]));
     wait_pending(&mut subscriptions[0], "are for").await;
     for svids in &mut subscriptions[1..] {
@@ -505,36 +519,47 @@ async fn shares_one_agent_connection() {
 #[tokio::test]
 async fn tracks_local_and_federated_roots() {
     let fixture = Fixture::new();
-    let (own, partner) = (ca_der(&fixture.agent.ca), DevCa::generate().expect("a CA"));
+    let (own, partner) = (ca_der(&fixture.agent.ca), DevCa::generate().unwrap());
     let both_domains = [(DOMAIN, own.clone()), ("partner.example", ca_der(&partner))];
     fixture.agent.set_bundles(&both_domains);
     let mut svids = fixture.subscribe("a");
     fixture.register("a");
     wait_ready(&mut svids).await;
-    assert!(fixture.wait_for_bundles(|trusted| !trusted.local_roots().is_empty()).await.federated("partner.example").is_none());
+    assert!(
+        fixture
+            .wait_for_bundles(|trusted| !trusted.local_roots().is_empty())
+            .await
+            .federated("partner.example")
+            .is_none()
+    );
     let svid = svid_message(A, &fixture.agent.issue(A));
-    fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid.clone()], vec!["partner.example".to_owned()]));
+    fixture
+        .agent
+        .set_response(&selector("a"), SvidResponse::Svids(vec![svid.clone()], vec!["partner.example".to_owned()]));
     let trusted = fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
-    assert_eq!(trusted.federated("partner.example").expect("there").name, "partner-example");
-    // The stream of bundles goes on naming it, and it is gone all the same.
+    assert_eq!(trusted.federated("partner.example").unwrap().name, "partner-example");
+    // The bundle stream still lists the domain, but no workload federates with it.
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid.clone()], vec![]));
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_none()).await;
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid], vec!["partner.example".to_owned()]));
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
-    // It has withdrawn all of its roots.
+    // The partner withdraws all of its roots.
     fixture.agent.set_bundles(&[(DOMAIN, own.clone()), ("partner.example", vec![])]);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_none()).await;
     fixture.agent.set_bundles(&both_domains);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
-    // With the last workload that is federated with it, it goes too.
+    // The domain is removed when the last federated subscription is dropped.
     drop(svids);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_none()).await;
-    // A new root beside the old one, then alone; what is no certificate changes nothing and is told.
-    let next = DevCa::generate().expect("a CA");
+    // Rotate the root with an overlap. A malformed bundle causes a warning and is otherwise
+    // ignored.
+    let next = DevCa::generate().unwrap();
     fixture.agent.set_bundles(&[(DOMAIN, [own.clone(), ca_der(&next)].concat())]);
     fixture.wait_for_bundles(|trusted| trusted.local_roots().to_pem().matches("BEGIN").count() == 2).await;
     fixture.agent.set_bundles(&[(DOMAIN, b"no certificate".to_vec())]);
-    nova_testkit::wait_until("it is told", || fixture.source.warnings().iter().any(|warning| warning.contains("is not used")));
+    nova_testkit::wait_until("the malformed bundle warning", || {
+        fixture.source.warnings().iter().any(|warning| warning.contains("ignoring part of the bundle"))
+    });
     assert_eq!(fixture.source.trust_bundles().borrow().local_roots().to_pem().matches("BEGIN").count(), 2);
     fixture.agent.set_bundles(&[(DOMAIN, ca_der(&next))]);
     fixture.wait_for_bundles(|trusted| trusted.local_roots().to_pem() == next.certificate_pem()).await;
@@ -548,14 +573,14 @@ async fn watches_jwt_keys_and_fetches_own_token() {
         fixture.agent.set_jwt_bundle(DOMAIN, set);
         wait_for(&mut keys, |current| &**current == set).await;
     }
-    // Their age counts from the last time that they were said.
+    // Unchanged keys are republished, because their age is measured from the last update.
     keys.mark_unchanged();
-    tokio::time::timeout(TIMEOUT, keys.changed()).await.expect("they are said again").expect("the source lives");
-    let error = fixture.source.fetch_own_token("vault").await.expect_err("none is registered");
+    tokio::time::timeout(TIMEOUT, keys.changed()).await.unwrap().unwrap();
+    let error = fixture.source.fetch_own_token("vault").await.unwrap_err();
     assert!(error.contains("no identity issued") && error.contains("register the supervisor"), "{error}");
     fixture.agent.set_jwt_svid(A, "of.a.workload");
-    let error = fixture.source.fetch_own_token("vault").await.expect_err("a workload's");
+    let error = fixture.source.fetch_own_token("vault").await.unwrap_err();
     assert!(error.contains(A) && !error.contains("of.a"), "{error}");
     fixture.agent.set_jwt_svid("spiffe://nova.test/nova/supervisor", "a.b.c");
-    assert_eq!(fixture.source.fetch_own_token("vault").await.expect("a token").as_str(), "a.b.c");
+    assert_eq!(fixture.source.fetch_own_token("vault").await.unwrap().as_str(), "a.b.c");
 }

@@ -1,4 +1,4 @@
-//! The constraints of CAs, on trusted roots and on intermediates.
+//! Enforcement of CA constraints on trusted roots and intermediates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use rcgen::{
     KeyUsagePurpose, NameConstraints,
 };
 
-use crate::tls_names::{DAY, authenticate, issue_named, bundles_with_named_peers, in_one_hour, with_crls};
+use crate::tls_names::{DAY, authenticate, bundles_with_named_peers, in_one_hour, issue_named, with_crls};
 use crate::tls_peers::handshake_external;
 use crate::tls_support::{Ca, Credential, PARTNER, WORKLOAD_X, bundles, expired, uri};
 
@@ -23,7 +23,7 @@ fn team_only(params: &mut CertificateParams) {
 
 /// Adds one URI subtree to the permitted (0) or excluded (1) list. rcgen has no type for it.
 fn uri_constraint(list: u8, host: &str) -> impl FnOnce(&mut CertificateParams) {
-    let wrap = |value: Vec<u8>, tag: u8| [vec![tag, u8::try_from(value.len()).expect("short")], value].concat();
+    let wrap = |value: Vec<u8>, tag: u8| [vec![tag, u8::try_from(value.len()).unwrap()], value].concat();
     let der = [0x86, 0x30, 0xa0 | list, 0x30].into_iter().fold(host.as_bytes().to_vec(), wrap);
     |params| params.custom_extensions.push(critical(&[2, 5, 29, 30], der))
 }
@@ -80,11 +80,13 @@ async fn dns_constraints_apply_to_common_name() {
     assert_eq!(verify(&root, peer(&["admin.example.com"], "a.team.example.com")).await, VIOLATION);
     for cn in ["admin.example.com", "admin", "Jane Doe", "admin.example.com/.team.example.com"] {
         assert_eq!(verify(&root, peer(&[], cn)).await, VIOLATION, "{cn}");
-        let identity = authenticate(&own, bundles_with_named_peers(&own, &root), peer(&["a.team.example.com"], cn)).await.expect("its DNS name");
-        let names = identity.names.expect("names");
+        let identity =
+            authenticate(&own, bundles_with_named_peers(&own, &root), peer(&["a.team.example.com"], cn)).await.unwrap();
+        let names = identity.names.unwrap();
         assert_eq!((names.dns.len(), &names.cn, &names.subject), (1, &None, &None), "{cn}");
     }
-    let identity = authenticate(&own, bundles_with_named_peers(&own, &root), peer(&[], "a.team.example.com")).await.expect("permitted");
+    let identity =
+        authenticate(&own, bundles_with_named_peers(&own, &root), peer(&[], "a.team.example.com")).await.unwrap();
     assert_eq!(identity.label(), "cn:a.team.example.com");
 }
 
@@ -120,9 +122,10 @@ async fn enforces_path_length() {
 async fn expired_root_does_not_lift_constraints() {
     let (own, renewed) = (Ca::new("own"), Ca::with("root", team_only));
     let old = renewed.cross_signed("root", &renewed, expired);
-    let roots = Arc::new(RootSet::from_der("test", vec![old, renewed.der()]).expect("CAs"));
-    let trusted = bundles_with_named_peers(&own, &renewed).with_external(BTreeMap::from([("partner-ca".to_owned(), roots)]));
-    let trusted = trusted.expect("one CA");
+    let roots = Arc::new(RootSet::from_der("test", vec![old, renewed.der()]).unwrap());
+    let trusted =
+        bundles_with_named_peers(&own, &renewed).with_external(BTreeMap::from([("partner-ca".to_owned(), roots)]));
+    let trusted = trusted.unwrap();
     for (name, expected) in [("a.team.example.com", Ok(())), ("admin.example.com", VIOLATION)] {
         assert_eq!(authenticate(&own, trusted.clone(), issue_named(&renewed, &[name], name)).await.map(drop), expected);
     }
@@ -150,9 +153,9 @@ async fn enforces_extensions_of_roots_and_intermediates() {
 async fn rejects_crl_of_root_without_crl_sign() {
     let (own, signer) = (Ca::new("own"), Ca::new("root"));
     let root = signer.cross_signed("root", &signer, |params| params.key_usages = vec![KeyUsagePurpose::KeyCertSign]);
-    let roots = Arc::new(RootSet::from_der("test", vec![root]).expect("a CA"));
+    let roots = Arc::new(RootSet::from_der("test", vec![root]).unwrap());
     let trusted = with_crls(&own, &signer, &[signer.crl(&[], in_one_hour())], DAY);
-    let trusted = trusted.with_external(BTreeMap::from([("partner-ca".to_owned(), roots)])).expect("one CA");
+    let trusted = trusted.with_external(BTreeMap::from([("partner-ca".to_owned(), roots)])).unwrap();
     assert_eq!(authenticate(&own, trusted, signer.issue(PARTNER)).await, Err(HandshakeError::RevocationUnknown));
 }
 

@@ -1,5 +1,5 @@
-//! Peers of other trust domains, peers without a SPIFFE ID, and peers whose CA took their certificate back. Real TLS over
-//! memory; refusals first.
+//! Tests federated trust domains, peers without a SPIFFE ID, and certificate revocation, using
+//! in-memory TLS handshakes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rcgen::{DnType, KeyUsagePurpose, SanType};
 use rustls::pki_types::UnixTime;
 
 use crate::tls_support::{
-    Ca, Credential, PARTNER, SERVICE_A, MtlsServer, WORKLOAD_X, bundles, connect, id, raw_client, set_validity, uri,
+    Ca, Credential, MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, id, raw_client, set_validity, uri,
 };
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -27,10 +27,10 @@ pub(crate) async fn authenticate(
 }
 
 fn dns(name: &str) -> SanType {
-    SanType::DnsName(name.try_into().expect("ASCII"))
+    SanType::DnsName(name.try_into().unwrap())
 }
 
-/// A certificate of `ca` with DNS names and a common name, and without a SPIFFE ID.
+/// Issues a certificate with DNS SANs and a common name but no SPIFFE ID.
 pub(crate) fn issue_named(ca: &Ca, names: &[&str], cn: &str) -> Credential {
     ca.issue_with(WORKLOAD_X, |p| {
         p.subject_alt_names = names.iter().map(|name| dns(name)).collect();
@@ -50,14 +50,21 @@ async fn requires_spiffe_id_unless_ca_allows_names() {
     let gateway = || issue_named(&partner, &["gw.partner.example"], "gw");
     let unnamed = bundles(&own, &[("partner-ca", &partner)]);
     assert_eq!(authenticate(&own, unnamed, gateway()).await, Err(HandshakeError::BadSan));
-    // Of another external CA, which rules do not name that way; of a stranger; of our own.
+    // Neither an external CA without named peers, nor an untrusted CA, nor the local CA may issue
+    // one.
     let two_cas = bundles(&own, &[("other-ca", &other), ("partner-ca", &partner)]);
     let two_cas = two_cas.with_named_peer_cas(BTreeSet::from(["other-ca".to_owned()]));
     assert_eq!(authenticate(&own, two_cas, gateway()).await, Err(HandshakeError::UnknownIssuer));
-    let untrusted = issue_named(&Ca::new("stranger"), &["gw.partner.example"], "gw");
-    assert_eq!(authenticate(&own, bundles_with_named_peers(&own, &partner), untrusted).await, Err(HandshakeError::UnknownIssuer));
+    let untrusted = issue_named(&Ca::new("untrusted"), &["gw.partner.example"], "gw");
+    assert_eq!(
+        authenticate(&own, bundles_with_named_peers(&own, &partner), untrusted).await,
+        Err(HandshakeError::UnknownIssuer)
+    );
     let local = issue_named(&own, &["gw.partner.example"], "gw");
-    assert_eq!(authenticate(&own, bundles_with_named_peers(&own, &partner), local).await, Err(HandshakeError::UnknownIssuer));
+    assert_eq!(
+        authenticate(&own, bundles_with_named_peers(&own, &partner), local).await,
+        Err(HandshakeError::UnknownIssuer)
+    );
 }
 
 #[tokio::test]
@@ -70,7 +77,10 @@ async fn applies_leaf_checks_to_named_peers() {
         })
     };
     let cases = [
-        (issue_modified(|p| p.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained)), HandshakeError::CaAsLeaf),
+        (
+            issue_modified(|p| p.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained)),
+            HandshakeError::CaAsLeaf,
+        ),
         (issue_modified(|p| p.key_usages = vec![KeyUsagePurpose::KeyEncipherment]), HandshakeError::KeyUsage),
         (issue_modified(|p| p.subject_alt_names.push(uri("https://partner.example/"))), HandshakeError::BadSan),
         (issue_modified(|p| p.subject_alt_names.extend([uri(PARTNER), uri(WORKLOAD_X)])), HandshakeError::BadSan),
@@ -97,18 +107,18 @@ async fn applies_leaf_checks_to_named_peers() {
 async fn extracts_names_of_named_peer() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
     let credential = issue_named(&partner, &["gw.partner.example", "*.wild.example", "10.0.0.1"], "gw 1");
-    let peer = authenticate(&own, bundles_with_named_peers(&own, &partner), credential).await.expect("somebody");
+    let peer = authenticate(&own, bundles_with_named_peers(&own, &partner), credential).await.unwrap();
     assert_eq!((&peer.spiffe_id, peer.ca.as_deref()), (&None, Some("partner-ca")));
-    let names = peer.names.as_deref().expect("names");
+    let names = peer.names.as_deref().unwrap();
     let dns_names: Vec<_> = names.dns.iter().map(ToString::to_string).collect();
-    assert_eq!(dns_names, ["gw.partner.example"], "a wildcard and an address name nobody");
+    assert_eq!(dns_names, ["gw.partner.example"], "wildcards and IP addresses should be ignored");
     assert_eq!(names.cn.as_deref(), Some("gw 1"));
     assert_eq!(names.subject.as_deref(), Some(r"CN=gw 1,O=Partner\, Inc."));
     assert_eq!(peer.label(), "dns:gw.partner.example");
-    // With an ID it is known by both.
+    // A peer with a SPIFFE ID keeps its DNS names too.
     let with_id_and_dns = partner.issue_with(PARTNER, |p| p.subject_alt_names.push(dns("gw.partner.example")));
-    let peer = authenticate(&own, bundles_with_named_peers(&own, &partner), with_id_and_dns).await.expect("somebody");
-    assert_eq!((peer.label().as_str(), peer.names.expect("names").dns.len()), (PARTNER, 1));
+    let peer = authenticate(&own, bundles_with_named_peers(&own, &partner), with_id_and_dns).await.unwrap();
+    assert_eq!((peer.label().as_str(), peer.names.unwrap().dns.len()), (PARTNER, 1));
 }
 
 fn federated_bundles(own: &Ca, domain: &str, roots: &Ca, external: &[(&str, &Ca)]) -> TrustBundles {
@@ -125,24 +135,25 @@ async fn binds_federated_id_to_its_bundle() {
     assert_eq!(authenticate(&own, bundles(), partner.issue(id)).await, Err(HandshakeError::OwnDomainFromForeignCa));
     assert_eq!(authenticate(&own, bundles(), own.issue(id)).await, Err(HandshakeError::UnknownIssuer));
     assert_eq!(authenticate(&own, bundles(), Ca::new("fed").issue(id)).await, Err(HandshakeError::UnknownIssuer));
-    // And its bundle vouches for no other domain, ours least of all.
+    // A federated bundle is not trusted for any other domain, including the local one.
     assert_eq!(authenticate(&own, bundles(), fed.issue(WORKLOAD_X)).await, Err(HandshakeError::UnknownIssuer));
     assert_eq!(authenticate(&own, bundles(), fed.issue(PARTNER)).await, Err(HandshakeError::UnknownIssuer));
-    let peer = authenticate(&own, bundles(), fed.issue(id)).await.expect("somebody");
+    let peer = authenticate(&own, bundles(), fed.issue(id)).await.unwrap();
     assert_eq!((peer.label().as_str(), peer.ca.as_deref()), (id, Some("fed")));
-    // Other names in its certificate count for nothing, although rules look at those of an external CA that is called the same.
+    // DNS names of a federated peer are ignored, even if an external CA with the same name allows
+    // named peers.
     let same_name = federated_bundles(&own, "fed.test", &fed, &[("fed", &partner)]);
     let same_name = same_name.with_named_peer_cas(BTreeSet::from(["fed".to_owned()]));
     let with_id_and_dns = fed.issue_with(id, |p| p.subject_alt_names.push(dns("gw.partner.example")));
-    assert_eq!(authenticate(&own, same_name, with_id_and_dns).await.expect("somebody").names, None);
+    assert_eq!(authenticate(&own, same_name, with_id_and_dns).await.unwrap().names, None);
 }
 
 pub(crate) fn with_crls(own: &Ca, partner: &Ca, crl_ders: &[Vec<u8>], grace: Duration) -> TrustBundles {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     for (index, crl) in crl_ders.iter().enumerate() {
-        std::fs::write(dir.path().join(format!("{index}.crl")), crl).expect("written");
+        std::fs::write(dir.path().join(format!("{index}.crl")), crl).unwrap();
     }
-    let crls = CrlSet::read(&[dir.path()], grace).expect("lists");
+    let crls = CrlSet::read(&[dir.path()], grace).unwrap();
     bundles(own, &[("partner-ca", partner)]).with_crls(Arc::new(crls))
 }
 
@@ -156,10 +167,10 @@ async fn rejects_only_revoked_certificate() {
     let (revoked, valid) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
     let crl = own.crl(&[&revoked], in_one_hour());
     let bundles = || with_crls(&own, &partner, std::slice::from_ref(&crl), DAY);
-    let error = authenticate(&own, bundles(), revoked).await.expect_err("revoked");
+    let error = authenticate(&own, bundles(), revoked).await.unwrap_err();
     assert_eq!((error, error.reason()), (HandshakeError::PeerRevoked, Reason::PeerRevoked));
     assert!(authenticate(&own, bundles(), valid).await.is_ok());
-    // Nothing is known of the partner's CA, which publishes no list here.
+    // The partner CA has no CRL, so its peers are not checked.
     assert!(authenticate(&own, bundles(), partner.issue(PARTNER)).await.is_ok());
 }
 
@@ -167,7 +178,7 @@ async fn rejects_only_revoked_certificate() {
 async fn rejects_leaf_of_revoked_intermediate() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
     let intermediate = own.intermediate("middle", |_| {});
-    let revoked = Credential { chain: vec![intermediate.der()], key: rcgen::KeyPair::generate().expect("a key") };
+    let revoked = Credential { chain: vec![intermediate.der()], key: rcgen::KeyPair::generate().unwrap() };
     let crl = own.crl(&[&revoked], in_one_hour());
     let mut leaf = intermediate.issue(WORKLOAD_X);
     leaf.chain.push(intermediate.der());
@@ -178,7 +189,8 @@ async fn rejects_leaf_of_revoked_intermediate() {
 #[tokio::test]
 async fn fails_closed_on_forged_crl() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
-    // Same name, another key: whoever can write the folder cannot un-revoke anybody.
+    // Same issuer name, different key: write access to the CRL directory must not be enough to undo
+    // a revocation.
     let forged = Ca::new("own").crl(&[], in_one_hour());
     let bundles = with_crls(&own, &partner, &[forged], DAY);
     assert_eq!(authenticate(&own, bundles, own.issue(WORKLOAD_X)).await, Err(HandshakeError::RevocationUnknown));
@@ -186,7 +198,7 @@ async fn fails_closed_on_forged_crl() {
 
 #[tokio::test]
 async fn separates_crls_of_same_name_cas() {
-    // Our own CA of last year and that of today, and a partner that calls itself the same.
+    // Two CAs share a subject name, as after a root rotation or when a partner picks the same name.
     let (own, partner) = (Ca::new("ca"), Ca::new("ca"));
     for reversed in [false, true] {
         let (revoked, valid) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
@@ -201,7 +213,7 @@ async fn separates_crls_of_same_name_cas() {
         assert!(authenticate(&own, bundles(), valid).await.is_ok());
         assert!(authenticate(&own, bundles(), valid_partner).await.is_ok());
     }
-    // One that is over makes nobody of its own CA's peers, and of them alone.
+    // An expired CRL fails closed, but only for peers of its own CA.
     let past = SystemTime::now() - Duration::from_secs(60);
     let crls = [own.crl(&[], past), partner.crl(&[], in_one_hour())];
     let bundles = || with_crls(&own, &partner, &crls, Duration::from_secs(1));
@@ -218,10 +230,14 @@ async fn checks_every_crl_of_ca() {
     assert_eq!(authenticate(&own, bundles(), first).await, Err(HandshakeError::PeerRevoked));
     assert_eq!(authenticate(&own, bundles(), second).await, Err(HandshakeError::PeerRevoked));
     assert!(authenticate(&own, bundles(), valid).await.is_ok());
-    // However many there are.
+    // The number of CRLs per CA is not limited.
     let last = own.issue(WORKLOAD_X);
-    let many_crls: Vec<_> = (0..100).map(|_| own.crl(&[], in_one_hour())).chain([own.crl(&[&last], in_one_hour())]).collect();
-    assert_eq!(authenticate(&own, with_crls(&own, &partner, &many_crls, DAY), last).await, Err(HandshakeError::PeerRevoked));
+    let many_crls: Vec<_> =
+        (0..100).map(|_| own.crl(&[], in_one_hour())).chain([own.crl(&[&last], in_one_hour())]).collect();
+    assert_eq!(
+        authenticate(&own, with_crls(&own, &partner, &many_crls, DAY), last).await,
+        Err(HandshakeError::PeerRevoked)
+    );
 }
 
 #[tokio::test]
@@ -256,7 +272,7 @@ async fn ignores_superseded_crl() {
         assert_eq!(authenticate(&own, bundles(), revoked).await, Err(HandshakeError::PeerRevoked));
         assert!(authenticate(&own, bundles(), valid).await.is_ok());
         assert!(authenticate(&own, bundles(), unrevoked).await.is_ok());
-        assert!(bundles().crls().warnings(SystemTime::now()).is_empty(), "there is nothing to do");
+        assert!(bundles().crls().warnings(SystemTime::now()).is_empty(), "a superseded CRL should not cause a warning");
     }
 }
 
@@ -266,10 +282,12 @@ async fn older_crl_does_not_supersede_expired_one() {
     let revoked = own.issue(WORKLOAD_X);
     let now = SystemTime::now();
     let minute = Duration::from_secs(60);
-    let crls =
-        [own.crl_between(&[&revoked], now - 2 * minute, now - minute), own.crl_between(&[], now - 3 * minute, now + DAY)];
+    let crls = [
+        own.crl_between(&[&revoked], now - 2 * minute, now - minute),
+        own.crl_between(&[], now - 3 * minute, now + DAY),
+    ];
     let bundles = with_crls(&own, &partner, &crls, DAY);
-    assert_eq!(bundles.crls().warnings(now).len(), 1, "the next one has not come");
+    assert_eq!(bundles.crls().warnings(now).len(), 1, "the expired CRL has no successor");
     assert_eq!(authenticate(&own, bundles, revoked).await, Err(HandshakeError::PeerRevoked));
 }
 
@@ -284,7 +302,7 @@ fn crl_warnings_take_linear_time() {
     let before = cpu_seconds();
     for _poll in 0..100 {
         assert!(bundles.crls().warnings(SystemTime::now()).is_empty());
-        assert!(cpu_seconds() - before < 10, "each was compared with all others");
+        assert!(cpu_seconds() - before < 10, "CRL warnings took quadratic time");
     }
 }
 
@@ -298,19 +316,19 @@ async fn fails_closed_after_crl_grace_period() {
     assert!(authenticate(&own, within_grace(), valid).await.is_ok());
     assert!(within_grace().crls().warnings(SystemTime::now())[0].contains("has expired, it is still used"));
     let past_grace = with_crls(&own, &partner, &[crl], Duration::from_secs(1));
-    assert!(past_grace.crls().warnings(SystemTime::now())[0].contains("refused"));
+    assert!(past_grace.crls().warnings(SystemTime::now())[0].contains("rejected"));
     assert_eq!(authenticate(&own, past_grace, late).await, Err(HandshakeError::RevocationUnknown));
 }
 
 #[test]
 fn malformed_crl_fails_whole_set() {
     let own = Ca::new("own");
-    let dir = tempfile::tempdir().expect("a folder");
-    std::fs::write(dir.path().join("a.crl"), own.crl(&[], in_one_hour())).expect("written");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("a.crl"), own.crl(&[], in_one_hour())).unwrap();
     for malformed in [&b""[..], b"hello", b"0\x03\x02\x01\x05", own.pem().as_bytes()] {
-        std::fs::write(dir.path().join("b.crl"), malformed).expect("written");
-        let error = CrlSet::read(&[dir.path()], DAY).expect_err("no list").to_string();
-        assert!(error.contains("b.crl") && error.contains("put the CA's current list there"), "{error}");
+        std::fs::write(dir.path().join("b.crl"), malformed).unwrap();
+        let error = CrlSet::read(&[dir.path()], DAY).unwrap_err().to_string();
+        assert!(error.contains("b.crl") && error.contains("replace it with the CA's current list"), "{error}");
     }
 }
 
@@ -320,15 +338,17 @@ fn reverifies_issuer_outside_leaf_validity() {
     let cas = [("other-ca", &other), ("partner-ca", &partner)];
     let now = SystemTime::now();
     let hour = Duration::from_secs(3600);
-    // As after the clock was set. The CAs' own time includes all of it.
+    // The leaf is outside its validity period, as after a clock change. The CAs are valid
+    // throughout.
     for (not_before, not_after) in [(now - hour / 2, now - hour / 4), (now + hour / 4, now + hour / 2)] {
         let leaf = partner.issue_with(PARTNER, |params| set_validity(params, not_before, not_after));
-        let handshake_time = (not_before + hour / 8).duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
+        let handshake_time = (not_before + hour / 8).duration_since(SystemTime::UNIX_EPOCH).unwrap();
         let trust = Arc::new(TrustCell::from_pointee(bundles(&own, &cas)));
         let verifier = PeerVerifier::new(Arc::clone(&trust));
-        let (handshake_time, usage) = (UnixTime::since_unix_epoch(handshake_time), nova_supervisor::identity::CertUsage::Client);
+        let (handshake_time, usage) =
+            (UnixTime::since_unix_epoch(handshake_time), nova_supervisor::identity::CertUsage::Client);
         let peer = nova_supervisor::identity::identify(&leaf.chain[0], &[], &trust.load_full(), usage, handshake_time);
-        let peer = peer.expect("somebody then");
+        let peer = peer.unwrap();
         assert_eq!(verifier.reverify(&peer), Ok(()));
         trust.store(Arc::new(bundles(&own, &[("other-ca", &other)])));
         assert_eq!(verifier.reverify(&peer), Err(HandshakeError::UnknownIssuer));
@@ -349,13 +369,13 @@ fn reverifies_peer_on_trust_change() {
         nova_supervisor::identity::CertUsage::Client,
         now,
     )
-    .expect("somebody");
+    .unwrap();
     assert_eq!(verifier.reverify(&peer), Ok(()));
-    // The same trust again wakes nobody.
+    // Storing identical bundles does not notify watchers.
     let mut changes = trust.watch();
     trust.store(Arc::new(bundles(&own, &[("partner-ca", &partner)])));
-    assert!(!changes.has_changed().expect("open"));
-    // Under another name it is another peer; without its CA it is nobody.
+    assert!(!changes.has_changed().unwrap());
+    // Renaming the CA changes the peer's identity, and removing it leaves the issuer unknown.
     trust.store(Arc::new(bundles(&own, &[("other-ca", &partner)])));
     assert!(changes.borrow_and_update().gt(&0));
     assert_eq!(verifier.reverify(&peer), Err(HandshakeError::PeerUntrusted));

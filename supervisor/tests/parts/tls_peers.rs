@@ -1,27 +1,30 @@
-//! Who gets through an mtls handshake, and as whom. Real TLS over memory; refusals first.
+//! Tests peer authentication in mTLS handshakes over in-memory streams.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_supervisor::identity::{RootSet, CertUsage, identify};
+use nova_supervisor::identity::{CertUsage, RootSet, identify};
 use nova_supervisor::reason::Reason;
-use nova_supervisor::tls::{ExternalRoots, HandshakeError, SvidCell, TlsVersions, client_config_for_external, quickack};
+use nova_supervisor::tls::{
+    ExternalRoots, HandshakeError, SvidCell, TlsVersions, client_config_for_external, quickack,
+};
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::AsyncReadExt;
 
 use crate::tls_support::{
-    Ca, Credential, PARTNER, SERVICE_A, MtlsServer, WORKLOAD_X, bundles, connect, expired, id, raw_client, set_validity, trust, uri,
-    workload_client,
+    Ca, Credential, MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, expired, id, raw_client,
+    set_validity, trust, uri, workload_client,
 };
 
-/// What the server says to a client with `credential`, when it believes `own` and `partner-ca`.
+/// Returns the error with which a server that trusts `own` and `partner` rejects a client
+/// presenting `credential`.
 async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<Credential>) -> HandshakeError {
     let trust = trust(own, &[("partner-ca", partner)]);
     let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(credential)).await;
-    let client = outcome.client.expect_err("the client must not get a byte");
+    let client = outcome.client.expect_err("the client must not receive any data");
     assert_eq!(client, HandshakeError::RejectedByPeer);
-    outcome.server.expect_err("the server must refuse")
+    outcome.server.expect_err("the server must reject the client")
 }
 
 fn two_cas() -> (Ca, Ca) {
@@ -38,7 +41,7 @@ async fn rejects_missing_client_certificate() {
 async fn rejects_unknown_issuer() {
     let (own, partner) = two_cas();
     for claimed in [WORKLOAD_X, PARTNER] {
-        let untrusted = Ca::new("stranger").issue(claimed);
+        let untrusted = Ca::new("untrusted").issue(claimed);
         assert_eq!(rejection_for(&own, &partner, Some(untrusted)).await, HandshakeError::UnknownIssuer, "{claimed}");
     }
 }
@@ -53,7 +56,10 @@ async fn rejects_impostor_ca_with_same_name() {
 #[tokio::test]
 async fn rejects_local_id_from_partner_ca() {
     let (own, partner) = two_cas();
-    assert_eq!(rejection_for(&own, &partner, Some(partner.issue(WORKLOAD_X))).await, HandshakeError::OwnDomainFromForeignCa);
+    assert_eq!(
+        rejection_for(&own, &partner, Some(partner.issue(WORKLOAD_X))).await,
+        HandshakeError::OwnDomainFromForeignCa
+    );
 }
 
 #[tokio::test]
@@ -68,7 +74,8 @@ async fn rejects_leaf_outside_validity_period() {
     let expired_leaf = own.issue_with(WORKLOAD_X, expired);
     assert_eq!(rejection_for(&own, &partner, Some(expired_leaf)).await, HandshakeError::PeerExpired);
     let hour = Duration::from_secs(3600);
-    let not_yet_valid = own.issue_with(WORKLOAD_X, |p| set_validity(p, SystemTime::now() + hour, SystemTime::now() + 2 * hour));
+    let not_yet_valid =
+        own.issue_with(WORKLOAD_X, |p| set_validity(p, SystemTime::now() + hour, SystemTime::now() + 2 * hour));
     assert_eq!(rejection_for(&own, &partner, Some(not_yet_valid)).await, HandshakeError::PeerExpired);
     let expired_leaf = partner.issue_with(PARTNER, expired);
     assert_eq!(rejection_for(&own, &partner, Some(expired_leaf)).await, HandshakeError::PeerExpired);
@@ -112,7 +119,7 @@ async fn requires_one_canonical_spiffe_id() {
         names(vec![uri(WORKLOAD_X), uri(SERVICE_A)]),
         names(vec![uri(WORKLOAD_X), uri(WORKLOAD_X)]),
         names(vec![uri(WORKLOAD_X), uri("https://example.com/")]),
-        names(vec![SanType::DnsName("x.t.nova".try_into().expect("ASCII"))]),
+        names(vec![SanType::DnsName("x.t.nova".try_into().unwrap())]),
         names(vec![]),
         names(vec![uri("spiffe://nova.test/t/t/w/../w/x")]),
         names(vec![uri("spiffe://nova.test/t/t/./w/x")]),
@@ -138,7 +145,7 @@ async fn rejects_server_only_client_certificate() {
 #[tokio::test]
 async fn rejects_svid_as_intermediate() {
     let (own, partner) = two_cas();
-    // A workload's own, correct certificate in the place of an intermediate.
+    // Use a valid workload certificate as an intermediate.
     let intermediate = own.intermediate("x", |p| {
         p.subject_alt_names = vec![uri(WORKLOAD_X)];
         p.is_ca = IsCa::ExplicitNoCa;
@@ -162,7 +169,10 @@ async fn rejects_intermediate_without_cert_sign() {
 async fn requires_matching_intermediate_in_chain() {
     let (own, partner) = two_cas();
     let intermediate = own.intermediate("middle", |_| {});
-    assert_eq!(rejection_for(&own, &partner, Some(intermediate.issue(WORKLOAD_X))).await, HandshakeError::UnknownIssuer);
+    assert_eq!(
+        rejection_for(&own, &partner, Some(intermediate.issue(WORKLOAD_X))).await,
+        HandshakeError::UnknownIssuer
+    );
     let foreign_intermediate = Ca::new("elsewhere").intermediate("middle", |_| {});
     let mut foreign = foreign_intermediate.issue(WORKLOAD_X);
     foreign.chain.push(foreign_intermediate.der());
@@ -172,7 +182,7 @@ async fn requires_matching_intermediate_in_chain() {
     with_decoys.chain.extend((0..8).map(|n| Ca::new(&format!("unrelated {n}")).der()));
     let trust = trust(&own, &[("partner-ca", &partner)]);
     let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(Some(with_decoys))).await;
-    assert_eq!(outcome.server.expect("a whole chain").spiffe_id, Some(id(WORKLOAD_X)));
+    assert_eq!(outcome.server.unwrap().spiffe_id, Some(id(WORKLOAD_X)));
 }
 
 #[tokio::test]
@@ -190,7 +200,8 @@ fn rejects_trailing_bytes_in_certificate() {
     der.push(0);
     let leaf = CertificateDer::from(der);
     let bundles = bundles(&own, &[("partner-ca", &partner)]);
-    let error = identify(&leaf, &[], &bundles, CertUsage::Client, UnixTime::now()).expect_err("one byte too many");
+    let error = identify(&leaf, &[], &bundles, CertUsage::Client, UnixTime::now())
+        .expect_err("trailing byte should be rejected");
     assert_eq!(HandshakeError::from(&error), HandshakeError::PeerUntrusted);
 }
 
@@ -211,7 +222,7 @@ async fn rejects_callee_from_partner_ca() {
     for claimed in [SERVICE_A, PARTNER] {
         let server = MtlsServer::new(partner.cell(claimed), &trust);
         let outcome = connect(&server, &workload_client(&own.cell(WORKLOAD_X), &trust, claimed)).await;
-        let error = outcome.client.expect_err("only our own bundle vouches for callees");
+        let error = outcome.client.expect_err("callees must chain to the local bundle");
         assert!(error.is_certificate_error(), "{claimed}: {error}");
     }
 }
@@ -226,7 +237,8 @@ async fn fails_handshake_without_svid() {
 
     let cell = own.cell(SERVICE_A);
     cell.clear();
-    let outcome = connect(&MtlsServer::new(cell, &trust), &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
+    let outcome =
+        connect(&MtlsServer::new(cell, &trust), &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
     assert_eq!(outcome.server, Err(HandshakeError::NoSvid));
     assert_eq!(outcome.client, Err(HandshakeError::RejectedByPeer));
 }
@@ -235,11 +247,14 @@ async fn fails_handshake_without_svid() {
 async fn identifies_local_workload() {
     let (own, partner) = two_cas();
     let trust = trust(&own, &[("partner-ca", &partner)]);
-    let outcome =
-        connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
+    let outcome = connect(
+        &MtlsServer::new(own.cell(SERVICE_A), &trust),
+        &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A),
+    )
+    .await;
     assert_eq!(outcome.client, Ok(()));
     assert_eq!(outcome.alpn.as_deref(), Some(b"http/1.1".as_slice()));
-    let peer = outcome.server.expect("our own workload");
+    let peer = outcome.server.unwrap();
     assert_eq!((peer.spiffe_id, peer.ca), (Some(id(WORKLOAD_X)), None));
     assert_eq!(peer.cert_sha256.len(), 64);
     assert!(peer.not_after > SystemTime::now());
@@ -254,11 +269,11 @@ async fn identifies_partner_with_its_ca() {
         let intermediate = partner.intermediate("partner issuing", |_| {});
         let mut leaf = intermediate.issue(PARTNER);
         leaf.chain.push(intermediate.der());
-        let peer = connect(&server, &raw_client(Some(leaf))).await.server.expect("a partner");
+        let peer = connect(&server, &raw_client(Some(leaf))).await.server.unwrap();
         assert_eq!((peer.spiffe_id, peer.ca.as_deref()), (Some(id(PARTNER)), Some("partner-ca")));
     }
-    // The same ID from another partner is another peer.
-    let peer = connect(&server, &raw_client(Some(other.issue(PARTNER)))).await.server.expect("another partner");
+    // The same ID issued by a different partner CA is a different peer.
+    let peer = connect(&server, &raw_client(Some(other.issue(PARTNER)))).await.server.unwrap();
     assert_eq!(peer.ca.as_deref(), Some("another-ca"));
 }
 
@@ -271,7 +286,7 @@ async fn applies_new_roots_to_next_handshake() {
     assert_eq!(connect(&server, &client).await.server, Err(HandshakeError::UnknownIssuer));
     trust.store(Arc::new(bundles(&own, &[("partner-ca", &partner)])));
     assert!(connect(&server, &client).await.server.is_ok());
-    assert!(connect(&server, &client).await.server.is_ok(), "also from memory");
+    assert!(connect(&server, &client).await.server.is_ok(), "a repeated handshake should succeed too");
     trust.store(Arc::new(bundles(&own, &[])));
     assert_eq!(connect(&server, &client).await.server, Err(HandshakeError::UnknownIssuer));
 }
@@ -295,7 +310,7 @@ async fn disables_session_resumption() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
     let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
-    // A client that would resume if it could: rustls's default keeps sessions.
+    // The default rustls client caches sessions and resumes them if the server allows it.
     let client = raw_client(Some(own.issue(WORKLOAD_X)));
     for _attempt in 0..2 {
         let outcome = connect(&server, &client).await;
@@ -309,7 +324,7 @@ async fn disables_session_resumption() {
 async fn verifies_external_host_ca_and_name() {
     let (web, other) = (Ca::new("stub web CA"), Ca::new("other"));
     let dns = |ca: &Ca, name: &str| {
-        ca.issue_with(WORKLOAD_X, |p| p.subject_alt_names = vec![SanType::DnsName(name.try_into().expect("ASCII"))])
+        ca.issue_with(WORKLOAD_X, |p| p.subject_alt_names = vec![SanType::DnsName(name.try_into().unwrap())])
     };
     let custom = ExternalRoots::Custom(web.roots());
     let valid = handshake_external(&custom, dns(&web, "api.stripe.com")).await;
@@ -320,7 +335,7 @@ async fn verifies_external_host_ca_and_name() {
     assert_eq!(wrong_ca, Err(HandshakeError::UnknownIssuer));
     let public = handshake_external(&ExternalRoots::Web, dns(&web, "api.stripe.com")).await;
     assert_eq!(public, Err(HandshakeError::UnknownIssuer));
-    let from_pem = RootSet::from_pem("rule", web.pem().as_bytes()).expect("a CA");
+    let from_pem = RootSet::from_pem("rule", web.pem().as_bytes()).unwrap();
     assert_eq!(from_pem.fingerprint(), web.roots().fingerprint());
 }
 
@@ -328,19 +343,19 @@ pub(crate) async fn handshake_external(roots: &ExternalRoots, server: Credential
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(server.key.serialize_der()).into();
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(server.chain, key)
-        .expect("a pair");
-    let client = client_config_for_external(roots, &[b"http/1.1"], TlsVersions::Tls12And13).expect("config");
+        .unwrap();
+    let client = client_config_for_external(roots, &[b"http/1.1"], TlsVersions::Tls12And13).unwrap();
     let (server_io, client_io) = tokio::io::duplex(64 * 1024);
     let accept = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(server_io);
-    let name = ServerName::try_from("api.stripe.com").expect("a name");
+    let name = ServerName::try_from("api.stripe.com").unwrap();
     let dial = tokio_rustls::TlsConnector::from(client).connect(name, client_io);
     let (accepted, connected) = tokio::join!(accept, dial);
     if let Ok(stream) = &accepted {
         assert_eq!(stream.get_ref().1.server_name(), Some("api.stripe.com"), "SNI is sent");
-        assert!(stream.get_ref().1.peer_certificates().is_none(), "no SVID leaves for the internet");
+        assert!(stream.get_ref().1.peer_certificates().is_none(), "the SVID must not be sent to external hosts");
     }
     connected.map(|_| ()).map_err(|e| HandshakeError::from_io(&e))
 }
@@ -350,10 +365,10 @@ async fn allows_tls12_only_for_external_hosts() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
     let dns = |p: &mut rcgen::CertificateParams| {
-        p.subject_alt_names.push(SanType::DnsName("api.stripe.com".try_into().expect("ASCII")));
+        p.subject_alt_names.push(SanType::DnsName("api.stripe.com".try_into().unwrap()));
     };
     let roots = ExternalRoots::Custom(own.roots());
-    let external = client_config_for_external(&roots, &[b"http/1.1"], TlsVersions::Tls12And13).expect("config");
+    let external = client_config_for_external(&roots, &[b"http/1.1"], TlsVersions::Tls12And13).unwrap();
     let workload = workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A);
     for (client, expected) in [(external, Ok(())), (workload, Err(HandshakeError::Protocol))] {
         let server = own.issue_with(SERVICE_A, dns);
@@ -361,13 +376,13 @@ async fn allows_tls12_only_for_external_hosts() {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS12])
-            .expect("versions")
+            .unwrap()
             .with_no_client_auth()
             .with_single_cert(server.chain, key)
-            .expect("a pair");
+            .unwrap();
         let (server_io, client_io) = tokio::io::duplex(64 * 1024);
         let accept = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(server_io);
-        let name = ServerName::try_from("api.stripe.com").expect("a name");
+        let name = ServerName::try_from("api.stripe.com").unwrap();
         let dial = tokio_rustls::TlsConnector::from(client).connect(name, client_io);
         let (_, connected) = tokio::join!(accept, dial);
         assert_eq!(connected.map(|_| ()).map_err(|error| HandshakeError::from_io(&error)), expected);
@@ -379,14 +394,14 @@ async fn classifies_handshake_io_errors() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
     let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
-    let config = nova_supervisor::tls::server_config(server.svid, server.verifier, &[]).expect("config");
+    let config = nova_supervisor::tls::server_config(server.svid, server.verifier, &[]).unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(config);
 
     let plain: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
-    let protocol_error = acceptor.accept(tokio::io::join(plain, tokio::io::sink())).await.expect_err("not TLS");
+    let protocol_error = acceptor.accept(tokio::io::join(plain, tokio::io::sink())).await.unwrap_err();
     assert_eq!(HandshakeError::from_io(&protocol_error), HandshakeError::Protocol);
 
-    let eof_error = acceptor.accept(tokio::io::join(tokio::io::empty(), tokio::io::sink())).await.expect_err("closed");
+    let eof_error = acceptor.accept(tokio::io::join(tokio::io::empty(), tokio::io::sink())).await.unwrap_err();
     assert_eq!(HandshakeError::from_io(&eof_error), HandshakeError::Closed);
     let timeout_error = std::io::Error::from(std::io::ErrorKind::TimedOut);
     assert_eq!(HandshakeError::from_io(&timeout_error).reason(), Reason::HandshakeTimeout);
@@ -394,11 +409,11 @@ async fn classifies_handshake_io_errors() {
 
 #[tokio::test]
 async fn sets_quickack_on_tcp_socket() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("loopback");
-    let client = tokio::net::TcpStream::connect(listener.local_addr().expect("bound"));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = tokio::net::TcpStream::connect(listener.local_addr().unwrap());
     let (accepted, connected) = tokio::join!(listener.accept(), client);
-    let (mut accepted, _) = accepted.expect("accepted");
-    quickack(&accepted).expect("a TCP socket");
-    drop(connected.expect("connected"));
-    assert_eq!(accepted.read(&mut [0u8; 1]).await.expect("end of stream"), 0);
+    let (mut accepted, _) = accepted.unwrap();
+    quickack(&accepted).unwrap();
+    drop(connected.unwrap());
+    assert_eq!(accepted.read(&mut [0u8; 1]).await.unwrap(), 0);
 }

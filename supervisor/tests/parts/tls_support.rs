@@ -1,4 +1,5 @@
-//! CAs that issue what a real one would not, and handshakes between our configurations over memory.
+//! TLS test helpers: CAs that can issue invalid certificates, and in-memory handshakes using the
+//! supervisor's rustls configurations.
 
 use std::io;
 use std::sync::Arc;
@@ -24,13 +25,13 @@ pub(crate) const PARTNER: &str = "spiffe://partner.example/billing";
 const HOUR: Duration = Duration::from_secs(3600);
 
 pub(crate) fn id(text: &str) -> SpiffeId {
-    SpiffeId::new(text).expect("a valid SPIFFE ID")
+    SpiffeId::new(text).unwrap()
 }
 
-/// A CA whose certificates are right unless a test spoils them.
+/// A test CA. Its certificates are valid unless a test modifies their parameters.
 pub(crate) struct Ca(CertifiedIssuer<'static, KeyPair>);
 
-/// Chain (leaf first) and key.
+/// A certificate chain, leaf first, and the leaf's private key.
 pub(crate) struct Credential {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: KeyPair,
@@ -44,17 +45,17 @@ impl Ca {
     pub(crate) fn with(name: &str, modify: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = ca_params(name);
         modify(&mut params);
-        Self(CertifiedIssuer::self_signed(params, new_key()).expect("self-signing"))
+        Self(CertifiedIssuer::self_signed(params, new_key()).unwrap())
     }
 
-    /// A CA below this one.
+    /// Creates an intermediate CA signed by this one.
     pub(crate) fn intermediate(&self, name: &str, modify: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = ca_params(name);
         modify(&mut params);
-        Self(CertifiedIssuer::signed_by(params, new_key(), &self.0).expect("signing"))
+        Self(CertifiedIssuer::signed_by(params, new_key(), &self.0).unwrap())
     }
 
-    /// Another certificate for this CA's key, by `other`.
+    /// Returns a cross-certificate for this CA's key, signed by `other`.
     pub(crate) fn cross_signed(
         &self,
         name: &str,
@@ -63,7 +64,7 @@ impl Ca {
     ) -> CertificateDer<'static> {
         let mut params = ca_params(name);
         modify(&mut params);
-        params.signed_by(self.0.key(), &other.0).expect("signing").into()
+        params.signed_by(self.0.key(), &other.0).unwrap().into()
     }
 
     pub(crate) fn der(&self) -> CertificateDer<'static> {
@@ -75,7 +76,7 @@ impl Ca {
     }
 
     pub(crate) fn roots(&self) -> Arc<RootSet> {
-        Arc::new(RootSet::from_der("test", vec![self.der()]).expect("a CA"))
+        Arc::new(RootSet::from_der("test", vec![self.der()]).unwrap())
     }
 
     pub(crate) fn issue(&self, spiffe_id: &str) -> Credential {
@@ -91,10 +92,10 @@ impl Ca {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         set_validity(&mut params, SystemTime::now() - HOUR, SystemTime::now() + HOUR);
         modify(&mut params);
-        Credential { chain: vec![params.signed_by(&key, &self.0).expect("signing").into()], key }
+        Credential { chain: vec![params.signed_by(&key, &self.0).unwrap().into()], key }
     }
 
-    /// A revocation list of these certificates, until `next_update`, as DER.
+    /// Returns a DER-encoded CRL that lists `revoked` and expires at `next_update`.
     pub(crate) fn crl(&self, revoked: &[&Credential], next_update: SystemTime) -> Vec<u8> {
         self.crl_between(revoked, next_update - 2 * HOUR, next_update)
     }
@@ -105,7 +106,7 @@ impl Ca {
         this_update: SystemTime,
         next_update: SystemTime,
     ) -> Vec<u8> {
-        let date = |time: SystemTime| date_time_ymd(1970, 1, 1) + time.duration_since(UNIX_EPOCH).expect("after 1970");
+        let date = |time: SystemTime| date_time_ymd(1970, 1, 1) + time.duration_since(UNIX_EPOCH).unwrap();
         let entry = |credential: &&Credential| rcgen::RevokedCertParams {
             serial_number: SerialNumber::from_slice(&serial(&credential.chain[0])),
             revocation_time: date(SystemTime::now()),
@@ -120,12 +121,12 @@ impl Ca {
             revoked_certs: revoked.iter().map(entry).collect(),
             key_identifier_method: rcgen::KeyIdMethod::Sha256,
         };
-        params.signed_by(&self.0).expect("signed").der().to_vec()
+        params.signed_by(&self.0).unwrap().der().to_vec()
     }
 
     pub(crate) fn svid(&self, spiffe_id: &str) -> Svid {
         let issued = self.issue(spiffe_id);
-        Svid::load("test", issued.chain, issued.key.serialized_der(), &id(spiffe_id), &self.roots()).expect("an SVID")
+        Svid::load("test", issued.chain, issued.key.serialized_der(), &id(spiffe_id), &self.roots()).unwrap()
     }
 
     pub(crate) fn cell(&self, spiffe_id: &str) -> Arc<SvidCell> {
@@ -137,16 +138,16 @@ impl Ca {
 
 fn serial(leaf: &CertificateDer<'_>) -> Vec<u8> {
     use x509_parser::prelude::FromDer;
-    let (_, parsed) = x509_parser::prelude::X509Certificate::from_der(leaf).expect("a certificate");
+    let (_, parsed) = x509_parser::prelude::X509Certificate::from_der(leaf).unwrap();
     parsed.raw_serial().to_vec()
 }
 
 pub(crate) fn uri(text: &str) -> SanType {
-    SanType::URI(text.try_into().expect("ASCII"))
+    SanType::URI(text.try_into().unwrap())
 }
 
 pub(crate) fn set_validity(params: &mut CertificateParams, not_before: SystemTime, not_after: SystemTime) {
-    let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).expect("after 1970");
+    let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap();
     params.not_before = date_time_ymd(1970, 1, 1) + since_epoch(not_before);
     params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(not_after);
 }
@@ -160,28 +161,28 @@ pub(crate) fn trust(own: &Ca, external: &[(&str, &Ca)]) -> Arc<TrustCell> {
 }
 
 pub(crate) fn bundles(own: &Ca, external: &[(&str, &Ca)]) -> TrustBundles {
-    let own = TrustBundles::new(TrustDomain::new("nova.test").expect("a domain"), own.roots());
+    let own = TrustBundles::new(TrustDomain::new("nova.test").unwrap(), own.roots());
     let external = external.iter().map(|(name, ca)| ((*name).to_owned(), ca.roots())).collect();
-    own.with_external(external).expect("distinct CAs")
+    own.with_external(external).unwrap()
 }
 
-/// A client that presents whatever it is given and believes any server: the worst caller there is.
+/// Builds a hostile client that presents `credential` unchecked and accepts any server certificate.
 pub(crate) fn raw_client(credential: Option<Credential>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(nova_testkit::any_server::NoVerifier));
     Arc::new(match credential {
         None => builder.with_no_client_auth(),
         Some(Credential { chain, key }) => {
             let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-            builder.with_client_auth_cert(chain, key).expect("a usable key")
+            builder.with_client_auth_cert(chain, key).unwrap()
         }
     })
 }
 
-/// What one side of a handshake saw.
+/// The result of a handshake on both sides.
 pub(crate) struct HandshakeOutcome {
     pub(crate) server: Result<PeerIdentity, HandshakeError>,
     pub(crate) client: Result<(), HandshakeError>,
@@ -190,10 +191,11 @@ pub(crate) struct HandshakeOutcome {
     pub(crate) alpn: Option<Vec<u8>>,
 }
 
-/// Connects a client to an mtls port, lets the server send one byte if it accepted, and reports both ends.
+/// Performs an mTLS handshake. If the server accepts, it sends one byte, because a TLS 1.3 client
+/// only sees a rejection when it reads.
 pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> HandshakeOutcome {
     let (server_io, client_io) = tokio::io::duplex(64 * 1024);
-    let config = server_config(Arc::clone(&server.svid), Arc::clone(&server.verifier), &[b"http/1.1"]).expect("config");
+    let config = server_config(Arc::clone(&server.svid), Arc::clone(&server.verifier), &[b"http/1.1"]).unwrap();
     let accept = async {
         let mut stream = TlsAcceptor::from(config).accept(server_io).await.map_err(|e| HandshakeError::from_io(&e))?;
         let peer = peer_identity(stream.get_ref().1, &server.verifier)?;
@@ -202,7 +204,7 @@ pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> 
         Ok(peer)
     };
     let dial = async {
-        let name = ServerName::try_from("service-a.t.nova").expect("a name");
+        let name = ServerName::try_from("service-a.t.nova").unwrap();
         let mut stream = TlsConnector::from(Arc::clone(client)).connect(name, client_io).await?;
         stream.read_exact(&mut [0u8; 1]).await?;
         stream.read_to_end(&mut Vec::new()).await?;
@@ -211,12 +213,18 @@ pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> 
         io::Result::Ok((tls.tls13_tickets_received(), resumed, tls.alpn_protocol().map(<[u8]>::to_vec)))
     };
     let handshake = async { tokio::join!(accept, dial) };
-    let (server, client) = tokio::time::timeout(Duration::from_secs(60), handshake).await.expect("both ends finish");
+    let (server, client) = tokio::time::timeout(Duration::from_secs(60), handshake).await.unwrap();
     let (tickets, resumed, alpn) = client.as_ref().map_or((0, false, None), Clone::clone);
-    HandshakeOutcome { server, client: client.map(|_| ()).map_err(|e| HandshakeError::from_io(&e)), tickets, resumed, alpn }
+    HandshakeOutcome {
+        server,
+        client: client.map(|_| ()).map_err(|e| HandshakeError::from_io(&e)),
+        tickets,
+        resumed,
+        alpn,
+    }
 }
 
-/// An mtls port.
+/// The server side of an mTLS port.
 pub(crate) struct MtlsServer {
     pub(crate) svid: Arc<SvidCell>,
     pub(crate) verifier: Arc<PeerVerifier>,
@@ -229,7 +237,7 @@ impl MtlsServer {
 }
 
 pub(crate) fn workload_client(svid: &Arc<SvidCell>, trust: &Arc<TrustCell>, expected: &str) -> Arc<ClientConfig> {
-    client_config_for_workload(Arc::clone(svid), Arc::clone(trust), id(expected), &[b"http/1.1"]).expect("config")
+    client_config_for_workload(Arc::clone(svid), Arc::clone(trust), id(expected), &[b"http/1.1"]).unwrap()
 }
 
 fn ca_params(name: &str) -> CertificateParams {
@@ -242,5 +250,5 @@ fn ca_params(name: &str) -> CertificateParams {
 }
 
 fn new_key() -> KeyPair {
-    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key")
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }

@@ -1,4 +1,5 @@
-//! Which tokens are somebody's. The issuer is this test: its keys are right, and what it signs is as wrong as the test wants.
+//! Tests JWT and JWT-SVID verification. The tests hold the issuer's private key, so they can sign
+//! arbitrary invalid tokens.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -8,12 +9,12 @@ use nova_daemon::part::ComponentRegistry;
 use nova_engine::input::Token;
 use nova_supervisor::config::{KeySource, TokenConfig};
 use nova_supervisor::identity::TokenKeys;
-use nova_supervisor::jwt::{TokenError, TokenIssuers, RefreshTiming};
+use nova_supervisor::jwt::{RefreshTiming, TokenError, TokenIssuers};
 use nova_supervisor::net::ssrf_guard::AddressGuard;
 use nova_testkit::tokens::{ISSUER, IssuerKey, SERVICE_A, compact, now, service_a, sign};
 use serde_json::{Value, json};
 
-/// An issuer whose one key is in a file, pinned to what that key signs with.
+/// An issuer with a single key in a JWKS file, pinned to one algorithm.
 struct Fixture {
     issuers: TokenIssuers,
     key: IssuerKey,
@@ -26,11 +27,11 @@ impl Fixture {
     }
 
     fn with_key(key: IssuerKey, algorithm: Algorithm) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("jwks.json");
-        std::fs::write(&path, json!({"keys": [key.jwk()]}).to_string()).expect("written");
+        std::fs::write(&path, json!({"keys": [key.jwk()]}).to_string()).unwrap();
         let config = config(KeySource::File(path), algorithm);
-        let issuers = TokenIssuers::open(&[config], &AddressGuard::default()).expect("keys");
+        let issuers = TokenIssuers::open(&[config], &AddressGuard::default()).unwrap();
         Self { issuers, key, _dir: dir }
     }
 
@@ -39,11 +40,11 @@ impl Fixture {
         Ok(Token::clone(&verified.to_policy_token(["role", "scope", "n", "deep"].into_iter())))
     }
 
-    /// What is wrong with a good token after `change`.
+    /// Applies `modify` to a valid token, signs it and returns the verification error.
     fn rejection_for(&self, modify: impl FnOnce(&mut Header, &mut Value)) -> TokenError {
         let (mut header, mut claims) = (self.key.header(), valid_claims());
         modify(&mut header, &mut claims);
-        self.verify(&sign(&header, &claims, &self.key)).expect_err("must be refused")
+        self.verify(&sign(&header, &claims, &self.key)).expect_err("token must be rejected")
     }
 }
 
@@ -70,7 +71,7 @@ fn rejects_unsigned_token() {
         let unsigned = compact(&json!({"alg": alg, "kid": "k1"}), &valid_claims(), b"");
         assert_eq!(fixture.verify(&unsigned).err(), Some(TokenError::Algorithm), "{alg:?}");
     }
-    // The right algorithm, and no signature at all.
+    // The pinned algorithm with an empty signature.
     let unsigned = compact(&json!({"alg": "ES256", "kid": "k1"}), &valid_claims(), b"");
     assert_eq!(fixture.verify(&unsigned).err(), Some(TokenError::Signature));
 }
@@ -88,8 +89,8 @@ fn rejects_hmac_key_confusion() {
     ] {
         for algorithm in [Algorithm::HS256, Algorithm::HS384, Algorithm::HS512] {
             let header = Header { kid: fixture.key.header().kid, ..Header::new(algorithm) };
-            let token = jsonwebtoken::encode(&header, &valid_claims(), &EncodingKey::from_secret(&secret).expect("a secret"))
-                .expect("signed");
+            let token =
+                jsonwebtoken::encode(&header, &valid_claims(), &EncodingKey::from_secret(&secret).unwrap()).unwrap();
             assert_eq!(fixture.verify(&token).err(), Some(TokenError::Algorithm), "{algorithm:?}");
         }
     }
@@ -116,12 +117,12 @@ fn ignores_keys_in_token_header() {
         Header { jku: Some("http://169.254.169.254/keys".to_owned()), ..attacker.header() },
         Header { x5u: Some("http://127.0.0.1:1/cert".to_owned()), ..attacker.header() },
         Header { x5c: Some(x5c), ..attacker.header() },
-        Header { jwk: Some(serde_json::from_value(attacker.jwk()).expect("a key")), ..attacker.header() },
+        Header { jwk: Some(serde_json::from_value(attacker.jwk()).unwrap()), ..attacker.header() },
     ];
     for header in headers {
         let token = sign(&header, &valid_claims(), &attacker);
         assert_eq!(fixture.verify(&token).err(), Some(TokenError::Signature), "{header:?}");
-        // Beside a good signature they mean nothing.
+        // These headers are ignored if the signature is valid.
         assert!(fixture.verify(&sign(&header, &valid_claims(), &fixture.key)).is_ok(), "{header:?}");
     }
 }
@@ -130,7 +131,11 @@ fn ignores_keys_in_token_header() {
 fn matches_kid_literally() {
     let fixture = Fixture::new();
     for id in ["../../../etc/passwd", "/dev/null", "k1\u{0}", "K1", "k1 ", "' or '1'='1", "", "http://127.0.0.1/k1"] {
-        assert_eq!(fixture.rejection_for(|header, _| header.kid = Some(id.to_owned())), TokenError::UnknownKey, "{id:?}");
+        assert_eq!(
+            fixture.rejection_for(|header, _| header.kid = Some(id.to_owned())),
+            TokenError::UnknownKey,
+            "{id:?}"
+        );
     }
 }
 
@@ -144,19 +149,25 @@ fn rejects_critical_extensions() {
 #[test]
 fn rejects_oversized_token() {
     let fixture = Fixture::new();
-    assert_eq!(fixture.rejection_for(|_, claims| claims["padding"] = "x".repeat(8 * 1024).into()), TokenError::Oversized);
+    assert_eq!(
+        fixture.rejection_for(|_, claims| claims["padding"] = "x".repeat(8 * 1024).into()),
+        TokenError::Oversized
+    );
 }
 
 #[test]
 fn rejects_forged_or_tampered_token() {
     let fixture = Fixture::new();
-    assert_eq!(fixture.verify(&sign(&fixture.key.header(), &valid_claims(), &IssuerKey::ec("k1"))).err(), Some(TokenError::Signature));
+    assert_eq!(
+        fixture.verify(&sign(&fixture.key.header(), &valid_claims(), &IssuerKey::ec("k1"))).err(),
+        Some(TokenError::Signature)
+    );
     let token = sign(&fixture.key.header(), &valid_claims(), &fixture.key);
-    let (head, signature) = token.rsplit_once('.').expect("three parts");
+    let (head, signature) = token.rsplit_once('.').unwrap();
     let mut other = valid_claims();
     other["sub"] = "root".into();
     let forged = sign(&fixture.key.header(), &other, &IssuerKey::ec("k1"));
-    let (forged_head, _) = forged.rsplit_once('.').expect("three parts");
+    let (forged_head, _) = forged.rsplit_once('.').unwrap();
     assert_eq!(fixture.verify(&format!("{forged_head}.{signature}")).err(), Some(TokenError::Signature));
     for malformed in
         [format!("{head}."), format!("{head}.{signature}="), format!("{token}.x"), format!(" {token}"), head.to_owned()]
@@ -180,7 +191,7 @@ fn rejects_wrong_or_missing_audience() {
     ] {
         assert_eq!(fixture.rejection_for(|_, claims| claims["aud"] = aud.clone()), TokenError::Audience, "{aud}");
     }
-    let remove_audience = |_: &mut Header, claims: &mut Value| _ = claims.as_object_mut().expect("an object").remove("aud");
+    let remove_audience = |_: &mut Header, claims: &mut Value| _ = claims.as_object_mut().unwrap().remove("aud");
     assert_eq!(fixture.rejection_for(remove_audience), TokenError::Audience);
     let mut multiple_audiences = valid_claims();
     multiple_audiences["aud"] = json!(["invoices", "nova"]);
@@ -195,7 +206,7 @@ fn validates_exp_and_nbf() {
     for exp in [Value::Null, json!("soon"), json!(-1), json!([])] {
         assert_eq!(fixture.rejection_for(|_, claims| claims["exp"] = exp.clone()), TokenError::Claims, "{exp}");
     }
-    // Clocks may be half a minute apart here.
+    // Within the configured leeway of 30 seconds.
     let mut skewed = valid_claims();
     (skewed["exp"], skewed["nbf"]) = ((now() - 2).into(), (now() + 2).into());
     assert!(fixture.verify(&sign(&fixture.key.header(), &skewed, &fixture.key)).is_ok());
@@ -224,8 +235,8 @@ fn extracts_only_requested_claims() {
     claims["scope"] = "read write".into();
     claims["n"] = 5.into();
     claims["deep"] = json!({"role": "admin"});
-    claims["secret"] = "not asked for".into();
-    let token = fixture.verify(&sign(&fixture.key.header(), &claims, &fixture.key)).expect("good");
+    claims["secret"] = "not requested".into();
+    let token = fixture.verify(&sign(&fixture.key.header(), &claims, &fixture.key)).unwrap();
     assert_eq!((&*token.issuer, token.subject.as_deref()), (ISSUER, Some("alice")));
     let values = |name: &str| token.claim(name).iter().map(|value| value.to_string()).collect::<Vec<_>>();
     assert_eq!(values("role"), ["ops", "7", "true", "admin"]);
@@ -236,7 +247,7 @@ fn extracts_only_requested_claims() {
 const DOMAIN: &str = "nova.test";
 const WORKLOAD_X: &str = "spiffe://nova.test/t/t/w/x";
 
-/// A SPIFFE bundle.
+/// Serializes a SPIFFE bundle from keys and their `use` values.
 fn spiffe_bundle(keys: &[(&IssuerKey, &str)]) -> String {
     let to_jwk = |(key, usage): &(&IssuerKey, &str)| {
         let mut jwk = key.jwk();
@@ -246,13 +257,14 @@ fn spiffe_bundle(keys: &[(&IssuerKey, &str)]) -> String {
     json!({"spiffe_sequence": 1, "keys": keys.iter().map(to_jwk).collect::<Vec<_>>()}).to_string()
 }
 
-/// Our own trust domain's SPIFFE bundle, with a key for each purpose.
+/// Returns issuers that trust a local SPIFFE bundle, along with its `jwt-svid` and `x509-svid`
+/// keys.
 fn svid_issuers() -> (TokenIssuers, IssuerKey, IssuerKey) {
     let (jwt, x509) = (IssuerKey::ec("jwt"), IssuerKey::ec("x509"));
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let bundle = spiffe_bundle(&[(&jwt, "jwt-svid"), (&x509, "x509-svid")]);
-    std::fs::write(dir.path().join("bundle.json"), bundle).expect("written");
-    let issuers = TokenIssuers::default().with_svids(DOMAIN, TokenKeys::File(dir.path().join("bundle.json"))).expect("keys");
+    std::fs::write(dir.path().join("bundle.json"), bundle).unwrap();
+    let issuers = TokenIssuers::default().with_svids(DOMAIN, TokenKeys::File(dir.path().join("bundle.json"))).unwrap();
     (issuers, jwt, x509)
 }
 
@@ -264,7 +276,9 @@ fn svid_claims() -> Value {
 fn validates_jwt_svid() {
     let (issuers, key, x509) = svid_issuers();
     let verify = |claims: &Value, key: &IssuerKey| {
-        issuers.verify(&sign(&key.header(), claims, key), &service_a()).map(|verified| verified.to_policy_token([].into_iter()))
+        issuers
+            .verify(&sign(&key.header(), claims, key), &service_a())
+            .map(|verified| verified.to_policy_token([].into_iter()))
     };
     let claims_with = |claim: &str, value: Value| {
         let mut claims = svid_claims();
@@ -284,72 +298,75 @@ fn validates_jwt_svid() {
     for (claims, expected) in cases {
         assert_eq!(verify(&claims, &key).err(), Some(expected), "{claims}");
     }
-    // The key for certificates signs no tokens, nor does one without an id.
+    // An `x509-svid` key must not verify tokens.
     assert_eq!(verify(&svid_claims(), &x509).err(), Some(TokenError::UnknownKey));
-    let token = verify(&svid_claims(), &key).expect("good");
+    let token = verify(&svid_claims(), &key).unwrap();
     assert_eq!((&*token.issuer, token.subject.as_deref()), ("spiffe://nova.test", Some(WORKLOAD_X)));
 }
 
 #[test]
 fn reloads_jwt_svid_bundle() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let (path, temp_path) = (dir.path().join("bundle.json"), dir.path().join("new"));
     let write_bundle = |text: &str| {
-        std::fs::write(&temp_path, text).expect("written");
-        std::fs::rename(&temp_path, &path).expect("renamed");
+        std::fs::write(&temp_path, text).unwrap();
+        std::fs::rename(&temp_path, &path).unwrap();
     };
-    let issuers =
-        Arc::new(TokenIssuers::default().with_svids(DOMAIN, TokenKeys::File(path.clone())).expect("no bundle is no fault"));
+    let issuers = Arc::new(TokenIssuers::default().with_svids(DOMAIN, TokenKeys::File(path.clone())).unwrap());
     let components = ComponentRegistry::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
     let warnings = || components.warnings(SystemTime::now());
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.spawn(Arc::clone(&components).watch());
     let (first, second) = (IssuerKey::ec("first"), IssuerKey::ec("second"));
     let verify_error = |key: &IssuerKey| issuers.verify(&sign(&key.header(), &svid_claims(), key), &service_a()).err();
-    assert_eq!((verify_error(&first), warnings()), (Some(TokenError::Issuer), vec![]), "nobody is missed");
+    assert_eq!(
+        (verify_error(&first), warnings()),
+        (Some(TokenError::Issuer), vec![]),
+        "a missing bundle should not cause a warning"
+    );
     write_bundle(&spiffe_bundle(&[(&first, "jwt-svid")]));
-    wait_until("the first is known", || verify_error(&first).is_none());
+    wait_until("the first key", || verify_error(&first).is_none());
     write_bundle(&spiffe_bundle(&[(&second, "jwt-svid")]));
-    wait_until("the second is known", || verify_error(&second).is_none());
+    wait_until("the second key", || verify_error(&second).is_none());
     assert_eq!(verify_error(&first), Some(TokenError::UnknownKey));
-    write_bundle("no bundle");
-    wait_until("it is told", || warnings().iter().any(|text| text.contains("the old ones are still used")));
+    write_bundle("not a bundle");
+    wait_until("the invalid bundle warning", || {
+        warnings().iter().any(|text| text.contains("keeping the previous keys"))
+    });
     assert_eq!(verify_error(&second), None);
 }
 
 #[test]
 fn drops_withdrawn_or_stale_jwt_svid_keys() {
     let (source, keys) = tokio::sync::watch::channel(Arc::<[u8]>::default());
-    let issuers = Arc::new(TokenIssuers::default().with_svids(DOMAIN, TokenKeys::Pushed(keys)).expect("nothing is read"));
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+    let issuers = Arc::new(TokenIssuers::default().with_svids(DOMAIN, TokenKeys::Pushed(keys)).unwrap());
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.spawn(Arc::clone(&issuers).refresh_keys(RefreshTiming::default()));
     let key = IssuerKey::ec("first");
     let verify_error = || issuers.verify(&sign(&key.header(), &svid_claims(), &key), &service_a()).err();
     let publish = |set: String| drop(source.send_replace(set.into_bytes().into()));
     let components = ComponentRegistry::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
     let warnings = |hours| components.warnings(SystemTime::now() + Duration::from_hours(hours)).concat();
-    // Without any keys, a source says so in either way.
+    // A source may report an empty key set in either form.
     for empty_set in ["", r#"{"keys": []}"#] {
         publish(json!({"keys": [key.jwk()]}).to_string());
-        wait_until("the key is known", || verify_error().is_none());
+        wait_until("the key to be added", || verify_error().is_none());
         assert_eq!(warnings(23), "");
-        assert!(warnings(25).contains("too old, and its tokens are refused"), "{}", warnings(25));
+        assert!(warnings(25).contains("stale, so its tokens are rejected"), "{}", warnings(25));
         publish(empty_set.to_owned());
-        wait_until("it is gone", || verify_error().is_some());
+        wait_until("the key to be removed", || verify_error().is_some());
     }
 }
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     while !condition() {
-        assert!(std::time::Instant::now() < deadline, "not in time: {description}");
+        assert!(std::time::Instant::now() < deadline, "timed out waiting for {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// As the fuzz target `token`, with changes that keep most of a good token.
+/// Complements the `token` fuzz target with single-byte mutations of a valid token.
 #[test]
 fn fuzz_smoke_rejects_mutated_token() {
     let fixture = Fixture::new();

@@ -1,4 +1,4 @@
-//! An approval: a detached signature over the hash of a profile and the role in which somebody approves it.
+//! Profile approvals: detached signatures over a profile's hash and the approver's role.
 
 use nova_bundle::detached::DetachedSignature;
 use nova_bundle::{SigningKey, VerifyKeys, detached};
@@ -8,32 +8,32 @@ use super::Profile;
 use super::change::Role;
 use super::error::ProfileError;
 
-/// Set apart from every other thing that such a key may sign.
+/// JWS type, for domain separation from anything else that the key signs.
 const JWS_TYPE: &str = "nova-profile-approval+jws";
-/// What to call it in messages.
+/// Name of this document type in error messages.
 const DOCUMENT_NAME: &str = "approval";
 
-/// The file that `approve` writes.
+/// A signed approval, as written by `approve`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Approval {
-    /// In which role.
+    /// Role in which the signer approves.
     pub role: Role,
     /// Detached JWS: `<header>..<signature>`.
     pub jws: String,
 }
 
-/// What is signed; the order of members is part of the format.
+/// The signed payload. Field order is part of the format.
 #[derive(Serialize)]
 struct SignedPayload<'a> {
     profile: &'a str,
     role: Role,
 }
 
-/// Approves a profile.
+/// Signs an approval of `profile` in the given role.
 ///
 /// # Errors
-/// When the key cannot sign approvals.
+/// Returns [`ProfileError::Signature`] if the key cannot sign approvals.
 pub fn approve(profile: &Profile, role: Role, key: &SigningKey, key_id: &str) -> Result<Approval, ProfileError> {
     let jws = detached::sign(JWS_TYPE, &payload(profile, role), key, key_id);
     Ok(Approval { role, jws: jws.map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))? })
@@ -64,14 +64,16 @@ impl Approver<'_> {
         &self.signature.key_id
     }
 
-    /// Returns whether both have the same key id or the same key. A public key has several encodings, so this tries the other's key on
-    /// the signature instead of comparing bytes.
+    /// Returns whether both approvers have the same key ID or the same key.
+    ///
+    /// A public key has several encodings, so this tries the other's key on the signature instead
+    /// of comparing bytes.
     pub(super) fn is_same_signer(&self, other: &Self) -> bool {
         self.key_id() == other.key_id() || self.signature.verifies_with_key_of(&other.signature, &self.payload)
     }
 }
 
 fn payload(profile: &Profile, role: Role) -> Vec<u8> {
-    // Two plain texts always have a JSON form.
+    // Serializing two strings cannot fail.
     serde_json::to_vec(&SignedPayload { profile: &profile.sha256(), role }).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The architectures of guests, and what each calls its system calls.
+//! Guest architectures and their syscall tables.
 
 use std::str::FromStr;
 
@@ -6,31 +6,32 @@ use nova_proto::syscalls::never::{AARCH64, X32, X86_64};
 use serde::{Deserialize, Serialize};
 use syscalls::{aarch64, x86_64};
 
-/// The kernel and every profile call it so on both architectures; the table of 64-bit ARM has another name.
+/// The name used by the kernel and by profiles on both architectures. The `syscalls` crate calls it
+/// `fstatat` on AArch64.
 const NEWFSTATAT: &str = "newfstatat";
 
-/// An architecture, written as the OCI runtime specification does.
+/// A guest architecture, serialized as in the OCI runtime specification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Arch {
-    /// x86-64
+    /// 64-bit x86.
     #[serde(rename = "SCMP_ARCH_X86_64")]
     X86_64,
-    /// 64-bit ARM
+    /// 64-bit ARM.
     #[serde(rename = "SCMP_ARCH_AARCH64")]
     Aarch64,
 }
 
 impl Arch {
-    /// All of them.
+    /// All supported architectures.
     pub const ALL: [Self; 2] = [Self::X86_64, Self::Aarch64];
 
-    /// The one of an `AUDIT_ARCH_*`; `None`: no guest of ours has it.
+    /// Converts an `AUDIT_ARCH_*` value. Returns `None` for unsupported architectures.
     #[must_use]
     pub fn from_audit(value: u32) -> Option<Self> {
         Self::ALL.into_iter().find(|arch| arch.audit_arch() == value)
     }
 
-    /// Its `AUDIT_ARCH_*`.
+    /// Returns the `AUDIT_ARCH_*` value.
     #[must_use]
     pub fn audit_arch(self) -> u32 {
         match self {
@@ -39,7 +40,7 @@ impl Arch {
         }
     }
 
-    /// Its name in logs.
+    /// Returns the name used in logs.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -48,13 +49,13 @@ impl Arch {
         }
     }
 
-    /// The name of a call, or its number where this build knows none.
+    /// Returns the name of a syscall, or its number if it is unknown to this build.
     #[must_use]
     pub fn syscall_name(self, number: u32) -> String {
         self.known_name(number).map_or_else(|| number.to_string(), str::to_owned)
     }
 
-    /// The number of a call; `None`: this architecture has no such call.
+    /// Returns the number of a syscall, or `None` if this architecture lacks it.
     #[must_use]
     pub fn syscall_number(self, name: &str) -> Option<u32> {
         let number = match (self, name) {
@@ -76,7 +77,7 @@ impl Arch {
         }
     }
 
-    /// From which number on calls are another architecture's in disguise.
+    /// Returns the lowest syscall number that belongs to another ABI (x32 on x86-64).
     pub(super) fn foreign_abi_start(self) -> Option<u32> {
         match self {
             Self::X86_64 => Some(X32),
@@ -85,7 +86,7 @@ impl Arch {
     }
 }
 
-/// Whether any architecture has a call of this name.
+/// Returns whether any supported architecture has a syscall with this name.
 pub(super) fn is_syscall(name: &str) -> bool {
     Arch::ALL.iter().any(|arch| arch.syscall_number(name).is_some())
 }

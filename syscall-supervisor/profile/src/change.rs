@@ -1,4 +1,4 @@
-//! What a profile allows that another one does not, for whoever must approve it.
+//! Compares profiles and determines which roles must approve the differences.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,18 +9,18 @@ use super::seccomp::{Condition, Operator};
 use super::tables::{RISKY_SYSCALLS, SHELLS, WRITABLE_DIRS, is_always_denied};
 use super::{Profile, Program};
 
-/// Who must approve.
+/// A role that can approve profile changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Whoever answers for the app.
+    /// The owner of the app.
     Owner,
-    /// Whoever answers for security.
+    /// The security team.
     Security,
 }
 
 impl Role {
-    /// Its name.
+    /// Returns the lowercase role name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -30,20 +30,20 @@ impl Role {
     }
 }
 
-/// What a change is about.
+/// The part of a profile that a change affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
-    /// A system call.
+    /// An allowed syscall.
     Call,
-    /// A program that may be started.
+    /// An allowed program.
     Program,
-    /// Where programs may be executed at all.
+    /// A path in which execution is permitted.
     Execute,
 }
 
 impl ChangeKind {
-    /// Its name, as in JSON.
+    /// Returns the name used in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -54,21 +54,21 @@ impl ChangeKind {
     }
 }
 
-/// Something that becomes allowed, or is so no more.
+/// A permission that was added or removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Change {
-    /// Whether it becomes allowed.
+    /// True if the permission was added, false if it was removed.
     pub added: bool,
-    /// What it is about.
+    /// The affected part of the profile.
     pub kind: ChangeKind,
-    /// What exactly, for people.
+    /// Human-readable description of the permission.
     pub what: String,
-    /// Why somebody responsible for security must approve it; empty: the app's owner may.
+    /// The reason that security approval is needed. If empty, the app's owner may approve.
     pub risk: String,
 }
 
 impl Change {
-    /// Who must approve it; none for what is taken away.
+    /// Returns the role that must approve this change. Removals need no approval.
     #[must_use]
     pub fn role(&self) -> Option<Role> {
         match (self.added, self.risk.is_empty()) {
@@ -79,7 +79,8 @@ impl Change {
     }
 }
 
-/// Everything in which `next` differs from `live`; without a live one, everything that it allows.
+/// Returns the differences between `live` and `next`. Without a live profile, everything in `next`
+/// is an addition.
 #[must_use]
 pub fn compare(live: Option<&Profile>, next: &Profile) -> Vec<Change> {
     let (before, after) = (live.map(grants).unwrap_or_default(), grants(next));
@@ -88,12 +89,12 @@ pub fn compare(live: Option<&Profile>, next: &Profile) -> Vec<Change> {
     added.chain(removed).collect()
 }
 
-/// The roles that must approve these changes.
+/// Returns the roles that must approve `changes`.
 pub(super) fn required_roles(changes: &[Change]) -> BTreeSet<Role> {
     changes.iter().filter_map(Change::role).collect()
 }
 
-/// One thing that a profile allows.
+/// A single permission in a profile.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Grant<'a> {
     Call(&'a str, &'a [Condition]),
@@ -139,20 +140,19 @@ impl Grant<'_> {
     fn risk(&self) -> Option<&'static str> {
         match self {
             Self::Call("socket", conditions) => {
-                let reason = "makes sockets of other kinds too: raw, MPTCP, SCTP or netlink ones";
+                let reason = "also allows other socket types, such as raw, MPTCP, SCTP or netlink";
                 (!is_common_socket(conditions)).then_some(reason)
             }
             Self::Call(name, _) => RISKY_SYSCALLS.iter().find(|(call, _)| call == name).map(|(_, reason)| *reason),
-            Self::Program(program) => is_shell(&program.path).then_some("runs whatever it is told to"),
-            Self::Execute(path) => is_writable(path).then_some("the app may be able to write there"),
-            Self::ExecuteAnywhere => {
-                Some("another program may take the place of one that was checked, between check and start")
-            }
+            Self::Program(program) => is_shell(&program.path).then_some("can run arbitrary commands"),
+            Self::Execute(path) => is_writable(path).then_some("may be writable by the app"),
+            Self::ExecuteAnywhere => Some("a program can be replaced between the check and its execution"),
         }
     }
 }
 
-/// Streams and datagrams between processes and over IP, and questions to the kernel about addresses, which C libraries ask.
+/// Returns whether the conditions only allow common sockets: Unix, TCP, UDP, ping, or the netlink
+/// route queries that libc makes.
 fn is_common_socket(conditions: &[Condition]) -> bool {
     let argument = |index| conditions.iter().find(|condition| condition.index == index);
     let Some(family) = argument(0).filter(|condition| condition.op == Operator::Equal) else { return false };
@@ -166,14 +166,14 @@ fn is_common_socket(conditions: &[Condition]) -> bool {
         (1, 1 | 2 | 5, _)
             // AF_INET and AF_INET6 with TCP.
             | (2 | 10, 1, Some(0 | 6))
-            // The same with UDP, or ICMP and ICMPv6 for ping.
+            // AF_INET and AF_INET6 with UDP, or with ICMP or ICMPv6 for ping.
             | (2 | 10, 2, Some(0 | 17 | 1 | 58))
             // AF_NETLINK with NETLINK_ROUTE.
             | (16, _, Some(0))
     )
 }
 
-/// Whether a path is one of the folders, or below one. Everything is below the root, which counts only as itself.
+/// Returns whether `path` is in or under a commonly writable directory. `/` only matches itself.
 pub(super) fn is_writable(path: &str) -> bool {
     WRITABLE_DIRS.iter().any(|dir| path == *dir || *dir != "/" && Path::new(path).starts_with(dir))
 }
@@ -184,7 +184,7 @@ fn is_shell(path: &str) -> bool {
     SHELLS.contains(&name)
 }
 
-/// A call as people write it: `socket(0 == 2, 1 & 0xf == 1)`.
+/// Formats a syscall with its conditions, as in `socket(0 == 2, 1 & 0xf == 1)`.
 fn format_syscall(name: &str, conditions: &[Condition]) -> String {
     if conditions.is_empty() {
         return name.to_owned();

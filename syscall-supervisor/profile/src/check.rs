@@ -1,39 +1,45 @@
-//! What a profile must have beside its form. All mistakes at once.
+//! Semantic validation of profiles. All diagnostics are reported together.
 
 use std::collections::BTreeSet;
 
 use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::is_sha256;
-use nova_proto::syscalls::{SyscallResponse, MAX_FILTER_INSTRUCTIONS, HEADER_LEN, MAX_MESSAGE_LEN, MAX_PATHS, MAX_TEXT_LEN};
+use nova_proto::syscalls::{
+    HEADER_LEN, MAX_FILTER_INSTRUCTIONS, MAX_MESSAGE_LEN, MAX_PATHS, MAX_TEXT_LEN, SyscallResponse,
+};
 
 use super::arch::{Arch, is_syscall};
 use super::decide::EXEC_SYSCALLS;
 use super::error::ProfileError;
 use super::letters::is_printable_char;
-use super::seccomp::{SYSCALL_ARG_COUNT, Rule, Seccomp};
+use super::seccomp::{Rule, SYSCALL_ARG_COUNT, Seccomp};
 use super::{NovaExtension, Profile, VERSION, filter};
 
-/// Most programs: each start is compared with all of them.
+/// Maximum number of programs, since each exec is compared against all of them.
 const MAX_PROGRAMS: usize = 4096;
-/// Most mistakes that are told.
+/// Maximum number of diagnostics reported.
 const MAX_DIAGNOSTICS: usize = 50;
 
 pub(super) fn check(profile: &Profile) -> Result<(), ProfileError> {
     let mut diagnostics = Vec::new();
     if profile.version != VERSION {
-        let message = format!("version {} is not one that this build knows", profile.version);
-        diagnostics.push(InvalidFieldError::new("version", message, format!("write {VERSION}, or use a newer nova")));
+        let message = format!("unsupported version {}", profile.version);
+        diagnostics.push(InvalidFieldError::new("version", message, format!("use version {VERSION}, or upgrade nova")));
     }
     check_syscalls(&profile.seccomp, &mut diagnostics);
     check_programs(&profile.nova, &mut diagnostics);
     if !fits_in_one_message(profile) {
-        let message = "the paths are longer in all than what a guest reads";
-        diagnostics.push(InvalidFieldError::new("nova.execute", message, "name folders instead of the files in them"));
+        let message = "the total length of the paths exceeds the guest's message size limit";
+        diagnostics.push(InvalidFieldError::new(
+            "nova.execute",
+            message,
+            "list directories instead of individual files",
+        ));
     }
     let allows_exec =
         profile.seccomp.syscalls.iter().flat_map(|rule| &rule.names).any(|name| EXEC_SYSCALLS.contains(&name.as_str()));
     if !profile.nova.programs.is_empty() && !allows_exec {
-        let message = "programs are listed, but the call that starts them is not";
+        let message = "programs are listed, but execve is not allowed";
         diagnostics.push(InvalidFieldError::new(
             "seccomp.syscalls",
             message,
@@ -44,7 +50,7 @@ pub(super) fn check(profile: &Profile) -> Result<(), ProfileError> {
     if diagnostics.is_empty() { Ok(()) } else { Err(ProfileError::Diagnostics(diagnostics)) }
 }
 
-/// Whether a guest reads what a node answers when a program starts.
+/// Returns whether the launch plan fits in one message to the guest.
 fn fits_in_one_message(profile: &Profile) -> bool {
     let response = |arch: Arch| SyscallResponse::Plan { id: 0, plan: profile.plan(arch) }.encode();
     Arch::ALL.into_iter().all(|arch| response(arch).len() <= HEADER_LEN + MAX_MESSAGE_LEN)
@@ -52,20 +58,29 @@ fn fits_in_one_message(profile: &Profile) -> bool {
 
 fn check_syscalls(seccomp: &Seccomp, diagnostics: &mut Vec<InvalidFieldError>) {
     if seccomp.architectures.is_empty() {
-        let remedy = "write [\"SCMP_ARCH_X86_64\"], [\"SCMP_ARCH_AARCH64\"] or both";
-        diagnostics.push(InvalidFieldError::new("seccomp.architectures", "no guest has this profile's architecture", remedy));
+        let remedy = "use [\"SCMP_ARCH_X86_64\"], [\"SCMP_ARCH_AARCH64\"] or both";
+        diagnostics.push(InvalidFieldError::new("seccomp.architectures", "no architecture is listed", remedy));
     }
     for rule in &seccomp.syscalls {
         for name in rule.names.iter().filter(|name| !is_syscall(name)) {
-            let message = format!("no call is named {:?}", name.chars().take(64).collect::<String>());
-            diagnostics.push(InvalidFieldError::new("seccomp.syscalls.names", message, "correct it, or use a newer nova"));
+            let message = format!("unknown syscall {:?}", name.chars().take(64).collect::<String>());
+            diagnostics.push(InvalidFieldError::new(
+                "seccomp.syscalls.names",
+                message,
+                "correct the name, or upgrade nova",
+            ));
         }
         check_conditions(rule, diagnostics);
     }
     let length = filter::max_filter_len(seccomp);
     if length > MAX_FILTER_INSTRUCTIONS {
-        let message = format!("the kernel takes no filter of {length} instructions, only of {MAX_FILTER_INSTRUCTIONS}");
-        diagnostics.push(InvalidFieldError::new("seccomp.syscalls.args", message, "allow some calls without conditions"));
+        let message =
+            format!("the filter has {length} instructions, over the kernel's limit of {MAX_FILTER_INSTRUCTIONS}");
+        diagnostics.push(InvalidFieldError::new(
+            "seccomp.syscalls.args",
+            message,
+            "allow some syscalls without conditions",
+        ));
     }
 }
 
@@ -73,32 +88,41 @@ fn check_conditions(rule: &Rule, diagnostics: &mut Vec<InvalidFieldError>) {
     let mut seen = BTreeSet::new();
     for index in rule.args.iter().map(|condition| condition.index) {
         if usize::from(index) >= SYSCALL_ARG_COUNT {
-            let message = format!("no call has a register {index}");
-            diagnostics.push(InvalidFieldError::new("seccomp.syscalls.args.index", message, "write 0 to 5"));
+            let message = format!("argument index {index} is out of range");
+            diagnostics.push(InvalidFieldError::new("seccomp.syscalls.args.index", message, "use 0 to 5"));
         }
         if !seen.insert(index) {
-            // Container runtimes take such conditions as alternatives, although those of a rule hold together otherwise.
-            let message = format!("register {index} has two conditions in one rule");
-            diagnostics.push(InvalidFieldError::new("seccomp.syscalls.args", message, "write two rules, each with one of them"));
+            // Container runtimes OR such conditions, although a rule's conditions are otherwise
+            // ANDed.
+            let message = format!("argument {index} has two conditions in one rule");
+            diagnostics.push(InvalidFieldError::new(
+                "seccomp.syscalls.args",
+                message,
+                "use a separate rule for each condition",
+            ));
         }
     }
 }
 
 fn check_programs(nova: &NovaExtension, diagnostics: &mut Vec<InvalidFieldError>) {
     if nova.programs.len() > MAX_PROGRAMS {
-        let message = format!("{} programs are more than {MAX_PROGRAMS}", nova.programs.len());
-        diagnostics.push(InvalidFieldError::new("nova.programs", message, "list those that the app starts"));
+        let message = format!("{} programs exceed the limit of {MAX_PROGRAMS}", nova.programs.len());
+        diagnostics.push(InvalidFieldError::new("nova.programs", message, "list only programs that the app executes"));
     }
     for program in &nova.programs {
         check_path("nova.programs.path", &program.path, diagnostics);
         if !is_sha256(&program.sha256) {
-            let message = format!("the hash of {:?} is not 64 of 0-9 and a-f", program.path);
-            diagnostics.push(InvalidFieldError::new("nova.programs.sha256", message, "write what sha256sum prints"));
+            let message = format!("the hash of {:?} is not 64 lowercase hex digits", program.path);
+            diagnostics.push(InvalidFieldError::new("nova.programs.sha256", message, "use the output of sha256sum"));
         }
     }
     if nova.execute.len() > MAX_PATHS {
-        let message = format!("{} paths are more than {MAX_PATHS}", nova.execute.len());
-        diagnostics.push(InvalidFieldError::new("nova.execute", message, "name the folders that the programs are in"));
+        let message = format!("{} paths exceed the limit of {MAX_PATHS}", nova.execute.len());
+        diagnostics.push(InvalidFieldError::new(
+            "nova.execute",
+            message,
+            "list the directories that contain the programs",
+        ));
     }
     for text in &nova.execute {
         check_path("nova.execute", text, diagnostics);
@@ -109,9 +133,9 @@ fn check_path(key: &'static str, text: &str, diagnostics: &mut Vec<InvalidFieldE
     let mut parts = text.strip_prefix('/').unwrap_or_default().split('/');
     let is_normalized = text == "/" || parts.all(|part| !["", ".", ".."].contains(&part));
     if !is_normalized || text.len() > MAX_TEXT_LEN || !text.chars().all(is_printable_char) {
-        let message = format!("{:?} is not the path of a file", text.chars().take(64).collect::<String>());
-        let remedy = "write it from / on, without links, '.', '..', unseen letters and what changes how a terminal \
-                      shows it, up to 4096 bytes";
+        let message = format!("invalid file path {:?}", text.chars().take(64).collect::<String>());
+        let remedy = "use an absolute path of up to 4096 bytes without symlinks, '.', '..', or invisible or terminal \
+             control characters";
         diagnostics.push(InvalidFieldError::new(key, message, remedy));
     }
 }

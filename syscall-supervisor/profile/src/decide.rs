@@ -1,53 +1,52 @@
-//! Whether a call that waits in a guest may go on.
+//! Decides syscalls that are blocked on a seccomp notification in a guest.
 
 use nova_proto::syscalls::never::{self, ENOSYS, EPERM};
-use nova_proto::syscalls::{PendingCall, ExecFile, ExecTarget};
+use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall};
 
 use super::Profile;
 use super::arch::Arch;
 use super::letters::is_printable_char;
 use super::tables::is_always_denied;
 
-/// ENOENT
 const ENOENT: u16 = 2;
-/// Calls that start programs.
+/// Syscalls that execute a program.
 pub(super) const EXEC_SYSCALLS: [&str; 2] = ["execve", "execveat"];
 
-/// What becomes of a call.
+/// The verdict on a pending syscall.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub struct SyscallDecision {
-    /// 0: it goes on. Otherwise it fails with this error.
+    /// The error to fail the syscall with, or 0 to allow it.
     pub errno: u16,
-    /// Why.
+    /// Reason code for logs and metrics.
     pub reason: SyscallReason,
 }
 
-/// Why a call goes on or fails: a closed set.
+/// The closed set of reasons for allowing or denying a syscall.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SyscallReason {
-    /// The profile allows it.
+    /// The profile allows the syscall.
     Listed,
     /// The app is being recorded.
     Recorded,
-    /// The profile does not name the call, or not with these registers.
+    /// The profile does not list the syscall, or not with these arguments.
     CallNotListed,
-    /// The profile does not have the program, or an interpreter of it, with this path and content.
+    /// The profile does not list the program or one of its interpreters with this path and hash.
     ProgramNotListed,
-    /// What would be started is no file: it is in memory, deleted, or was not found.
+    /// The exec target has no file on disk: it is in memory, deleted or missing.
     NoBackingFile,
-    /// What would be started could not be read, or nobody said what it is.
+    /// The exec target could not be read or was not reported.
     Unreadable,
-    /// No profile can allow it.
+    /// The syscall is denied regardless of the profile.
     NeverAllowed,
-    /// The profile is for another architecture, or the call is not one of the guest's own.
+    /// The profile is for another architecture, or the syscall uses a non-native ABI.
     ForeignArch,
     /// This build has no name for the syscall, so no profile can list it.
     UnknownCall,
 }
 
 impl SyscallReason {
-    /// All of them.
+    /// All variants, in declaration order.
     pub const ALL: [Self; 9] = [
         Self::Listed,
         Self::Recorded,
@@ -60,7 +59,7 @@ impl SyscallReason {
         Self::UnknownCall,
     ];
 
-    /// The label of logs and metrics.
+    /// Returns the label used in logs and metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -78,7 +77,7 @@ impl SyscallReason {
 }
 
 impl SyscallDecision {
-    /// Whether the call goes on.
+    /// Returns whether the syscall may proceed.
     #[must_use]
     pub fn is_allowed(self) -> bool {
         self.errno == 0
@@ -94,7 +93,7 @@ impl SyscallDecision {
 }
 
 impl Profile {
-    /// Decides a call that waits.
+    /// Decides a pending syscall.
     pub fn decide(&self, call: &PendingCall) -> SyscallDecision {
         let arch = match precheck(call) {
             Ok(arch) if self.seccomp.architectures.contains(&arch) => arch,
@@ -104,14 +103,18 @@ impl Profile {
         if !self.seccomp.allows(arch, call.number, &call.registers) {
             return SyscallDecision::deny(SyscallReason::CallNotListed);
         }
-        if is_exec(arch, call) { self.decide_exec(call.exec.as_ref()) } else { SyscallDecision::allow(SyscallReason::Listed) }
+        if is_exec(arch, call) {
+            self.decide_exec(call.exec.as_ref())
+        } else {
+            SyscallDecision::allow(SyscallReason::Listed)
+        }
     }
 
-    /// Every file that the kernel would read to start it must be listed.
+    /// Allows an exec only if every file that the kernel would load for it is listed.
     fn decide_exec(&self, target: Option<&ExecTarget>) -> SyscallDecision {
         let Some(target) = target else { return SyscallDecision::deny(SyscallReason::Unreadable) };
         if target.files.is_empty() {
-            // Whoever looks for a program in the folders of PATH goes on to the next one for this error only.
+            // A `PATH` search moves on to the next directory on `ENOENT`, but not on `EPERM`.
             return SyscallDecision { errno: ENOENT, reason: SyscallReason::NoBackingFile };
         }
         let mut reasons = target.files.iter().map(|file| self.check_exec_file(file));
@@ -135,7 +138,7 @@ impl Profile {
     }
 }
 
-/// Decides a call of an app that is being recorded: only what no profile can allow is refused.
+/// Decides a syscall in recording mode, denying only those that no profile could allow.
 pub fn decide_while_recording(call: &PendingCall) -> SyscallDecision {
     match precheck(call) {
         // The guest could not inspect this exec and has failed it.
@@ -145,7 +148,8 @@ pub fn decide_while_recording(call: &PendingCall) -> SyscallDecision {
     }
 }
 
-/// Whether some profile could allow this call: it has a name to list, and so has every file that it would start.
+/// Returns whether any profile could allow this syscall, which requires that it and every file it
+/// executes can be listed.
 #[must_use]
 pub fn could_allow(call: &PendingCall) -> bool {
     let name = precheck(call).ok().and_then(|arch| arch.known_name(call.number));
@@ -154,7 +158,7 @@ pub fn could_allow(call: &PendingCall) -> bool {
     !EXEC_SYSCALLS.contains(&name) || call.exec.as_ref().is_some_and(is_listable)
 }
 
-/// Profiles are plain text, and have a path and a hash of each program.
+/// Returns whether the file has a hash and a printable UTF-8 path, as a profile entry needs.
 fn can_be_listed(file: &ExecFile) -> bool {
     let is_printable = std::str::from_utf8(&file.path).is_ok_and(|path| path.chars().all(is_printable_char));
     file.sha256.is_some() && !file.path.is_empty() && is_printable
@@ -164,7 +168,7 @@ fn is_exec(arch: Arch, call: &PendingCall) -> bool {
     arch.known_name(call.number).is_some_and(|name| EXEC_SYSCALLS.contains(&name))
 }
 
-/// The architecture of a call that is not refused whatever a profile says.
+/// Applies the profile-independent denials, and returns the syscall's architecture if it passes.
 fn precheck(call: &PendingCall) -> Result<Arch, SyscallDecision> {
     let is_native = |arch: &Arch| arch.foreign_abi_start().is_none_or(|first| call.number < first);
     let arch = Arch::from_audit(call.arch).filter(is_native);

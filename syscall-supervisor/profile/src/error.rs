@@ -1,4 +1,4 @@
-//! Why a profile cannot be used.
+//! Profile errors.
 
 use nova_bundle::canonical::JsonError;
 use nova_bundle::detached::DetachedError;
@@ -7,43 +7,43 @@ use thiserror::Error;
 
 use super::change::Role;
 
-/// Why a profile cannot be read, approved, signed or trusted.
+/// An error parsing, approving, signing or verifying a profile.
 #[derive(Debug, Error)]
 pub enum ProfileError {
-    /// More than [`super::MAX_FILE`].
-    #[error("larger than 1 MiB, which no profile is: name calls and programs once")]
+    /// The file exceeds [`super::MAX_FILE_BYTES`].
+    #[error("profile is larger than 1 MiB: list each syscall and program only once")]
     TooLarge,
-    /// Not JSON, or a member twice.
-    #[error("not strict JSON: {0}; correct it there")]
+    /// The JSON is malformed or has a duplicate key.
+    #[error("invalid JSON: {0}; correct the file")]
     Json(#[from] JsonError),
-    /// Not YAML.
+    /// The YAML is malformed.
     #[error(transparent)]
     Yaml(#[from] Report),
-    /// Something is missing or unknown.
-    #[error("not of the right form: {0}; `nova-policy profile schema` prints what belongs there")]
+    /// A field is missing, unknown or of the wrong type.
+    #[error("invalid profile structure: {0}; run `nova-policy profile schema` for the expected format")]
     Structure(String),
-    /// Values that mean nothing or cannot work.
+    /// The profile is well-formed but has invalid values.
     #[error("{}", format_diagnostics(.0))]
     Diagnostics(Vec<InvalidFieldError>),
-    /// The signature cannot be used, or an approval's.
+    /// The signature of the profile or of an approval is unusable.
     #[error("{0}: {1}")]
     Signature(&'static str, DetachedError),
-    /// It is somebody else's signature, or one over another profile.
-    #[error("{0} of key {1} is not over this profile: sign or approve the file as it is now")]
+    /// The signature was made with a different key or over a different profile.
+    #[error("{0} by key {1} does not match this profile: sign or approve the current file")]
     SignatureMismatch(&'static str, String),
-    /// Approvals are missing.
-    #[error("the change needs an approval of role {}: `nova-policy profile approve --role {}`", .0.as_str(), .0.as_str())]
+    /// No approval in this role was given.
+    #[error("the change needs approval by role {}: run `nova-policy profile approve --role {}`", .0.as_str(), .0.as_str())]
     NotApproved(Role),
     /// One key approved in two roles.
-    #[error("key {0} approved in two roles: somebody else must take one of them")]
+    #[error("key {0} approved in two roles: each role needs a different approver")]
     SameApprover(String),
-    /// Files that do not belong together: another workload, another image, an older serial.
+    /// The files are inconsistent: a different workload or image, or an older serial.
     #[error("{0}")]
     Mismatch(String),
 }
 
 impl ProfileError {
-    /// The code for programs.
+    /// Returns the machine-readable error code.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {

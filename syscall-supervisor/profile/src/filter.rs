@@ -1,38 +1,40 @@
-//! A profile as a program of the kernel: classic BPF over `struct seccomp_data`.
+//! Compiles a profile to a classic BPF program over `struct seccomp_data`.
 //!
-//! ```text
-//!   1 another architecture, x32        waits, and the forwarder refuses it. A kill by the kernel would not reach the audit log
-//!   2 a row of `never::GUARDS`         waits, so that the node hears of it: the forwarder refuses it, or the kernel when there is none.
-//!                                      `clone3` fails at once
-//!   3 what the profile allows          goes on, but for calls that start programs
-//!   4 the rest                         waits for the node
-//! ```
-//! Calls that are allowed whatever their registers have never reach a load of a register: the kernel then remembers the answer and runs
-//! nothing for them.
+//! The program checks, in order:
+//!
+//! 1. Foreign architectures and x32 notify, and the forwarder denies them. A kill by the kernel
+//!    would not reach the audit log.
+//! 2. Matches of `never::GUARDS` notify so that the node sees them. The forwarder denies them, or
+//!    the kernel does if there is no forwarder. `clone3` fails immediately.
+//! 3. Syscalls that the profile allows proceed, except for exec.
+//! 4. Everything else notifies and waits for the node's verdict.
+//!
+//! Unconditionally allowed syscalls never reach an argument load, so the kernel can cache the
+//! result and skip the filter for them.
 
 use std::collections::BTreeMap;
 
 use nova_proto::syscalls::LaunchPlan;
-use nova_proto::syscalls::never::{GUARDS, SyscallGuard, ALWAYS_DENIED, EPERM, ArgumentCondition};
+use nova_proto::syscalls::never::{ALWAYS_DENIED, ArgumentCondition, EPERM, GUARDS, SyscallGuard};
 
 use super::Profile;
 use super::arch::Arch;
 use super::decide::EXEC_SYSCALLS;
-use super::seccomp::{Condition, Operator, Seccomp, Alternatives};
+use super::seccomp::{Alternatives, Condition, Operator, Seccomp};
 use super::tables::{self, BASELINE_SYSCALLS};
 
-// Places in `struct seccomp_data`.
+// Offsets into `struct seccomp_data`.
 const NR_OFFSET: u32 = 0;
 const ARCH_OFFSET: u32 = 4;
 const ARGS_OFFSET: u32 = 16;
 
-// Answers: `SECCOMP_RET_*`.
+// `SECCOMP_RET_*` actions.
 const RET_KILL_PROCESS: u32 = 0x8000_0000;
 const RET_ERRNO: u32 = 0x0005_0000;
 const RET_USER_NOTIF: u32 = 0x7fc0_0000;
 const RET_ALLOW: u32 = 0x7fff_0000;
 
-// Codes of classic BPF.
+// Classic BPF opcodes.
 const BPF_LD_ABS: u16 = 0x20;
 const BPF_AND: u16 = 0x54;
 const BPF_JA: u16 = 0x05;
@@ -42,12 +44,11 @@ const BPF_JGE: u16 = 0x35;
 const BPF_JSET: u16 = 0x45;
 const BPF_RET: u16 = 0x06;
 
-/// No condition at all.
 const UNCONDITIONAL: &[Condition] = &[];
-/// Bytes of an instruction.
+/// Size of one instruction in bytes.
 const INSTRUCTION_LEN: usize = 8;
 
-/// `struct sock_filter`: jumps count instructions to skip.
+/// A `struct sock_filter`. Jump offsets count the instructions to skip.
 #[derive(Clone, Copy)]
 struct Instruction {
     code: u16,
@@ -57,15 +58,19 @@ struct Instruction {
 }
 
 impl Profile {
-    /// What programs of the app run under on an architecture.
+    /// Returns the seccomp filter and executable paths for running the app on `arch`.
     #[must_use]
     pub fn plan(&self, arch: Arch) -> LaunchPlan {
         let execute = self.nova.execute.iter().map(|path| path.clone().into_bytes()).collect();
-        LaunchPlan { filters: vec![build_filter(arch, &self.seccomp.allowed(arch))], executable_paths: execute, hold_ms: 0 }
+        LaunchPlan {
+            filters: vec![build_filter(arch, &self.seccomp.allowed(arch))],
+            executable_paths: execute,
+            hold_ms: 0,
+        }
     }
 }
 
-/// What programs run under while an app is recorded: all but the most common calls wait.
+/// Returns the launch plan for recording, in which all but the baseline syscalls notify.
 #[must_use]
 pub fn plan_for_recording(arch: Arch) -> LaunchPlan {
     let numbers = BASELINE_SYSCALLS.iter().filter_map(|name| arch.syscall_number(name));
@@ -73,8 +78,11 @@ pub fn plan_for_recording(arch: Arch) -> LaunchPlan {
     LaunchPlan { filters: vec![build_filter(arch, &baseline)], ..LaunchPlan::default() }
 }
 
-/// What a VMM and its helpers run under on the node: every call goes on but those that [`never`](nova_proto::syscalls::never) lists. They
-/// fail, and nobody is asked. Of AF_VSOCK there is no socket, so a VMM that was taken over cannot call other guests as their host.
+/// Returns the filter for a VMM and its helpers on the node.
+///
+/// Syscalls listed in [`never`](nova_proto::syscalls::never) fail without notification, and all
+/// others are allowed. That includes denying `AF_VSOCK` sockets, so a compromised VMM cannot
+/// connect to other guests as their host.
 #[must_use]
 pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
     let mut program = prologue(arch, RET_KILL_PROCESS);
@@ -90,22 +98,28 @@ pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
     program.into_iter().flat_map(Instruction::to_bytes).collect()
 }
 
-/// The longest filter that a profile makes, in instructions.
+/// Returns the instruction count of the longest filter across all architectures.
 pub(super) fn max_filter_len(seccomp: &Seccomp) -> usize {
     let lengths = Arch::ALL.iter().map(|arch| build_filter(*arch, &seccomp.allowed(*arch)).len());
     lengths.max().unwrap_or(0) / INSTRUCTION_LEN
 }
 
-/// The program in the byte order of the guest, which is little endian on every architecture that we have.
+/// Builds and encodes the filter. All supported guest architectures are little-endian.
 fn build_filter(arch: Arch, allowed: &BTreeMap<u32, Alternatives<'_>>) -> Vec<u8> {
     let mut program = prologue(arch, RET_USER_NOTIF);
     for guard in &GUARDS {
-        // A call that is only absent is no attack, and every new thread tries it.
+        // A syscall that only has to appear unimplemented is not an attack, and every new thread
+        // tries it.
         let deny = ret(if guard.errno == EPERM { RET_USER_NOTIF } else { RET_ERRNO | u32::from(guard.errno) });
-        program.extend(guard.call.number(arch.audit_arch()).into_iter().flat_map(|number| emit_guard(number, guard, deny)));
+        program.extend(
+            guard.call.number(arch.audit_arch()).into_iter().flat_map(|number| emit_guard(number, guard, deny)),
+        );
     }
     for (number, alternatives) in allowed {
-        if arch.known_name(*number).is_some_and(|name| !EXEC_SYSCALLS.contains(&name) && !tables::is_always_denied(name)) {
+        if arch
+            .known_name(*number)
+            .is_some_and(|name| !EXEC_SYSCALLS.contains(&name) && !tables::is_always_denied(name))
+        {
             program.extend(emit_syscall(*number, alternatives));
         }
     }
@@ -113,7 +127,8 @@ fn build_filter(arch: Arch, allowed: &BTreeMap<u32, Alternatives<'_>>) -> Vec<u8
     program.into_iter().flat_map(Instruction::to_bytes).collect()
 }
 
-/// The beginning of every program: calls of another architecture get the action `foreign`, and the number of the others is loaded.
+/// Emits the prologue: returns `foreign` for other architectures, and otherwise loads the syscall
+/// number.
 fn prologue(arch: Arch, foreign: u32) -> Vec<Instruction> {
     let mut program = vec![load(ARCH_OFFSET), jump(BPF_JEQ, arch.audit_arch(), 1, 0), ret(foreign), load(NR_OFFSET)];
     if let Some(first) = arch.foreign_abi_start() {
@@ -122,7 +137,7 @@ fn prologue(arch: Arch, foreign: u32) -> Vec<Instruction> {
     program
 }
 
-/// Answers a call with `refuse` in the cases of `guard`; otherwise the number is loaded again and the program goes on.
+/// Emits `deny` for syscalls that match `guard`. Others continue with the syscall number reloaded.
 fn emit_guard(number: u32, guard: &SyscallGuard, deny: Instruction) -> Vec<Instruction> {
     let (register, test) = match guard.condition {
         ArgumentCondition::Always => return vec![jump(BPF_JEQ, number, 0, 1), deny],
@@ -138,18 +153,18 @@ fn emit_syscall(number: u32, alternatives: &[&[Condition]]) -> Vec<Instruction> 
     }
     let mut body: Vec<Instruction> = alternatives.iter().flat_map(|conditions| emit_conditions(conditions)).collect();
     body.push(ret(RET_USER_NOTIF));
-    // Only the jump without a condition reaches over a long body.
+    // Only the unconditional jump has the range to skip a long body.
     let body_len = u32::try_from(body.len()).unwrap_or(u32::MAX);
     let mut code = vec![jump(BPF_JEQ, number, 1, 0), Instruction { code: BPF_JA, jt: 0, jf: 0, value: body_len }];
     code.append(&mut body);
     code
 }
 
-/// Allows the call if every condition holds, and otherwise goes on behind.
+/// Allows the syscall if all conditions hold, and falls through otherwise.
 fn emit_conditions(conditions: &[Condition]) -> Vec<Instruction> {
-    // From the end, so that each test knows how far away that is.
+    // Build backwards, so that each test knows the distance to the end.
     conditions.iter().rev().fold(vec![ret(RET_ALLOW)], |tail, condition| {
-        // At most six conditions of six instructions.
+        // At most six conditions of six instructions each.
         let remaining = u8::try_from(tail.len()).unwrap_or(u8::MAX);
         let mut code = emit_condition(condition, remaining);
         code.extend(tail);
@@ -157,7 +172,8 @@ fn emit_conditions(conditions: &[Condition]) -> Vec<Instruction> {
     })
 }
 
-/// Goes on if the condition holds, and otherwise skips `rest` instructions behind it. The upper half of a register is compared first.
+/// Emits a test that continues if the condition holds, and otherwise skips the next `remaining`
+/// instructions. The high 32 bits are compared first.
 fn emit_condition(condition: &Condition, remaining: u8) -> Vec<Instruction> {
     let Condition { index, value, value_two, op } = *condition;
     let (low, high) = halves(value);
@@ -202,12 +218,12 @@ fn emit_condition(condition: &Condition, remaining: u8) -> Vec<Instruction> {
     }
 }
 
-/// Where the lower half of a register is.
+/// Returns the offset of an argument's low 32 bits.
 fn low_offset(register: u8) -> u32 {
     ARGS_OFFSET + 8 * u32::from(register)
 }
 
-/// The lower and the upper half.
+/// Splits `value` into its low and high 32 bits.
 fn halves(value: u64) -> (u32, u32) {
     let [a, b, c, d, e, f, g, h] = value.to_le_bytes();
     (u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes([e, f, g, h]))

@@ -1,10 +1,12 @@
-//! Which letters of a path people see as what they are.
+//! Detects characters that could hide or disguise part of a path.
 
-/// Whether a letter shows itself and does nothing else. Others drive a terminal, turn the order of letters around or are not seen at all, so
-/// that who must approve a profile does not see what is in it.
+/// Returns whether `c` is visible and has no side effects on display.
+///
+/// Terminal controls, bidirectional overrides and invisible characters could mislead the approver
+/// of a profile.
 #[must_use]
 pub fn is_printable_char(c: char) -> bool {
-    // What Unicode calls default ignorable, and what ends lines or stands around annotations.
+    // Unicode default ignorable code points, line separators and annotation delimiters.
     let is_invisible = matches!(
         c,
         '\u{ad}'

@@ -1,13 +1,16 @@
-//! Which system calls an app may make and which programs it may start: a profile for one workload and one image.
+//! Syscall profiles: the syscalls and programs allowed for one workload and image.
 //!
 //! ```text
-//!   audit log --propose--> Profile --compare--> changes --approve, sign--> signed file --verify--> Verified
-//!   OCI, Docker, SPO --import--^ |                                                                  |
-//!                                +--export--> OCI, SPO        the guest's kernel <--plan-- Profile <+
-//!                                                             a call that waits  --decide--> Decision
+//!   audit log --propose--> Profile --compare--> changes --approve, sign--> signed file
+//!   OCI, Docker, SPO --import--^ |                                              |
+//!                                +--export--> OCI, SPO                        verify
+//!                                                                               v
+//!                                          guest kernel <--plan--------- VerifiedProfile
+//!                                              Decision <--decide--------------+
 //! ```
-//! The kernel lets through what the profile allows by its registers; every other call waits until the node has decided it. What
-//! [`nova_proto::syscalls::never`] lists is refused on the way, whatever a profile says.
+//! The guest kernel allows the syscalls that a profile permits based on register values alone. All
+//! others block until the node decides. Syscalls listed in [`nova_proto::syscalls::never`] are
+//! always denied, regardless of the profile.
 
 mod approval;
 mod arch;
@@ -46,70 +49,73 @@ pub use seccomp::{Action, Condition, DefaultAction, Operator, Rule, Seccomp};
 pub use signed::{ApproverKeys, VerifiedProfile, sign, verify};
 pub use tables::{is_always_denied, significant_args};
 
-/// The version of the layout that this build reads and writes.
+/// The profile format version that this build reads and writes.
 pub const VERSION: u32 = 1;
-/// Largest file with a profile, in bytes.
+/// Maximum size of a profile file.
 pub const MAX_FILE_BYTES: usize = 1024 * 1024;
 
-/// What one app may do.
+/// The syscalls and programs that one app may use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// [`VERSION`].
+    /// Format version. Must equal [`VERSION`].
     pub version: u32,
-    /// The tenant of the workload.
+    /// Tenant that owns the workload.
     pub tenant: TenantId,
-    /// The workload that it is for.
+    /// Workload that the profile applies to.
     pub workload: WorkloadId,
-    /// The image that it is for.
+    /// Digest of the image that the profile applies to.
     pub image: ImageDigest,
-    /// Grows with every change: a node takes no older one.
+    /// Increases with every change. Nodes reject a serial older than their current one.
     pub serial: u64,
-    /// Calls that are allowed, as container runtimes read them.
+    /// Allowed syscalls, in the OCI seccomp format.
     pub seccomp: Seccomp,
-    /// What container runtimes have no place for.
+    /// Settings that the OCI format cannot express.
     pub nova: NovaExtension,
 }
 
-/// The part of a profile that only nova knows.
+/// The nova-specific part of a profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NovaExtension {
-    /// Programs that may be started, and the interpreters of scripts.
+    /// Programs that may be executed, including script interpreters.
     pub programs: Vec<Program>,
-    /// Files and folders in which the kernel lets anything be executed at all (Landlock). What does not exist is left out.
+    /// Files and directories in which Landlock permits execution. Paths that do not exist are
+    /// skipped.
     pub execute: Vec<String>,
 }
 
-/// A program.
+/// An executable, identified by path and content.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Program {
-    /// Its path in the app's root, without links.
+    /// Path within the app's root filesystem, with symlinks resolved.
     pub path: String,
-    /// SHA-256 of what is in it, hex.
+    /// Hex SHA-256 digest of the file.
     pub sha256: String,
 }
 
 impl Profile {
-    /// Reads a profile.
+    /// Parses and validates a profile.
     ///
     /// # Errors
-    /// All that is wrong with it, and what to do.
+    /// Fails if the file is too large, malformed or invalid. Validation errors are reported
+    /// together, with remedies.
     pub fn parse(text: &[u8]) -> Result<Self, ProfileError> {
         let profile: Self = parse_strict_json(text)?;
         check::check(&profile)?;
         Ok(profile)
     }
 
-    /// Its text, for files.
+    /// Serializes the profile as pretty-printed JSON.
     #[must_use]
     pub fn to_json(&self) -> String {
-        // Plain texts and numbers always have a JSON form.
+        // Serializing strings and numbers cannot fail.
         serde_json::to_string_pretty(self).unwrap_or_default() + "\n"
     }
 
-    /// SHA-256 of its canonical text, hex: its name for approvals, logs and revocations.
+    /// Returns the hex SHA-256 digest of the canonical JSON, which identifies the profile in
+    /// approvals, logs and revocations.
     #[must_use]
     pub fn sha256(&self) -> String {
         let text = serde_json::to_vec(self).unwrap_or_default();
@@ -118,7 +124,7 @@ impl Profile {
     }
 }
 
-/// Reads strict JSON: no member twice and none that is not known.
+/// Parses JSON strictly, rejecting duplicate and unknown fields.
 fn parse_strict_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ProfileError> {
     if text.len() > MAX_FILE_BYTES {
         return Err(ProfileError::TooLarge);

@@ -1,4 +1,4 @@
-//! From what an app was seen to do to a profile that allows it.
+//! Generates a profile from the syscalls recorded in an audit log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,37 +15,37 @@ use super::seccomp::{Condition, Operator, SYSCALL_ARG_COUNT, Seccomp};
 use super::tables::{BASELINE_SYSCALLS, LIBRARY_DIRS, significant_args};
 use super::{NovaExtension, Profile, Program, VERSION, check};
 
-/// A line about calls that had no line of their own.
+/// Kind of the audit record that counts dropped records.
 const DROPPED_KIND: &str = "left_out";
 
-/// Reasons that tell of trouble on the node, and nothing of what an app should be allowed.
+/// Reasons that indicate a node failure rather than app behaviour.
 pub const OUTAGE_REASONS: [&str; 2] = ["unanswered", "log_unwritable"];
 
-/// For whom a profile is proposed.
+/// Selects the audit records to build a profile from.
 #[derive(Debug, Clone)]
 pub struct ProposalOptions {
-    /// The tenant; `None`: that of `from`, or else the only one that has this workload in the log.
+    /// Defaults to the tenant of `from`, or else the only tenant with this workload in the log.
     pub tenant: Option<TenantId>,
-    /// The workload.
+    /// Workload whose records are used.
     pub workload: WorkloadId,
-    /// The image; `None`: the one that the log has of it.
+    /// Defaults to the workload's only image in the log.
     pub image: Option<ImageDigest>,
-    /// The profile to add to.
+    /// An existing profile to extend.
     pub from: Option<Profile>,
 }
 
-/// A profile that somebody should look at.
+/// A generated profile that needs human review.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// It allows what the log shows.
+    /// A profile that allows the recorded behaviour.
     pub profile: Profile,
-    /// What of the log no profile can allow, and what the log does not have, for people.
+    /// Human-readable descriptions of events that no profile can allow, and of gaps in the log.
     pub skipped: BTreeSet<String>,
     /// Effects of the profile that the recording does not show.
     pub warnings: Vec<String>,
 }
 
-/// What is read of a line of the audit log.
+/// The audit record fields needed for a proposal.
 #[derive(Deserialize)]
 struct SyscallRecord {
     kind: String,
@@ -66,19 +66,21 @@ struct SyscallRecord {
     program: String,
     #[serde(default)]
     sha256: String,
-    /// Of a script, in the order in which the kernel goes on to them.
+    /// A script's interpreters, in the order that the kernel loads them.
     #[serde(default)]
     interpreters: Vec<Program>,
-    /// Of the last of them.
+    /// The dynamic loader of the last executable in the chain.
     #[serde(default)]
     loader: String,
 }
 
-/// Proposes a profile that allows what `log` shows of the workload, refused or recorded. Lines that are not about calls, and
-/// [`OUTAGES`], are passed over.
+/// Proposes a profile that allows the workload's recorded and denied syscalls in `log`.
+///
+/// Records of other kinds, and those with one of the [`OUTAGE_REASONS`], are ignored.
 ///
 /// # Errors
-/// When the log has nothing of it, or calls of more than one tenant or image.
+/// Fails if the log has no syscalls for the workload, or has them for more than one tenant or
+/// image.
 pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileError> {
     let ProposalOptions { tenant, workload, image, from } = options;
     let records = log.lines().filter_map(|line| serde_json::from_str::<SyscallRecord>(line).ok());
@@ -95,14 +97,18 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
         Some(image) => image,
         None => single_image(&records, &workload)?,
     };
-    // While a node records, an endpoint need not say its image.
+    // In recording mode, an endpoint does not have to declare its image.
     records.retain(|record| record.image.is_empty() || record.image == image.as_str());
-    let (gaps, records): (Vec<SyscallRecord>, Vec<SyscallRecord>) = records.into_iter().partition(|record| record.kind == DROPPED_KIND);
+    let (gaps, records): (Vec<SyscallRecord>, Vec<SyscallRecord>) =
+        records.into_iter().partition(|record| record.kind == DROPPED_KIND);
     let Some(first) = records.first() else {
         let remedy = "record it first, or correct --tenant, --workload and --image";
-        return Err(ProfileError::Mismatch(format!("the log has no call of {workload} with image {image}: {remedy}")));
+        return Err(ProfileError::Mismatch(format!(
+            "the log has no syscalls of {workload} with image {image}: {remedy}"
+        )));
     };
-    // An empty `execute` is no limit. Only a profile that already lists programs keeps it that way.
+    // An empty `execute` means unrestricted. That is preserved only for a profile that already
+    // lists programs.
     let is_unlimited = from.as_ref().is_some_and(|from| from.nova.execute.is_empty() && !from.nova.programs.is_empty());
     let mut profile = match from {
         Some(from) if from.workload == workload && from.tenant.as_str() == first.tenant => {
@@ -110,11 +116,12 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
             with_baseline(Profile { image, serial, ..from })
         }
         Some(from) => {
-            let message = format!("the profile to add to is of workload {} of tenant {}", from.workload, from.tenant);
-            return Err(ProfileError::Mismatch(format!("{message}: name another --from, --tenant or --workload")));
+            let message = format!("the base profile is for workload {} of tenant {}", from.workload, from.tenant);
+            return Err(ProfileError::Mismatch(format!("{message}: change --from, --tenant or --workload")));
         }
         None => {
-            let tenant = TenantId::new(first.tenant.as_str()).map_err(|error| ProfileError::Structure(error.to_string()))?;
+            let tenant =
+                TenantId::new(first.tenant.as_str()).map_err(|error| ProfileError::Structure(error.to_string()))?;
             let (seccomp, nova) = (Seccomp::empty(Vec::new()), NovaExtension::default());
             with_baseline(Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova })
         }
@@ -151,17 +158,18 @@ fn directory_warning(nova: &NovaExtension, path: &str) -> Option<String> {
 fn check_single_tenant(records: &[SyscallRecord], workload: &WorkloadId) -> Result<(), ProfileError> {
     let tenants = Vec::from_iter(records.iter().map(|record| record.tenant.as_str()).collect::<BTreeSet<_>>());
     if tenants.len() > 1 {
-        let message = format!("the log has calls of {workload} in more than one tenant: {}", tenants.join(", "));
+        let message = format!("the log has syscalls of {workload} in more than one tenant: {}", tenants.join(", "));
         return Err(ProfileError::Mismatch(format!("{message}: choose one with --tenant")));
     }
     Ok(())
 }
 
-/// A recording with gaps looks like a whole one, and its profile would refuse what is missing.
+/// Reports dropped records. An incomplete recording would otherwise look complete and yield a
+/// profile that denies the missing syscalls.
 fn dropped_records_warning(gaps: &[SyscallRecord]) -> Option<String> {
     let count = gaps.iter().map(|gap| gap.count).fold(0, u64::saturating_add);
-    let remedy = "raise [audit] bytes_per_hour of the syscall supervisor, and record again";
-    (count > 0).then(|| format!("{count} events that the log had no room for: {remedy}"))
+    let remedy = "raise [audit] bytes_per_hour in the syscall supervisor's configuration and record again";
+    (count > 0).then(|| format!("{count} events dropped from the log: {remedy}"))
 }
 
 fn single_image(records: &[SyscallRecord], workload: &WorkloadId) -> Result<ImageDigest, ProfileError> {
@@ -171,17 +179,18 @@ fn single_image(records: &[SyscallRecord], workload: &WorkloadId) -> Result<Imag
     match (images.next(), images.next()) {
         (Some(image), None) => ImageDigest::new(image).map_err(|error| ProfileError::Structure(error.to_string())),
         (None, _) => {
-            let remedy = "record it first, correct --tenant or --workload, or say its image with --image";
-            Err(ProfileError::Mismatch(format!("the log has no call of {workload} with an image: {remedy}")))
+            let remedy = "record it first, correct --tenant or --workload, or specify the image with --image";
+            Err(ProfileError::Mismatch(format!("the log has no syscalls of {workload} with an image: {remedy}")))
         }
         (Some(first), Some(second)) => {
-            let message = format!("the log has calls of more than one image of {workload}: {first}, {second}");
+            let message = format!("the log has syscalls of {workload} from more than one image: {first}, {second}");
             Err(ProfileError::Mismatch(format!("{message}: choose one with --image")))
         }
     }
 }
 
-/// A new or an imported profile starts no program yet, and may lack what each needs. One that has run is left as narrow as it is.
+/// Adds the baseline syscalls to a new or imported profile. A profile that already lists programs
+/// or paths is not widened.
 fn with_baseline(mut profile: Profile) -> Profile {
     if profile.nova != NovaExtension::default() {
         return profile;
@@ -192,13 +201,13 @@ fn with_baseline(mut profile: Profile) -> Profile {
     profile
 }
 
-/// Allows what a line is about; or says why no profile can.
+/// Extends the profile to allow the recorded syscall, or returns the reason that it cannot.
 fn allow_record(profile: &mut Profile, record: &SyscallRecord) -> Result<(), String> {
-    let unknown_syscall = || format!("call {} of {}, which has no name", record.number, record.arch);
+    let unknown_syscall = || format!("unknown syscall {} on {}", record.number, record.arch);
     let (arch, name) = known_name(record).ok_or_else(unknown_syscall)?;
     let registers = <[u64; SYSCALL_ARG_COUNT]>::try_from(record.registers.as_slice()).ok();
     if never::denial_errno(arch.audit_arch(), record.number, &registers.unwrap_or_default()).is_some() {
-        return Err(format!("{name}, which is refused whatever a profile says"));
+        return Err(format!("{name}, which is always denied"));
     }
     if !profile.seccomp.architectures.contains(&arch) {
         profile.seccomp.architectures.push(arch);
@@ -208,7 +217,7 @@ fn allow_record(profile: &mut Profile, record: &SyscallRecord) -> Result<(), Str
         add_programs(&mut profile.nova, record)?;
     }
     if registers.is_none() && !significant_args(name).is_empty() {
-        return Err(format!("{name}, where the log does not say with which registers"));
+        return Err(format!("{name}, whose arguments are not in the log"));
     }
     for registers in equivalent_args(name, registers.unwrap_or_default()) {
         if !profile.seccomp.allows(arch, record.number, &registers) {
@@ -218,7 +227,8 @@ fn allow_record(profile: &mut Profile, record: &SyscallRecord) -> Result<(), Str
     Ok(())
 }
 
-/// Returns the ways to write the same call: TCP and UDP sockets are requested by protocol number or as the default, 0.
+/// Returns equivalent argument lists: TCP and UDP sockets can be requested by protocol number or
+/// with the default, 0.
 fn equivalent_args(name: &str, registers: [u64; SYSCALL_ARG_COUNT]) -> Vec<[u64; SYSCALL_ARG_COUNT]> {
     let [family, kind, protocol, ..] = registers;
     let default = match (name, family, kind & 0xf, protocol) {
@@ -235,21 +245,22 @@ fn known_name(record: &SyscallRecord) -> Option<(Arch, &'static str)> {
     Some((arch, arch.known_name(record.number)?))
 }
 
-/// The log escapes letters that no profile takes: what it has then is the path of no file.
+/// Rejects escaped paths. The log escapes characters that profiles forbid, so such a path does not
+/// name the real file.
 fn check_paths_unescaped(record: &SyscallRecord) -> Result<(), String> {
     let mut paths = record.interpreters.iter().map(|program| &program.path).chain([&record.program, &record.loader]);
     let escaped = paths.find(|path| path.contains('\\'));
-    escaped.map_or(Ok(()), |path| Err(format!("a start of {path}: give the file a name of plain letters")))
+    escaped.map_or(Ok(()), |path| Err(format!("exec of {path}: rename the file using only printable characters")))
 }
 
 fn add_programs(nova: &mut NovaExtension, record: &SyscallRecord) -> Result<(), String> {
     let first = Program { path: record.program.clone(), sha256: record.sha256.clone() };
     let programs: Vec<Program> = std::iter::once(first).chain(record.interpreters.iter().cloned()).collect();
     if programs.iter().any(|program| program.path.is_empty()) {
-        return Err("a start of what is no file: in memory, deleted or not found".to_owned());
+        return Err("exec without a backing file: in memory, deleted or not found".to_owned());
     }
     if let Some(unreadable) = programs.iter().find(|program| program.sha256.is_empty()) {
-        return Err(format!("a start of {}, which could not be read", unreadable.path));
+        return Err(format!("exec of {}, which could not be read", unreadable.path));
     }
     for program in programs {
         allow_execute(&mut nova.execute, &program.path);
@@ -257,7 +268,7 @@ fn add_programs(nova: &mut NovaExtension, record: &SyscallRecord) -> Result<(), 
             nova.programs.push(program);
         }
     }
-    // The kernel executes the loader as well; nobody judges its content.
+    // The kernel also executes the loader, but its content is not checked.
     if !record.loader.is_empty() {
         allow_execute(&mut nova.execute, &record.loader);
     }
@@ -271,14 +282,17 @@ fn allow_execute(execute: &mut Vec<String>, path: &str) {
     }
 }
 
-/// Where a program must be executable. What an app writes itself is not there yet when Landlock looks for it: its folder is.
+/// Returns the path to make executable for `program`.
+///
+/// In a writable location this is the parent directory, because a file that the app creates does
+/// not exist yet when the Landlock ruleset is built.
 fn execute_path(program: &str) -> &str {
     let dir = program.rsplit_once('/').map(|(dir, _)| dir);
     dir.filter(|dir| is_writable(dir)).unwrap_or(program)
 }
 
-/// Replaces programs with their directory, the fullest one first, until a guest accepts the number of paths. The node still checks each
-/// program.
+/// Replaces program paths with their directories, fullest first, until the list fits the guest's
+/// limit. The node still checks each program.
 fn collapse_into_dirs(nova: &mut NovaExtension) {
     let mut directories: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for Program { path, .. } in nova.programs.iter().filter(|program| nova.execute.contains(&program.path)) {
@@ -296,7 +310,7 @@ fn collapse_into_dirs(nova: &mut NovaExtension) {
     }
 }
 
-/// The call as it was made, as far as its registers say what it is about.
+/// Returns conditions that pin the syscall's significant arguments to their recorded values.
 fn significant_conditions(name: &str, registers: &[u64; SYSCALL_ARG_COUNT]) -> Vec<Condition> {
     significant_args(name)
         .iter()

@@ -1,11 +1,11 @@
-//! The JSON schema of profiles, for editors.
+//! The JSON Schema of profiles, for editor support.
 
 use serde_json::Value as Json;
 
-/// The schema.
+/// Returns the JSON Schema of a profile.
 ///
 /// # Errors
-/// When it is no JSON, which a test would have told.
+/// Fails only if the embedded schema is not valid JSON, which tests rule out.
 pub fn schema() -> serde_json::Result<Json> {
     serde_json::from_str(include_str!("schema.json"))
 }

@@ -1,4 +1,4 @@
-//! The part of a profile that is `linux.seccomp` of the OCI runtime specification: what is allowed, and nothing else.
+//! The allowlist subset of `linux.seccomp` from the OCI runtime specification.
 
 use std::collections::BTreeMap;
 
@@ -7,87 +7,88 @@ use serde::{Deserialize, Serialize};
 use super::arch::Arch;
 use super::tables;
 
-/// Registers that a call has.
+/// Number of syscall arguments in `struct seccomp_data`.
 pub(super) const SYSCALL_ARG_COUNT: usize = 6;
 
-/// Calls that are allowed.
+/// A syscall allowlist in OCI format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Seccomp {
-    /// What becomes of every other call.
+    /// Action for syscalls that match no rule.
     pub default_action: DefaultAction,
-    /// Architectures of the guests that the profile is for.
+    /// Guest architectures that the profile applies to.
     pub architectures: Vec<Arch>,
-    /// What is allowed.
+    /// Allow rules. A syscall is allowed if any of them matches.
     pub syscalls: Vec<Rule>,
 }
 
-/// What becomes of calls that no rule names.
+/// The action for syscalls that match no rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DefaultAction {
-    /// They fail.
+    /// Fail the syscall with an error.
     #[serde(rename = "SCMP_ACT_ERRNO")]
     Errno,
 }
 
-/// What a rule does.
+/// The action of a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// It lets the call through.
+    /// Allow the syscall.
     #[serde(rename = "SCMP_ACT_ALLOW")]
     Allow,
 }
 
-/// Calls that are allowed under the same conditions.
+/// A set of syscalls that are allowed under the same conditions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
-    /// Their names.
+    /// Syscall names, such as `openat`.
     pub names: Vec<String>,
-    /// Allowed.
+    /// Always [`Action::Allow`].
     pub action: Action,
-    /// What must all hold; none: whatever the registers have.
+    /// Conditions that must all hold. If empty, any arguments are allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<Condition>,
 }
 
-/// What is asked of one register.
+/// A condition on one syscall argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Condition {
-    /// Which one, from 0.
+    /// Argument index, from 0 to 5.
     pub index: u8,
-    /// What it is compared with; the mask of [`Operator::MaskedEqual`].
+    /// The value to compare with, or the mask for [`Operator::MaskedEqual`].
     pub value: u64,
-    /// What [`Operator::MaskedEqual`] compares with.
+    /// The value to compare with for [`Operator::MaskedEqual`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub value_two: u64,
-    /// How.
+    /// Comparison operator.
     pub op: Operator,
 }
 
-/// An unsigned comparison of a register: of all 64 bits, unless [`Condition::ignores_high_bits`].
+/// An unsigned comparison of all 64 bits of an argument, unless [`Condition::ignores_high_bits`]
+/// applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Operator {
-    /// It is another value.
+    /// `arg != value`
     #[serde(rename = "SCMP_CMP_NE")]
     NotEqual,
-    /// It is less.
+    /// `arg < value`
     #[serde(rename = "SCMP_CMP_LT")]
     Less,
-    /// It is less or equal.
+    /// `arg <= value`
     #[serde(rename = "SCMP_CMP_LE")]
     AtMost,
-    /// It is equal.
+    /// `arg == value`
     #[serde(rename = "SCMP_CMP_EQ")]
     Equal,
-    /// It is greater or equal.
+    /// `arg >= value`
     #[serde(rename = "SCMP_CMP_GE")]
     AtLeast,
-    /// It is greater.
+    /// `arg > value`
     #[serde(rename = "SCMP_CMP_GT")]
     Greater,
-    /// The bits of the mask are equal.
+    /// `arg & value == value_two & value`
     #[serde(rename = "SCMP_CMP_MASKED_EQ")]
     MaskedEqual,
 }
@@ -96,16 +97,17 @@ fn is_zero(value: &u64) -> bool {
     *value == 0
 }
 
-/// The ways in which a call is allowed: each is a list of conditions that hold together. An empty one always holds, and is then the only one.
+/// Alternative condition sets for one syscall, any of which allows it. An empty set always holds,
+/// and is then the only entry.
 pub(super) type Alternatives<'a> = Vec<&'a [Condition]>;
 
 impl Seccomp {
-    /// Nothing is allowed yet.
+    /// Creates a profile that allows nothing.
     pub(super) fn empty(architectures: Vec<Arch>) -> Self {
         Self { default_action: DefaultAction::Errno, architectures, syscalls: Vec::new() }
     }
 
-    /// Allows a call under these conditions too.
+    /// Additionally allows the syscall `name` under the conditions `args`.
     pub(super) fn add(&mut self, name: &str, args: Vec<Condition>) {
         let rule = self.syscalls.iter_mut().find(|rule| rule.args == args);
         match rule {
@@ -118,7 +120,7 @@ impl Seccomp {
         }
     }
 
-    /// What is allowed on an architecture, by number; never what no profile can allow.
+    /// Returns the allowed syscalls on `arch` by number, excluding those that are always denied.
     pub(super) fn allowed(&self, arch: Arch) -> BTreeMap<u32, Alternatives<'_>> {
         let mut allowed: BTreeMap<u32, Alternatives<'_>> = BTreeMap::new();
         if !self.architectures.contains(&arch) {
@@ -138,7 +140,7 @@ impl Seccomp {
         allowed
     }
 
-    /// Whether a call is allowed with these registers.
+    /// Returns whether the syscall is allowed with these arguments.
     pub(super) fn allows(&self, arch: Arch, number: u32, registers: &[u64; SYSCALL_ARG_COUNT]) -> bool {
         let Some(name) = arch.known_name(number).filter(|name| !tables::is_always_denied(name)) else { return false };
         self.architectures.contains(&arch)
@@ -151,7 +153,7 @@ impl Seccomp {
 }
 
 impl Condition {
-    /// Whether it holds.
+    /// Returns whether the arguments satisfy the condition.
     #[must_use]
     pub fn holds(&self, registers: &[u64; SYSCALL_ARG_COUNT]) -> bool {
         let Some(register) = registers.get(usize::from(self.index)) else { return false };
@@ -170,9 +172,10 @@ impl Condition {
 
     /// Returns whether only the low 32 bits are compared.
     ///
-    /// The kernel truncates `int` arguments, so `1 << 32 | 40` would pass a 64-bit "not 40" or "above 40" and then act as 40. These
-    /// comparisons therefore ignore the high bits. For a 64-bit argument that is stricter, never looser, so no table of argument types
-    /// is needed. Setting high bits cannot satisfy any other comparison with a 32-bit value.
+    /// The kernel truncates `int` arguments, so `1 << 32 | 40` would pass a 64-bit "not 40" or
+    /// "above 40" and then act as 40. These comparisons therefore ignore the high bits. For a
+    /// 64-bit argument that is stricter, never looser, so no table of argument types is needed.
+    /// Setting high bits cannot satisfy any other comparison with a 32-bit value.
     #[must_use]
     pub fn ignores_high_bits(&self) -> bool {
         match self.op {

@@ -1,4 +1,5 @@
-//! The file that nodes take: a profile, who approved it, and the release key's signature over both.
+//! The signed profile file that nodes load: a profile, its approvers, and the release key's
+//! signature over both.
 
 use std::collections::BTreeSet;
 
@@ -12,30 +13,31 @@ use super::change::{self, Role};
 use super::error::ProfileError;
 use super::{Profile, check, parse_strict_json, tables};
 
-/// Set apart from every other thing that such a key may sign.
+/// JWS type, for domain separation from anything else that the key signs.
 const JWS_TYPE: &str = "nova-profile+jws";
-/// What to call it in messages.
+/// Name of this document type in error messages.
 const DOCUMENT_NAME: &str = "signature";
 
-/// A profile whose signature was checked.
+/// A profile whose signature has been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedProfile {
-    /// The profile.
+    /// The validated profile.
     pub profile: Profile,
-    /// [`Profile::sha256`]
+    /// The result of [`Profile::sha256`].
     pub sha256: String,
-    /// Who approved it: `owner:<key id>`, `security:<key id>`.
+    /// The approvers, each as `owner:<key id>` or `security:<key id>`.
     pub approvals: Vec<String>,
-    /// Hashes of the profiles whose approvals it builds on, the first one first. When one of them is revoked, so is this.
+    /// Hashes of the earlier profiles whose approvals this one inherits, oldest first. Revoking any
+    /// of them also revokes this profile.
     pub ancestors: Vec<String>,
 }
 
-/// Who may approve in which role.
+/// The keys that may approve in each role.
 #[derive(Debug, Clone, Copy)]
 pub struct ApproverKeys<'a> {
-    /// Keys of the apps' owners.
+    /// Keys of app owners.
     pub owners: &'a VerifyKeys,
-    /// Keys of those who answer for security.
+    /// Keys of the security team.
     pub security: &'a VerifyKeys,
 }
 
@@ -48,7 +50,7 @@ struct SignedFile {
     jws: String,
 }
 
-/// What is signed; the order of members is part of the format.
+/// The signed payload. Field order is part of the format.
 #[derive(Serialize)]
 struct SignedPayload<'a> {
     profile: &'a str,
@@ -56,11 +58,14 @@ struct SignedPayload<'a> {
     from: &'a [String],
 }
 
-/// Makes the file of a profile that replaces `live`. What it allows beyond that one must be approved; a new image that allows nothing
-/// new needs nobody.
+/// Signs a profile that replaces `live`, and returns the file contents.
+///
+/// Any permission that `live` lacks must be approved. A new image without new permissions needs no
+/// approval.
 ///
 /// # Errors
-/// When an approval is missing or does not count, or the profile cannot follow the live one.
+/// Fails if the profile is invalid, an approval is missing or invalid, or the profile is not the
+/// successor of `live`.
 pub fn sign(
     profile: &Profile,
     live: Option<&VerifiedProfile>,
@@ -87,23 +92,26 @@ pub fn sign(
     if let Some(role) = needed.iter().find(is_missing) {
         return Err(ProfileError::NotApproved(*role));
     }
-    let approvals: Vec<String> = given.iter().map(|(role, approver_id)| format!("{}:{approver_id}", role.as_str())).collect();
+    let approvals: Vec<String> =
+        given.iter().map(|(role, approver_id)| format!("{}:{approver_id}", role.as_str())).collect();
     let ancestors: Vec<String> =
         live.map(|live| live.ancestors.iter().chain([&live.sha256]).cloned().collect()).unwrap_or_default();
     let jws = detached::sign(JWS_TYPE, &payload(&profile.sha256(), &approvals, &ancestors), key, key_id);
     let jws = jws.map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))?;
     let file = SignedFile { profile: profile.clone(), approvals, from: ancestors, jws };
-    // Plain texts and numbers always have a JSON form.
+    // Serializing strings and numbers cannot fail.
     Ok(serde_json::to_string_pretty(&file).unwrap_or_default() + "\n")
 }
 
-/// Reads the file that [`sign`] makes. Nothing of it may be used before this says that it is good.
+/// Parses and verifies a file produced by [`sign`]. Its contents must not be used until this
+/// succeeds.
 ///
 /// # Errors
-/// When it is not a profile that one of `keys` signed.
+/// Fails unless `text` is a valid profile signed by one of `keys`.
 pub fn verify(text: &[u8], keys: &VerifyKeys) -> Result<VerifiedProfile, ProfileError> {
     let SignedFile { profile, approvals, from, jws } = parse_strict_json(text)?;
-    let signature = DetachedSignature::parse(JWS_TYPE, &jws, keys).map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))?;
+    let signature = DetachedSignature::parse(JWS_TYPE, &jws, keys)
+        .map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))?;
     let sha256 = profile.sha256();
     if !signature.verifies(&payload(&sha256, &approvals, &from)) {
         return Err(ProfileError::SignatureMismatch(DOCUMENT_NAME, signature.key_id));
@@ -112,12 +120,13 @@ pub fn verify(text: &[u8], keys: &VerifyKeys) -> Result<VerifiedProfile, Profile
     Ok(VerifiedProfile { profile, sha256, approvals, ancestors: from })
 }
 
-/// What is refused anyway must not stand in a profile as if it were allowed.
+/// Rejects profiles that list an always-denied syscall, which would misleadingly appear allowed.
 fn check_no_denied_syscalls(profile: &Profile) -> Result<(), ProfileError> {
-    let names = profile.seccomp.syscalls.iter().flat_map(|rule| &rule.names).filter(|name| tables::is_always_denied(name));
+    let names =
+        profile.seccomp.syscalls.iter().flat_map(|rule| &rule.names).filter(|name| tables::is_always_denied(name));
     let diagnostics: Vec<InvalidFieldError> = names
         .map(|name| {
-            let message = format!("{name} is refused whatever a profile says");
+            let message = format!("{name} is always denied");
             InvalidFieldError::new("seccomp.syscalls.names", message, "remove it; an app that needs it cannot run here")
         })
         .collect();
@@ -127,15 +136,17 @@ fn check_no_denied_syscalls(profile: &Profile) -> Result<(), ProfileError> {
 fn check_successor(profile: &Profile, live: Option<&VerifiedProfile>) -> Result<(), ProfileError> {
     let Some(VerifiedProfile { profile: live, .. }) = live else { return Ok(()) };
     if (&live.tenant, &live.workload) != (&profile.tenant, &profile.workload) {
-        let message = format!("the live profile is of workload {} of tenant {}", live.workload, live.tenant);
-        return Err(ProfileError::Mismatch(format!("{message}: name the file of {}", profile.workload)));
+        let message = format!("the live profile is for workload {} of tenant {}", live.workload, live.tenant);
+        return Err(ProfileError::Mismatch(format!("{message}: pass the live profile of {}", profile.workload)));
     }
-    // Nodes have seen a higher serial than that of an old profile's successor: what was taken away since does not come back.
+    // Requiring consecutive serials keeps a successor of an old profile below the serial that nodes
+    // have seen, so removed permissions cannot return.
     let next = live.serial.saturating_add(1);
     if profile.serial != next {
-        let message = format!("serial {} does not follow {}, that of the live profile", profile.serial, live.serial);
+        let message = format!("serial {} does not follow the live profile's serial {}", profile.serial, live.serial);
         let remedy = format!(
-            "write {next}, name the profile that is live now, or sign without one and with approvals for everything"
+            "use serial {next}, pass the profile that is currently live, or sign without one and with \
+             approvals for everything"
         );
         return Err(ProfileError::Mismatch(format!("{message}: {remedy}")));
     }
@@ -143,6 +154,6 @@ fn check_successor(profile: &Profile, live: Option<&VerifiedProfile>) -> Result<
 }
 
 fn payload(sha256: &str, approvals: &[String], ancestors: &[String]) -> Vec<u8> {
-    // Plain texts always have a JSON form.
+    // Serializing strings cannot fail.
     serde_json::to_vec(&SignedPayload { profile: sha256, approvals, from: ancestors }).unwrap_or_default()
 }

@@ -1,17 +1,17 @@
-//! What is decided about calls before anybody writes a profile: tables, each row with its reason. What no profile can allow is in
-//! [`nova_proto::syscalls::never`], since guests refuse it too.
+//! Static syscall and program classifications. The always-denied syscalls are in
+//! [`nova_proto::syscalls::never`], because guests enforce them too.
 
-use nova_proto::syscalls::never::{GUARDS, ALWAYS_DENIED, ArgumentCondition};
+use nova_proto::syscalls::never::{ALWAYS_DENIED, ArgumentCondition, GUARDS};
 
-/// Whether a call is refused whatever a profile says and whatever its registers have.
+/// Returns whether a syscall is denied regardless of profile and arguments.
 #[must_use]
 pub fn is_always_denied(call: &str) -> bool {
     let is_guarded = GUARDS.iter().any(|guard| guard.call.name == call && guard.condition == ArgumentCondition::Always);
     is_guarded || ALWAYS_DENIED.iter().any(|denied| denied.name == call)
 }
 
-/// What every program does all the time and what opens nothing new: allowed in the kernel while an app is recorded, and in every
-/// profile that comes of it.
+/// Ubiquitous syscalls that grant no new access. They are allowed in the kernel during recording,
+/// and in every profile proposed from one.
 pub(super) const BASELINE_SYSCALLS: [&str; 105] = [
     "access",
     "arch_prctl",
@@ -120,49 +120,50 @@ pub(super) const BASELINE_SYSCALLS: [&str; 105] = [
     "writev",
 ];
 
-/// Calls that somebody responsible for security must approve, and why.
+/// Syscalls that need security approval, each with the reason.
 pub(super) const RISKY_SYSCALLS: [(&str, &str); 23] = [
-    ("chroot", "gives paths another meaning: a listed program then starts with other libraries"),
-    ("seccomp", "lets the app put filters of its own over those of its profile"),
-    ("personality", "can switch off protections of memory"),
-    ("mknod", "makes device files"),
-    ("mknodat", "makes device files"),
-    ("name_to_handle_at", "names files without their paths"),
-    ("fanotify_init", "watches what other programs open"),
+    ("chroot", "changes path resolution, so a listed program can start with different libraries"),
+    ("seccomp", "lets the app stack its own filters on top of the profile's"),
+    ("personality", "can disable memory protections"),
+    ("mknod", "creates device files"),
+    ("mknodat", "creates device files"),
+    ("name_to_handle_at", "identifies files without their paths"),
+    ("fanotify_init", "monitors file access by other programs"),
     ("process_madvise", "acts on the memory of other processes"),
     ("migrate_pages", "acts on the memory of other processes"),
     ("move_pages", "acts on the memory of other processes"),
-    ("memfd_create", "makes files that Landlock does not see: without vm.memfd_noexec they can be executed"),
-    ("memfd_secret", "hides memory from whoever looks for keys in it"),
-    ("syslog", "reads the kernel's messages, with its addresses"),
-    ("capset", "changes what the app may do"),
-    ("settimeofday", "changes the clock that certificates are checked with"),
-    ("clock_settime", "changes the clock that certificates are checked with"),
-    ("clock_adjtime", "changes the clock that certificates are checked with"),
-    ("adjtimex", "changes the clock that certificates are checked with"),
-    ("sethostname", "changes the machine's name in everybody's logs"),
-    ("setdomainname", "changes the machine's name in everybody's logs"),
-    ("quotactl", "changes limits of file systems"),
-    ("quotactl_fd", "changes limits of file systems"),
-    ("vhangup", "takes terminals away from others"),
+    ("memfd_create", "creates files that bypass Landlock and are executable unless vm.memfd_noexec is set"),
+    ("memfd_secret", "hides memory from scans for keys"),
+    ("syslog", "reads the kernel log, which contains kernel addresses"),
+    ("capset", "changes the app's capabilities"),
+    ("settimeofday", "changes the clock used to validate certificates"),
+    ("clock_settime", "changes the clock used to validate certificates"),
+    ("clock_adjtime", "changes the clock used to validate certificates"),
+    ("adjtimex", "changes the clock used to validate certificates"),
+    ("sethostname", "changes the host name that appears in logs"),
+    ("setdomainname", "changes the domain name that appears in logs"),
+    ("quotactl", "changes filesystem quotas"),
+    ("quotactl_fd", "changes filesystem quotas"),
+    ("vhangup", "revokes other processes' access to a terminal"),
 ];
 
-/// Calls whose registers say what they are about, with the bits of each register that do. A recorded call is allowed as it was made.
+/// Syscalls whose effect depends on their arguments, with the index and mask of each significant
+/// one. Proposals allow only the recorded values.
 const SIGNIFICANT_ARGS: [(&str, &[(u8, u64)]); 2] = [
     // Family; type without SOCK_CLOEXEC and SOCK_NONBLOCK; protocol.
     ("socket", &[(0, u64::MAX), (1, 0xf), (2, u64::MAX)]),
     ("personality", &[(0, u64::MAX)]),
 ];
 
-/// Registers of a call that say what it is about, each with the bits that count; none: the name says enough. A log should have the
-/// registers of calls that have any here.
+/// Returns the index and mask of each significant argument of a syscall. If there are any, audit
+/// records should include the arguments.
 #[must_use]
 pub fn significant_args(call: &str) -> &'static [(u8, u64)] {
     SIGNIFICANT_ARGS.iter().find(|(name, _)| *name == call).map(|(_, registers)| *registers).unwrap_or_default()
 }
 
-/// Programs that run whatever they are told to, by the start of their file name up to a digit, a dot or a dash: shells, interpreters, and
-/// tools that start others.
+/// Shells, interpreters and tools that can run arbitrary commands. Matched against the leading
+/// letters of the file name.
 pub(super) const SHELLS: [&str; 86] = [
     "ash", "awk", "bash", "bun", "busybox", "crontab", "csh", "dash", "deno", "doas", "dotnet", "ed", "emacs", "env",
     "ex", "expect", "find", "fish", "flock", "gawk", "gdb", "git", "gmake", "go", "ionice", "irb", "java", "jshell",
@@ -173,7 +174,7 @@ pub(super) const SHELLS: [&str; 86] = [
     "vimdiff", "watch", "wish", "xargs", "zip", "zsh",
 ];
 
-/// Folders in which an app may be able to write, so that what is executed there may be anything.
+/// Directories that an app may be able to write to, so that programs in them are arbitrary.
 pub(super) const WRITABLE_DIRS: [&str; 8] = ["/", "/dev", "/home", "/proc", "/run", "/tmp", "/var", "/root"];
 
 /// Library directories, which earlier versions of `propose` put into `execute`. They contain programs too.

@@ -1,10 +1,9 @@
-//! One guest: its connections, one after the other, and what it asks. All that it can hold up is itself.
+//! Serves one guest's connections and syscall requests. A slow guest can only delay itself.
 //!
-//! ```text
-//! connection --hello, token--> the conversation; the one before ends
-//!                                question --its turn at the rate--> decided --> on record --> answered; then the next is read
-//!                                             on a dev node: not allowed --> somebody's word --^   meanwhile the next is read
-//! ```
+//! A connection that sends a valid hello and boot token replaces the previous one. Each request is
+//! then rate limited, decided, audited and responded to before the next is read. On a dev node, a
+//! syscall outside the profile may instead be held for operator approval while later requests
+//! proceed.
 
 use std::io;
 use std::sync::Arc;
@@ -15,37 +14,37 @@ use nova_daemon::bucket::TokenBucket;
 use nova_daemon::guest::{self, GuestSocket, GuestStream, ReceiveHelloError};
 use nova_daemon::unix::UnixStream;
 use nova_proto::hello::HelloKind;
-use nova_proto::syscalls::{SyscallResponse, PendingCall, HEADER_LEN, SyscallRequest, LOADER_SUPPORTED, parse_header};
+use nova_proto::syscalls::{HEADER_LEN, LOADER_SUPPORTED, PendingCall, SyscallRequest, SyscallResponse, parse_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::endpoints::Endpoint;
 use crate::event::SyscallOutcome;
-use crate::journal::{Journal, EventKey};
-use crate::judge::{SyscallDecider, LaunchError, reason, denial};
+use crate::journal::{EventKey, Journal};
+use crate::judge::{LaunchError, SyscallDecider, denial, reason};
 use crate::tally::SyscallCounters;
 
-/// Questions of one guest in a second; beyond, it waits. Building software starts a tenth of that in programs.
+/// Per-guest request rate, above which requests are delayed. A software build executes programs at
+/// about a tenth of this.
 const REQUESTS_PER_SECOND: u64 = 5_000;
-/// A longer message counts as several questions.
+/// Each additional block of this many bytes in a message costs one more request.
 const BYTES_PER_REQUEST: usize = 4 * 1024;
-/// What the start of an app counts as: its filter is made anew.
+/// Cost of starting an app, which rebuilds its seccomp filter, in requests.
 const START_COST: usize = 50;
-/// What a new connection counts as.
+/// Cost of a new connection, in requests.
 const CONNECTION_COST: u64 = 50;
-/// Connections that have yet to say hello.
+/// Maximum connections that have not sent their hello yet.
 const MAX_PENDING_HELLOS: usize = 8;
-/// Calls of one guest that wait for people. One more fails at once.
+/// Maximum syscalls held for approval per guest. Further ones are denied immediately.
 const MAX_HELD_SYSCALLS: usize = 16;
-/// A guest that does not read an answer for so long has given up on it: its own deadlines are shorter.
+/// Timeout for writing a response. The guest's own timeouts are shorter, so by then it has given
+/// up.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A guest, for as long as its endpoint is the same.
+/// Per-guest state, which lasts as long as the endpoint is unchanged.
 pub(crate) struct GuestHandler {
-    /// Whose calls these are.
     pub(crate) endpoint: Endpoint,
-    /// What is written of them.
     pub(crate) journal: Journal,
     decider: Arc<SyscallDecider>,
     counters: Arc<SyscallCounters>,
@@ -54,23 +53,34 @@ pub(crate) struct GuestHandler {
 }
 
 impl GuestHandler {
-    /// The guest of an endpoint; it is not connected.
-    pub(super) fn new(endpoint: Endpoint, journal: Journal, decider: &Arc<SyscallDecider>, counters: &Arc<SyscallCounters>) -> Self {
+    pub(super) fn new(
+        endpoint: Endpoint,
+        journal: Journal,
+        decider: &Arc<SyscallDecider>,
+        counters: &Arc<SyscallCounters>,
+    ) -> Self {
         let (decider, counters) = (Arc::clone(decider), Arc::clone(counters));
-        Self { endpoint, journal, decider, counters, rate_limit: TokenBucket::default(), connections: AtomicUsize::new(0) }
+        Self {
+            endpoint,
+            journal,
+            decider,
+            counters,
+            rate_limit: TokenBucket::default(),
+            connections: AtomicUsize::new(0),
+        }
     }
 
-    /// Whether a connection of it is open.
+    /// Returns whether the guest has an open connection.
     pub(crate) fn is_connected(&self) -> bool {
         self.connections.load(Ordering::Relaxed) > 0
     }
 
-    /// Talks on the newest connection that has said hello, until no more can arrive.
+    /// Serves the newest authenticated connection until `incoming` is closed.
     pub(super) async fn run(self: Arc<Self>, mut incoming: mpsc::Receiver<GuestSocket>) {
         let (mut handshakes, mut session) = (JoinSet::new(), JoinSet::new());
         loop {
             tokio::select! {
-                // A panic ends the connection that it was about, and nothing else.
+                // A panic ends only the affected connection.
                 Some(handshake) = handshakes.join_next() => if let Ok(Some(stream)) = handshake {
                     session.abort_all();
                     session.spawn(Arc::clone(&self).run_session(stream));
@@ -84,7 +94,7 @@ impl GuestHandler {
         }
     }
 
-    /// Puts on record that a connection was refused.
+    /// Audits a rejected connection.
     pub(super) fn audit_rejection(&self, reason: &'static str) {
         let subject = EventKey::new("connection", denial(reason));
         self.journal.record(subject, 1, |event| event);
@@ -104,23 +114,24 @@ impl GuestHandler {
     async fn run_session(self: Arc<Self>, stream: GuestStream) {
         let _guard = ConnectionGuard::new(&self.connections);
         let result = Arc::clone(&self).serve_requests(stream).await;
-        // Otherwise the guest has gone, or will come again.
+        // Any other error means that the guest has exited or will reconnect.
         if result.is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
             self.audit_rejection(reason::BAD_MESSAGE);
         }
     }
 
-    /// Ends when the guest says no more and has all answers, or does not read them.
+    /// Runs until the guest has stopped sending and received all responses, or has stopped reading
+    /// them.
     async fn serve_requests(self: Arc<Self>, stream: GuestStream) -> io::Result<()> {
         let (reader, writer) = split(stream);
-        // One answer at a time: a guest that reads none is asked for no more questions.
+        // A capacity of one applies backpressure to a guest that does not read its responses.
         let (responses, response_rx) = mpsc::channel(1);
         let reading = async { Ok::<_, io::Error>(self.read_requests(BufReader::new(reader), responses).await) };
         let (result, ()) = tokio::try_join!(reading, write_responses(writer, response_rx))?;
         result
     }
 
-    /// Decides one question after the other; only those that wait for people let others pass.
+    /// Reads and decides requests in order. Only held syscalls complete out of order.
     async fn read_requests(
         self: &Arc<Self>,
         mut reader: BufReader<ReadHalf<GuestStream>>,
@@ -164,12 +175,17 @@ impl GuestHandler {
         }
     }
 
-    async fn hold(self: Arc<Self>, call: PendingCall, outcome: SyscallOutcome, responses: mpsc::Sender<SyscallResponse>) {
+    async fn hold(
+        self: Arc<Self>,
+        call: PendingCall,
+        outcome: SyscallOutcome,
+        responses: mpsc::Sender<SyscallResponse>,
+    ) {
         let mut guard = HeldSyscallGuard { guest: &self, call: &call, outcome };
         guard.outcome = self.decider.hold_for_approval(&self.endpoint.app, &call, guard.outcome.clone()).await;
         let response = SyscallResponse::Verdict { id: call.id, errno: guard.outcome.errno };
         drop(guard);
-        // The guest may be gone by now.
+        // The guest may have disconnected.
         let _ = responses.send(response).await;
     }
 
@@ -178,7 +194,7 @@ impl GuestHandler {
         plan.map_or_else(|error| self.reject_start(id, error), |plan| SyscallResponse::Plan { id, plan })
     }
 
-    /// Puts a decision on record, and says it.
+    /// Audits a decision and builds its response.
     fn respond(&self, call: &PendingCall, outcome: SyscallOutcome) -> SyscallResponse {
         let response = SyscallResponse::Verdict { id: call.id, errno: outcome.errno };
         self.audit(call, outcome);
@@ -187,7 +203,7 @@ impl GuestHandler {
 
     fn audit_guest_denials(&self, call: (u32, u32), timed_out: bool, count: u64) {
         let outcome = denial(if timed_out { reason::UNANSWERED } else { reason::REFUSED_IN_GUEST });
-        // It says what it likes: no sum may overflow by it.
+        // The count is guest-controlled, so cap it to keep the totals from overflowing.
         let count = count.min(u32::MAX.into());
         self.counters.add(self.endpoint.app.workload.as_str(), call, &outcome, count);
         let subject = EventKey { call, ..EventKey::new("syscall", outcome) };
@@ -207,11 +223,11 @@ impl GuestHandler {
     }
 }
 
-/// A call that waits for people. However its waiting ends, what became of it is put on record: also when its guest stops meanwhile.
+/// A guard that audits a held syscall's outcome on drop, even if the guest stops while it waits.
 struct HeldSyscallGuard<'a> {
     guest: &'a GuestHandler,
     call: &'a PendingCall,
-    /// What becomes of it if nobody says a word.
+    /// The outcome. Until an operator responds, this is the original denial.
     outcome: SyscallOutcome,
 }
 
@@ -221,8 +237,11 @@ impl Drop for HeldSyscallGuard<'_> {
     }
 }
 
-/// Writes answers until there are no more to come.
-async fn write_responses(mut writer: WriteHalf<GuestStream>, mut responses: mpsc::Receiver<SyscallResponse>) -> io::Result<()> {
+/// Writes responses until the channel closes.
+async fn write_responses(
+    mut writer: WriteHalf<GuestStream>,
+    mut responses: mpsc::Receiver<SyscallResponse>,
+) -> io::Result<()> {
     while let Some(response) = responses.recv().await {
         let response = response.encode();
         let write = async {
@@ -235,7 +254,7 @@ async fn write_responses(mut writer: WriteHalf<GuestStream>, mut responses: mpsc
     Ok(())
 }
 
-/// Counts a connection for as long as it is open.
+/// A guard that counts an open connection.
 struct ConnectionGuard<'a>(&'a AtomicUsize);
 
 impl<'a> ConnectionGuard<'a> {

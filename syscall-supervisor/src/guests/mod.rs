@@ -1,5 +1,7 @@
-//! The guests of the node: a door for each endpoint of the file, and nobody else. Who asks is the socket or the CID that a connection came
-//! over, both set by the host.
+//! Accepts connections from the guests listed in the endpoints file, and from no others.
+//!
+//! A guest is identified by the socket or CID that it connects through, both of which the host
+//! controls.
 
 mod guest;
 
@@ -29,12 +31,13 @@ use crate::judge::{self, SyscallDecider, reason};
 use crate::refusals::DenialTotals;
 use crate::tally::SyscallCounters;
 
-/// Connections of a guest that wait to be greeted. Others stay in the kernel's queue, or are closed on AF_VSOCK, whose queue all share.
+/// Maximum connections per guest queued for the hello. Further ones stay in the listen backlog, or
+/// are closed on `AF_VSOCK`, where all guests share the backlog.
 const ACCEPT_QUEUE_LEN: usize = 8;
-/// Whoever connects without being the VMM is looked at this often.
+/// Delay before accepting again after a connection from a process other than the VMM.
 const WRONG_PEER_DELAY: Duration = Duration::from_millis(100);
 
-/// All guests, as the endpoints file says.
+/// The node's guests, kept in sync with the endpoints file.
 pub(crate) struct GuestRegistry {
     config: Config,
     decider: Arc<SyscallDecider>,
@@ -42,18 +45,18 @@ pub(crate) struct GuestRegistry {
     counters: Arc<SyscallCounters>,
     pressure: AcceptPressure,
     listeners: Mutex<HashMap<PodUid, GuestListener>>,
-    /// Of guests that have ended.
+    /// Denials from guests that have been removed.
     past_denials: PastDenials,
     unknown_guests: UnknownGuests,
 }
 
 type PastDenials = Arc<Mutex<DenialTotals>>;
 
-/// The way in for one guest. Dropping it ends all connections of the guest.
+/// The listener and tasks for one guest. Dropping it closes all of the guest's connections.
 struct GuestListener {
     guest: Arc<GuestHandler>,
     accept_tx: mpsc::Sender<GuestSocket>,
-    /// Of a hybrid guest.
+    /// The socket path, for a hybrid vsock guest.
     socket: Option<PathBuf>,
     tasks: Vec<AbortHandle>,
     past_denials: PastDenials,
@@ -61,7 +64,8 @@ struct GuestListener {
 
 impl Drop for GuestListener {
     fn drop(&mut self) {
-        // Removed here and not when a task ends, which is later: by then the path may belong to the next generation.
+        // Remove the socket now rather than when the task ends, by which time the next generation
+        // may own the path.
         if let Some(socket) = &self.socket {
             let _ = std::fs::remove_file(socket);
         }
@@ -72,31 +76,36 @@ impl Drop for GuestListener {
 }
 
 impl GuestRegistry {
-    /// Nobody yet: the endpoints file is read as a [`Part`].
-    pub(crate) fn new(config: &Config, decider: &Arc<SyscallDecider>, log: &AuditLog, pressure: &AcceptPressure) -> Arc<Self> {
+    /// Creates an empty registry. The endpoints file is loaded through [`Component::reload`].
+    pub(crate) fn new(
+        config: &Config,
+        decider: &Arc<SyscallDecider>,
+        log: &AuditLog,
+        pressure: &AcceptPressure,
+    ) -> Arc<Self> {
         let (decider, counters) = (Arc::clone(decider), Arc::default());
         let (config, log, pressure) = (config.clone(), log.clone(), pressure.clone());
         let (listeners, past_denials, unknown_guests) = (Mutex::default(), Arc::default(), UnknownGuests::default());
         Arc::new(Self { config, decider, log, counters, pressure, listeners, past_denials, unknown_guests })
     }
 
-    /// Those of now.
+    /// Returns the current guests, sorted by pod UID.
     pub(crate) fn list(&self) -> Vec<Arc<GuestHandler>> {
         let mut guests: Vec<_> = self.listeners().values().map(|entry| Arc::clone(&entry.guest)).collect();
         guests.sort_by(|a, b| a.endpoint.pod_uid.cmp(&b.endpoint.pod_uid));
         guests
     }
 
-    /// What was refused since the start.
+    /// Returns all denials since startup.
     pub(crate) fn denials(&self) -> DenialTotals {
-        // Held meanwhile, so that no guest ends and counts twice, or not at all.
+        // Hold the lock so that a guest removed concurrently is counted exactly once.
         let listeners = self.listeners();
         let mut denials = lock(&self.past_denials).clone();
         listeners.values().for_each(|entry| denials.add(&entry.guest.endpoint.app, &entry.guest.journal));
         denials
     }
 
-    /// Writes what guests have repeated, for ever.
+    /// Periodically flushes each guest's aggregated repeats to the audit log.
     pub(crate) async fn flush_journals(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -104,12 +113,12 @@ impl GuestRegistry {
         }
     }
 
-    /// Ends all connections, and puts the rest on record.
+    /// Closes all connections and flushes their journals.
     pub(crate) fn close(&self) {
         self.listeners().clear();
     }
 
-    /// Accepts from all guests with a CID, for ever.
+    /// Runs the accept loop for all `AF_VSOCK` guests.
     pub(crate) async fn accept_vsock(self: Arc<Self>, listener: VsockListener) {
         let mut backoff = self.pressure.accept_loop();
         loop {
@@ -117,14 +126,16 @@ impl GuestRegistry {
             let has_cid = |entry: &&GuestListener| entry.guest.endpoint.guest.backend == Backend::Vsock { cid };
             let accept_tx = self.listeners().values().find(has_cid).map(|entry| entry.accept_tx.clone());
             match accept_tx {
-                // One too many is closed: this must wait for no guest.
+                // Close the connection if the queue is full, so that one guest cannot block the
+                // shared loop.
                 Some(accept_tx) => drop(accept_tx.try_send(stream)),
                 None => self.unknown_guests.record(cid),
             }
         }
     }
 
-    /// Opens and closes doors until they are those of `endpoints`. What could not be opened, and why.
+    /// Reconciles the listeners with `endpoints`, returning an error for each one that could not be
+    /// opened.
     fn reconcile(&self, endpoints: Vec<Endpoint>) -> Vec<String> {
         let desired: HashMap<PodUid, Endpoint> =
             endpoints.into_iter().map(|endpoint| (endpoint.pod_uid.clone(), endpoint)).collect();
@@ -151,32 +162,34 @@ impl GuestRegistry {
         let mut tasks = vec![tokio::spawn(Arc::clone(&guest).run(accept_rx)).abort_handle()];
         let socket = listener.as_ref().map(|listener| listener.path().to_owned());
         if let Some(listener) = listener {
-            let accept_task = accept_hybrid(listener, Arc::clone(&guest), accept_tx.clone(), self.pressure.accept_loop());
+            let accept_task =
+                accept_hybrid(listener, Arc::clone(&guest), accept_tx.clone(), self.pressure.accept_loop());
             tasks.push(tokio::spawn(accept_task).abort_handle());
         }
         Ok(GuestListener { guest, accept_tx, socket, tasks, past_denials: Arc::clone(&self.past_denials) })
     }
 
-    /// The socket of a hybrid guest; none for one with a CID, which all share a socket.
+    /// Binds the socket of a hybrid vsock guest. Returns `None` for `AF_VSOCK` guests, which share
+    /// one listener.
     fn bind_listener(&self, endpoint: &Endpoint) -> Result<Option<HybridListener>, String> {
         let guests = &self.config.guests;
         let (workload, pod) = (&endpoint.app.workload, endpoint.pod_uid.as_str());
         match &endpoint.guest.backend {
             Backend::Vsock { .. } if guests.vsock => Ok(None),
             Backend::Vsock { .. } => {
-                Err(format!("endpoint {workload}: its guest has a CID; set [guests] vsock = true"))
+                Err(format!("endpoint {workload}: the guest uses AF_VSOCK; set [guests] vsock = true"))
             }
             Backend::Hybrid { file, vmm_uid, .. } => {
-                // Where nobody says it, this daemon's own user most likely started the VMM.
+                // By default, assume that the VMM runs as this daemon's user.
                 let vmm_uid = vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw());
                 let path = guests.root.join(pod).join(file);
                 let describe = |error: io::Error| {
-                    let remedy = "make its folder, and let this daemon's user write it";
+                    let remedy = "create its directory and make it writable by the daemon's user";
                     format!("endpoint {workload}: {}_{}: {error}; {remedy}", path.display(), guests.port)
                 };
                 HybridListener::bind(&path, guests.port, vmm_uid).map(Some).map_err(describe)
             }
-            Backend::Uds { .. } => Err(format!("endpoint {workload}: it has no guest")),
+            Backend::Uds { .. } => Err(format!("endpoint {workload}: has no guest")),
         }
     }
 
@@ -186,11 +199,11 @@ impl GuestRegistry {
 }
 
 fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Doors change by one call on the map, and sums can do without one: a panic elsewhere leaves them whole.
+    // Map updates are single calls and the totals tolerate a lost update, so poisoning is harmless.
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Accepts on the socket of one guest.
+/// Runs the accept loop for one hybrid vsock guest.
 async fn accept_hybrid(
     listener: HybridListener,
     guest: Arc<GuestHandler>,
@@ -219,13 +232,14 @@ impl Component for GuestRegistry {
 
     fn problem(&self) -> Option<String> {
         let root = &self.config.guests.root;
-        let describe = |error| format!("{}: {error}; make the folder that [guests] root names", root.display());
+        let describe = |error| format!("{}: {error}; create the directory set in [guests] root", root.display());
         std::fs::read_dir(root).err().map(describe)
     }
 
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
         if self.decider.is_recording() {
-            let warning = "this node records: apps may call what nobody has approved; remove [node] record when they are recorded";
+            let warning = "record mode is on: apps may make unapproved syscalls; remove [node] record once recording \
+                 is complete";
             return vec![warning.to_owned()];
         }
         let missing_profile = |guest: &Arc<GuestHandler>| {
@@ -241,7 +255,7 @@ impl Component for GuestRegistry {
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
         let guests = self.list();
         let connected = guests.iter().filter(|guest| guest.is_connected()).count() as u64;
-        metrics.gauge("nova_syscall_guests", "Guests that are connected.", &[], connected);
+        metrics.gauge("nova_syscall_guests", "Connected guests.", &[], connected);
         let mut workloads: HashSet<String> = lock(&self.past_denials).removed_workloads().cloned().collect();
         workloads.extend(guests.iter().map(|guest| guest.endpoint.app.workload.to_string()));
         self.counters.collect_metrics(metrics, &workloads);

@@ -1,4 +1,4 @@
-//! The signed files of the folder, as they were when they were good last.
+//! The last valid contents of each signed file in the profile directory.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -14,14 +14,13 @@ use super::revoked::RevocationList;
 use super::serials::SerialStore;
 use super::{ActiveProfiles, ApprovedProfile, subject};
 
-/// Most bytes of a profile.
+/// Maximum size of a profile, in bytes.
 const MAX_PROFILE_BYTES: u64 = 1024 * 1024;
-/// Most profiles of a node.
 const MAX_PROFILES: usize = 20_000;
 
-/// What was read.
+/// The loaded profiles, along with revocation and rollback state.
 pub(super) struct ProfileDirectory {
-    /// The keys that the files were verified with.
+    /// The contents of the keys file that the profiles were verified with.
     keys: String,
     files: BTreeMap<PathBuf, LoadedFile>,
     revoked: RevocationList,
@@ -38,14 +37,14 @@ impl ProfileDirectory {
         Self { keys: String::new(), files: BTreeMap::new(), revoked, serials: SerialStore::load(serials) }
     }
 
-    /// Reads the files that are new or have changed; the mistakes in them.
+    /// Loads new and changed files, returning a diagnostic for each invalid one.
     ///
     /// # Errors
-    /// When the folder cannot be read: then nothing changes.
+    /// Fails without changing any state if the directory cannot be listed.
     pub(super) fn refresh(&mut self, dir: &Path, keys_text: String, keys: &VerifyKeys) -> Result<Vec<String>, String> {
         let paths = list_profiles(dir)?;
         if self.keys != keys_text {
-            // Under other keys a profile has to show again that it counts.
+            // The keys have changed, so every profile must be verified again.
             self.files.clear();
             self.keys = keys_text;
         }
@@ -64,13 +63,16 @@ impl ProfileDirectory {
         Ok(diagnostics)
     }
 
-    /// Why no profile may count now: an old or a revoked one could be among them.
+    /// Returns an error if rolled-back or revoked profiles cannot be detected, in which case no
+    /// profile may be active.
     pub(super) fn problem(&self) -> Option<String> {
-        let unknown = "no policy bundle was read since the start, so nobody knows which profiles are revoked; see [profiles] bundle";
+        let unknown = "no policy bundle has been read since startup, so the revoked profiles are unknown; see \
+             [profiles] bundle";
         self.serials.problem.clone().or_else(|| self.revoked.is_unknown().then(|| unknown.to_owned()))
     }
 
-    /// What is in force now, after `before`; and the newest files that are not, with what to do.
+    /// Selects the active profiles, reusing unchanged entries of `previous`. Also returns a warning
+    /// for each newest profile that is not active.
     pub(super) fn select_active(&mut self, previous: &ActiveProfiles) -> (ActiveProfiles, Vec<String>) {
         if self.problem().is_some() {
             return (ActiveProfiles::default(), Vec::new());
@@ -79,14 +81,17 @@ impl ProfileDirectory {
         for LoadedFile { approved, .. } in self.files.values() {
             let profile = &approved.profile;
             let subject = subject(profile.tenant.as_str(), profile.workload.as_str(), profile.image.as_str());
-            let rank = |candidate: &ApprovedProfile| (candidate.profile.serial, self.serials.is_highest(&subject, &candidate.sha256));
+            let rank = |candidate: &ApprovedProfile| {
+                (candidate.profile.serial, self.serials.is_highest(&subject, &candidate.sha256))
+            };
             if highest.get(&subject).is_none_or(|other| rank(approved) > rank(other)) {
                 highest.insert(subject, Arc::clone(approved));
             }
         }
         let mut ignored = Vec::new();
         highest.retain(|subject, approved| {
-            // A revoked profile keeps its serial: what was there before it is no better.
+            // A revoked profile still counts as the highest serial, so that its predecessor is not
+            // reactivated.
             let observed = self.serials.observe(subject, approved.profile.serial, &approved.sha256);
             let rollback = observed.err().map(|highest_serial| rollback_warning(approved, highest_serial));
             let warning = if self.revoked.contains(approved) { Some(revoked_warning(approved)) } else { rollback };
@@ -103,18 +108,20 @@ impl ProfileDirectory {
         (highest, ignored)
     }
 
-    /// The newest file for a subject, in force or not, and the serial that the next one needs.
+    /// Returns the path of a subject's newest profile, active or not, and the serial that its
+    /// successor must use.
     pub(super) fn newest(&self, key: &str) -> (Option<PathBuf>, u64) {
         let profiles = self.files.values().map(|file| &file.approved);
         let matching = profiles.filter(|approved| {
             let profile = &approved.profile;
             subject(profile.tenant.as_str(), profile.workload.as_str(), profile.image.as_str()) == key
         });
-        let newest = matching.max_by_key(|approved| (approved.profile.serial, self.serials.is_highest(key, &approved.sha256)));
+        let newest =
+            matching.max_by_key(|approved| (approved.profile.serial, self.serials.is_highest(key, &approved.sha256)));
         (newest.map(|approved| approved.path.clone()), self.serials.next_serial(key))
     }
 
-    /// Keeps the serials that were seen; why it cannot.
+    /// Persists the highest serials, returning an error message on failure.
     pub(super) fn save(&mut self) -> Option<String> {
         self.serials.save()
     }
@@ -122,19 +129,23 @@ impl ProfileDirectory {
 
 fn revoked_warning(ApprovedProfile { path, profile, .. }: &ApprovedProfile) -> String {
     let next = profile.serial.saturating_add(1);
-    let remedy = format!("sign one with serial {next} and approvals for everything, without --from");
-    format!("{} is not in force: it is revoked, or builds on a profile that is; {remedy}", path.display())
+    let remedy = format!("sign a new one with serial {next} and full approvals, without --from");
+    format!("{} is inactive: it is revoked or derived from a revoked profile; {remedy}", path.display())
 }
 
 fn rollback_warning(ApprovedProfile { path, profile, .. }: &ApprovedProfile, highest_serial: u64) -> String {
-    let problem = format!("its serial is {}, and this node has seen another profile with {highest_serial}", profile.serial);
-    let remedy = format!("have one with serial {} approved and signed (propose --serial)", highest_serial.saturating_add(1));
-    format!("{} is not in force: {problem}; {remedy}", path.display())
+    let problem = format!(
+        "its serial is {}, but this node has seen another profile with serial {highest_serial}",
+        profile.serial
+    );
+    let remedy = format!("approve and sign one with serial {} (propose --serial)", highest_serial.saturating_add(1));
+    format!("{} is inactive: {problem}; {remedy}", path.display())
 }
 
-/// The files whose names end in `.json`.
+/// Lists the `*.json` files in `dir`.
 fn list_profiles(dir: &Path) -> Result<BTreeSet<PathBuf>, String> {
-    let describe = |error| format!("{}: {error}; make the folder, and let this daemon's user read it", dir.display());
+    let describe =
+        |error| format!("{}: {error}; create the directory and make it readable by the daemon's user", dir.display());
     let mut paths = BTreeSet::new();
     for entry in std::fs::read_dir(dir).map_err(describe)? {
         let path = entry.map_err(describe)?.path();
@@ -152,5 +163,12 @@ fn load_profile(path: &Path, keys: &VerifyKeys) -> Result<ApprovedProfile, Strin
     let bytes = file_watch::read(path, MAX_PROFILE_BYTES).map_err(|error| error.to_string())?;
     let verified = nova_profile::verify(&bytes, keys).map_err(|error| format!("{}: {error}", path.display()))?;
     let VerifiedProfile { profile, sha256, approvals, ancestors } = verified;
-    Ok(ApprovedProfile { profile, sha256: sha256.into(), path: path.to_owned(), approvals, ancestors, loaded_at: SystemTime::now() })
+    Ok(ApprovedProfile {
+        profile,
+        sha256: sha256.into(),
+        path: path.to_owned(),
+        approvals,
+        ancestors,
+        loaded_at: SystemTime::now(),
+    })
 }

@@ -1,12 +1,11 @@
-//! The profiles that apps run under: signed files in a folder, followed.
+//! Loads signed syscall profiles from a watched directory.
 //!
-//! ```text
-//! *.json --verify--> all that were good --highest serial of (tenant, workload, image)--> in force
-//! serials that were seen, hashes that the policy bundle revokes -------^
-//! ```
+//! Each `*.json` file is verified. For every (tenant, workload, image), the profile with the
+//! highest serial becomes active, unless a higher serial has been seen before or the policy bundle
+//! revokes it.
 //!
-//! A file that cannot be used changes nothing: what it held before stays. One that is removed is no longer in force, and nothing older
-//! takes its place.
+//! If a file becomes invalid, its last valid contents stay in effect. If it is removed, the profile
+//! is deactivated and no older one replaces it.
 
 mod folder;
 mod revoked;
@@ -31,41 +30,40 @@ use self::revoked::RevocationList;
 use crate::config::ProfileConfig;
 use crate::endpoints::AppIdentity;
 
-/// Most bytes of the keys.
+/// Maximum size of the keys file, in bytes.
 const MAX_KEYS_BYTES: u64 = 1024 * 1024;
 
-/// A profile that may be in force.
+/// A profile with a verified signature.
 pub(crate) struct ApprovedProfile {
-    /// What it allows.
     pub(crate) profile: Profile,
-    /// Its hash.
+    /// The profile's SHA-256 hash.
     pub(crate) sha256: Arc<str>,
-    /// Its file.
     pub(crate) path: PathBuf,
-    /// Who approved it, for people.
+    /// The approvers, for display.
     pub(crate) approvals: Vec<String>,
-    /// Hashes of the profiles whose approvals it builds on.
+    /// Hashes of the earlier profiles whose approvals this one inherits.
     pub(crate) ancestors: Vec<String>,
-    /// When this process read it first.
+    /// When this process first loaded it.
     pub(crate) loaded_at: SystemTime,
 }
 
-/// What is in force, by [`subject`].
+/// Active profiles, keyed by [`subject`].
 type ActiveProfiles = HashMap<String, Arc<ApprovedProfile>>;
 
-/// The profiles of a node.
+/// A node's syscall profiles.
 pub struct ProfileStore {
     config: ProfileConfig,
     dir: Mutex<ProfileDirectory>,
     active: ArcSwap<ActiveProfiles>,
-    /// Why keys or folder cannot be used.
+    /// The error that currently prevents profiles from being loaded, if any.
     problem: ArcSwapOption<String>,
-    /// Good files that are not in force although they are the newest, and what to do.
+    /// Warnings for valid profiles that are the newest for their app but are not active.
     ignored: ArcSwap<Vec<String>>,
 }
 
 impl ProfileStore {
-    /// For this node. Nothing is read yet.
+    /// Creates an empty store for `node`. Nothing is read until [`ProfileStore::refresh`] is
+    /// called.
     #[must_use]
     pub fn new(config: &ProfileConfig, node: &str) -> Self {
         let revoked = RevocationList::new(config.bundle.clone(), node);
@@ -78,32 +76,35 @@ impl ProfileStore {
         }
     }
 
-    /// The profile that this app runs under.
+    /// Returns the active profile for `app`.
     pub(crate) fn get(&self, app: &AppIdentity) -> Option<Arc<ApprovedProfile>> {
         let subject = subject(app.tenant.as_str(), app.workload.as_str(), app.image.as_ref()?.as_str());
         self.active.load().get(&subject).cloned()
     }
 
-    /// The newest file for this app, in force or not, and the serial that the next one needs.
+    /// Returns the path of the app's newest profile, active or not, and the serial that its
+    /// successor must use.
     pub(crate) fn newest(&self, app: &AppIdentity) -> (Option<PathBuf>, u64) {
         let image = app.image.as_ref().map(ImageDigest::as_str).unwrap_or_default();
         self.dir().newest(&subject(app.tenant.as_str(), app.workload.as_str(), image))
     }
 
-    /// Whether this app has one.
+    /// Returns whether `app` has an active profile.
     #[must_use]
     pub fn has_profile(&self, app: &AppIdentity) -> bool {
         self.get(app).is_some()
     }
 
-    /// Reads what has changed, and keeps the serials over a restart: for the daemon alone. The mistakes, each with its file.
+    /// Like [`ProfileStore::refresh`], but also persists the serials. Only the daemon may call
+    /// this.
     pub(crate) fn refresh_and_persist(&self) -> Vec<String> {
         let mut diagnostics = self.refresh();
         diagnostics.extend(self.dir().save());
         diagnostics
     }
 
-    /// Reads what has changed, and writes nothing. The mistakes, each with its file.
+    /// Reloads changed files without writing anything, and returns a diagnostic for each invalid
+    /// one.
     pub fn refresh(&self) -> Vec<String> {
         let mut dir = self.dir();
         let diagnostics = match self.read_keys().and_then(|(text, keys)| dir.refresh(&self.config.dir, text, &keys)) {
@@ -122,19 +123,20 @@ impl ProfileStore {
         diagnostics
     }
 
-    /// The newest files that do not count, each with what to do: old ones and revoked ones.
+    /// Returns a warning for each newest profile that is rolled back or revoked.
     pub(crate) fn ignored(&self) -> Vec<String> {
         self.ignored.load().to_vec()
     }
 
     fn dir(&self) -> MutexGuard<'_, ProfileDirectory> {
-        // Changes of its state are whole, or repeated by the next reading.
+        // Updates are either complete or redone by the next refresh, so poisoning is harmless.
         self.dir.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn read_keys(&self) -> Result<(String, VerifyKeys), String> {
-        let with_context = |error: String| format!("{error} ([profiles] keys names it)");
-        let bytes = file_watch::read(&self.config.keys, MAX_KEYS_BYTES).map_err(|error| with_context(error.to_string()))?;
+        let with_context = |error: String| format!("{error} (set in [profiles] keys)");
+        let bytes =
+            file_watch::read(&self.config.keys, MAX_KEYS_BYTES).map_err(|error| with_context(error.to_string()))?;
         let path = self.config.keys.display();
         let text = String::from_utf8(bytes).map_err(|_| with_context(format!("{path} is not UTF-8")))?;
         let keys = VerifyKeys::from_json(&text).map_err(|error| with_context(format!("{path}: {error}")))?;
@@ -161,7 +163,7 @@ impl Component for ProfileStore {
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
         let count = self.active.load().len() as u64;
-        metrics.gauge("nova_syscall_profiles", "Profiles that are in force.", &[], count);
+        metrics.gauge("nova_syscall_profiles", "Active syscall profiles.", &[], count);
     }
 
     fn watched_files(&self) -> FileVersions {
@@ -172,11 +174,15 @@ impl Component for ProfileStore {
 
     fn reload(&self) -> Result<(), String> {
         let diagnostics = self.refresh_and_persist();
-        if diagnostics.is_empty() { Ok(()) } else { Err(format!("{}; what was in force stays", diagnostics.join("; "))) }
+        if diagnostics.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{}; keeping the active profiles", diagnostics.join("; ")))
+        }
     }
 }
 
-/// What a profile is for. None of the parts has a slash.
+/// Returns the lookup key for a profile. It is unambiguous because no component contains a slash.
 fn subject(tenant: &str, workload: &str, image: &str) -> String {
     format!("{tenant}/{workload}/{image}")
 }

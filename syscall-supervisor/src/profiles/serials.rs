@@ -1,5 +1,5 @@
-//! The highest serial that was seen of each subject and of the policy bundle: nobody gets an old or a revoked profile back by putting an
-//! old file there again.
+//! Rollback protection: tracks the highest serial of each profile subject and of the policy bundle,
+//! so that restoring an old file cannot reactivate an old or revoked profile.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -8,32 +8,35 @@ use std::path::{Path, PathBuf};
 
 use nova_daemon::files;
 
-/// Most bytes of the file.
+/// Maximum size of the serials file, in bytes.
 const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
-/// Stands for the policy bundle among the subjects, which all have slashes.
+/// Key for the policy bundle. It cannot collide with a subject, since those contain slashes.
 const BUNDLE_KEY: &str = "bundle";
 
-/// A serial, and the hash of the profile that came with it first.
+/// A serial and the hash of the first profile seen with it.
 type SerialEntry = (u64, String);
 
-/// Serials by subject, and the file that keeps them over a restart, if there is one.
+/// The highest serial per subject, optionally persisted to a file.
 pub(super) struct SerialStore {
     file: Option<PathBuf>,
     entries: BTreeMap<String, SerialEntry>,
-    /// Whether the file lacks some of them.
+    /// Whether there are changes that have not been saved.
     is_dirty: bool,
-    /// Why what the file remembers cannot be known.
+    /// The error from loading the file, if it failed.
     pub(super) problem: Option<String>,
 }
 
 impl SerialStore {
-    /// What `file` remembers. Only one that is not there begins anew: under any other that cannot be read, old profiles would count again.
+    /// Loads the serials from `file`.
+    ///
+    /// Only a missing file starts empty. Any other read error is kept as a problem, since ignoring
+    /// it would allow rollbacks.
     pub(super) fn load(file: Option<PathBuf>) -> Self {
         let read = |file: &Path| {
             let bytes = files::read(file, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
             serde_json::from_slice::<BTreeMap<String, SerialEntry>>(&bytes).map_err(|error| error.to_string())
         };
-        // A file that cannot be looked for may be there.
+        // If existence cannot be determined, assume that the file exists.
         let may_exist = |file: &&Path| file.try_exists().unwrap_or(true);
         let loaded = file.as_deref().filter(may_exist).map(|file| (file, read(file)));
         let (entries, problem) = match loaded {
@@ -47,10 +50,10 @@ impl SerialStore {
         Self { file, is_dirty: entries.is_none(), entries: entries.unwrap_or_default(), problem }
     }
 
-    /// Notes the serial of a profile.
+    /// Records a profile's serial.
     ///
     /// # Errors
-    /// The highest one that was seen, if that was another profile's: two of one serial cannot both be the newest.
+    /// Returns the highest known serial if a different profile has an equal or higher one.
     pub(super) fn observe(&mut self, subject: &str, serial: u64, sha256: &str) -> Result<(), u64> {
         match self.entries.get(subject) {
             Some((highest, known_hash)) if *highest == serial && known_hash == sha256 => Ok(()),
@@ -63,31 +66,32 @@ impl SerialStore {
         }
     }
 
-    /// Notes the serial of a policy bundle.
+    /// Records a policy bundle's serial.
     ///
     /// # Errors
-    /// The highest one that was seen, if this one is lower.
+    /// Returns the highest known serial if `serial` is lower.
     pub(super) fn observe_bundle(&mut self, serial: u64) -> Result<(), u64> {
         self.observe(BUNDLE_KEY, serial, "")
     }
 
-    /// The lowest serial that is newer than all that were seen.
+    /// Returns the serial that the subject's next profile must use.
     pub(super) fn next_serial(&self, subject: &str) -> u64 {
         self.entries.get(subject).map_or(0, |(highest, _)| *highest).saturating_add(1)
     }
 
-    /// Whether the highest serial came with this profile.
+    /// Returns whether the highest serial belongs to the profile with this hash.
     pub(super) fn is_highest(&self, subject: &str, sha256: &str) -> bool {
         self.entries.get(subject).is_some_and(|(_, known_hash)| known_hash == sha256)
     }
 
-    /// Writes the file, if there is something new. Why it cannot be written.
+    /// Writes the file if there are unsaved changes, returning an error message on failure.
     pub(super) fn save(&mut self) -> Option<String> {
         let file = self.file.as_deref().filter(|_| self.is_dirty && self.problem.is_none())?;
         let result = write_atomically(file, &self.entries);
         self.is_dirty = result.is_err();
-        let describe =
-            |error| format!("{} cannot be written: {error}; let this daemon's user write its folder", file.display());
+        let describe = |error| {
+            format!("{} cannot be written: {error}; make its directory writable by the daemon's user", file.display())
+        };
         result.err().map(describe)
     }
 }
@@ -97,7 +101,7 @@ fn write_atomically(file: &Path, entries: &BTreeMap<String, SerialEntry>) -> io:
     tmp_path.push(".new");
     let mut tmp_file = File::create(&tmp_path)?;
     tmp_file.write_all(&serde_json::to_vec(entries)?)?;
-    // Otherwise a power cut may leave an empty file under the name, and old profiles would count again.
+    // Without a sync, a power failure could leave an empty file and allow rollbacks.
     tmp_file.sync_all()?;
     fs::rename(&tmp_path, file)
 }
@@ -108,11 +112,14 @@ mod tests {
 
     #[test]
     fn starts_empty_only_if_file_is_missing() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let absent = dir.path().join("serials.json");
         assert_eq!(SerialStore::load(Some(absent.clone())).problem, None);
-        fs::write(&absent, "{}").expect("written");
+        fs::write(&absent, "{}").unwrap();
         let inaccessible = absent.join("serials.json");
-        assert!(SerialStore::load(Some(inaccessible)).problem.is_some(), "nobody can know whether it is there");
+        assert!(
+            SerialStore::load(Some(inaccessible)).problem.is_some(),
+            "a file that may exist must not be treated as missing"
+        );
     }
 }

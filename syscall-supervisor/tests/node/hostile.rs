@@ -1,24 +1,28 @@
-//! Guests that lie, flood and babble.
+//! Tests with hostile guests that impersonate, flood or send malformed messages.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_proto::hello::HelloKind;
-use nova_proto::syscalls::{SyscallResponse, ExecFile, MAX_MESSAGE_LEN, SyscallRequest, ExecTarget};
+use nova_proto::syscalls::{ExecFile, ExecTarget, MAX_MESSAGE_LEN, SyscallRequest, SyscallResponse};
 use nova_testkit::wait_until;
 
-use super::world::{POD_A, POD_B, GETPID, SYSLOG, NodeOptions, TOKEN, TestNode, X86_64};
+use super::world::{GETPID, NodeOptions, POD_A, POD_B, SYSLOG, TOKEN, TestNode, X86_64};
 
 const EPERM: u16 = 1;
-/// A flood that is still too slow then has failed.
+/// Upper bound on the duration of a flood. The test fails if the flood is incomplete by then.
 const FLOOD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn identifies_guest_by_socket() {
     let node = TestNode::new(NodeOptions::default());
     node.approve("a", 1, &["getpid"]);
-    assert_eq!((node.connect_guest(POD_A).syscall(GETPID), node.connect_guest(POD_B).syscall(GETPID)), (0, EPERM), "with the same token");
+    assert_eq!(
+        (node.connect_guest(POD_A).syscall(GETPID), node.connect_guest(POD_B).syscall(GETPID)),
+        (0, EPERM),
+        "pods with the same token should be distinguished by socket"
+    );
     assert!(node.connect_guest_with(POD_A, [8; 16], HelloKind::Syscalls).is_closed());
     assert_eq!(node.wait_for_record(&["wrong_token"])["pod_uid"], POD_A);
     assert!(node.connect_guest_with(POD_A, TOKEN, HelloKind::Presence).is_closed());
@@ -29,12 +33,12 @@ fn identifies_guest_by_socket() {
 fn rejects_peer_with_wrong_uid() {
     let node = TestNode::new(NodeOptions::default());
     node.write_endpoints(&format!(", vmm_uid: {}", nix::unistd::getuid().as_raw() + 1));
-    // The first call may still meet the endpoint of before, which ends its connections.
-    wait_until("it is refused", || {
+    // The first call may still reach the previous endpoint, which closes its connections.
+    wait_until("the connection to be rejected", || {
         let is_rejected = node.connect_guest(POD_B).try_syscall(GETPID, None).is_err();
         is_rejected && !node.audit_records(&["wrong_peer", POD_B]).is_empty()
     });
-    assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM, "the other one is as before");
+    assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM, "the other pod should be unaffected");
 }
 
 #[test]
@@ -45,8 +49,10 @@ fn serves_neighbour_during_syscall_flood() {
     let mut latencies = std::thread::scope(|scope| {
         scope.spawn(|| flood(&node, &stop, &responses));
         let (mut guest, mut latencies) = (node.connect_guest(POD_B), Vec::new());
-        // More than it may ask at once, and enough calls of the other that a busy machine can hold up only few of them.
-        while (responses.load(Ordering::Relaxed) < 15_000 || latencies.len() < 100) && started.elapsed() < FLOOD_TIMEOUT {
+        // Exceed the flooder's burst allowance, and take enough samples that a loaded machine
+        // cannot skew the percentile.
+        while (responses.load(Ordering::Relaxed) < 15_000 || latencies.len() < 100) && started.elapsed() < FLOOD_TIMEOUT
+        {
             let sent_at = Instant::now();
             assert_eq!(guest.syscall(GETPID), 0);
             latencies.push(sent_at.elapsed());
@@ -57,14 +63,15 @@ fn serves_neighbour_during_syscall_flood() {
     let responses = responses.into_inner();
     latencies.sort();
     let p90 = latencies[latencies.len() * 9 / 10];
-    nova_testkit::latency::report("p90 beside a syscall flood", p90, Duration::from_secs(1));
+    nova_testkit::latency::report("p90 during a syscall flood", p90, Duration::from_secs(1));
     let max_responses = 5_000 * (started.elapsed().as_secs() + 3);
-    assert!((15_000..max_responses).contains(&responses), "{responses} answers in {:?}", started.elapsed());
-    let audit_bytes: usize = node.audit_records(&["\"pod_uid\":\"pod-a\""]).iter().map(|record| record.to_string().len()).sum();
+    assert!((15_000..max_responses).contains(&responses), "{responses} responses in {:?}", started.elapsed());
+    let audit_bytes: usize =
+        node.audit_records(&["\"pod_uid\":\"pod-a\""]).iter().map(|record| record.to_string().len()).sum();
     assert!(audit_bytes < 2 * 65_536, "{audit_bytes} bytes");
 }
 
-/// Starts of ever other programs, a hundred on the way at a time.
+/// Sends `execve` requests for distinct paths, pipelined in batches of 100.
 fn flood(node: &TestNode, stop: &AtomicBool, responses: &AtomicU64) {
     let (mut guest, started) = (node.connect_guest(POD_A), Instant::now());
     while !stop.load(Ordering::Relaxed) && started.elapsed() < FLOOD_TIMEOUT {
@@ -74,7 +81,7 @@ fn flood(node: &TestNode, stop: &AtomicBool, responses: &AtomicU64) {
             let target = ExecTarget { files: vec![ExecFile { path, sha256: None }], ..ExecTarget::default() };
             requests.extend(guest.syscall_request(59, Some(target)).encode());
         }
-        guest.stream.write_all(&requests).expect("written");
+        guest.stream.write_all(&requests).unwrap();
         for _ in 0..100 {
             assert!(matches!(guest.read_response(), Ok(SyscallResponse::Verdict { errno: EPERM, .. })));
             responses.fetch_add(1, Ordering::Relaxed);
@@ -86,20 +93,20 @@ fn flood(node: &TestNode, stop: &AtomicBool, responses: &AtomicU64) {
 fn closes_connection_on_malformed_message() {
     let node = TestNode::new(NodeOptions::default());
     node.approve("a", 1, &["getpid"]);
-    let too_long = u32::try_from(MAX_MESSAGE_LEN + 1).expect("small").to_be_bytes().to_vec();
+    let too_long = u32::try_from(MAX_MESSAGE_LEN + 1).unwrap().to_be_bytes().to_vec();
     for garbage in [too_long, vec![0; 8], vec![0, 0, 0, 1, 99], vec![0xff; 70_000]] {
         let mut guest = node.connect_guest(POD_A);
-        // It may be closed before everything is written.
+        // The supervisor may close the connection before the write completes.
         let _ = guest.stream.write_all(&garbage);
         assert!(guest.is_closed());
         assert_eq!(node.connect_guest(POD_A).syscall(GETPID), 0);
     }
     assert_eq!(node.wait_for_record(&["bad_message"])["pod_uid"], POD_A);
-    // Sums that a guest makes up overflow nothing.
+    // Guest-supplied counts must not overflow the totals.
     let mut guest = node.connect_guest(POD_A);
     for timed_out in [true, false, true] {
         let denied = SyscallRequest::Denied { arch: X86_64, number: SYSLOG, timed_out, count: u64::MAX };
-        guest.stream.write_all(&denied.encode()).expect("written");
+        guest.stream.write_all(&denied.encode()).unwrap();
     }
     assert_eq!(guest.syscall(GETPID), 0);
     for reason in ["\"unanswered\"", "\"refused_in_guest\""] {
@@ -113,7 +120,7 @@ fn authenticated_connection_evicts_previous() {
     let mut first = node.connect_guest(POD_A);
     assert_eq!(first.syscall(GETPID), EPERM);
     assert!(node.connect_guest_with(POD_A, [8; 16], HelloKind::Syscalls).is_closed());
-    assert_eq!(first.syscall(GETPID), EPERM, "whoever has no token takes no place");
+    assert_eq!(first.syscall(GETPID), EPERM, "a connection with the wrong token must not evict the current one");
     let mut second = node.connect_guest(POD_A);
     assert_eq!(second.syscall(GETPID), EPERM);
     assert!(first.is_closed());
@@ -134,7 +141,7 @@ fn logs_denials_after_allowed_flood() {
     node.wait_for_record(&["left_out", "\"allow\""]);
     flood("/bin/other", EPERM);
     node.wait_for_record(&["program_not_listed"]);
-    wait_until("every denial has a line or is in a summary", || {
+    wait_until("every denial to be logged or summarized", || {
         node.audit_records(&["\"deny\""]).iter().filter_map(|record| record["count"].as_u64()).sum::<u64>() == 200
     });
     node.wait_for_record(&["left_out", "\"deny\""]);
@@ -144,10 +151,10 @@ fn logs_denials_after_allowed_flood() {
 fn logs_denials_of_guest_that_stopped_reading() {
     let node = TestNode::new(NodeOptions::default());
     let mut guest = node.connect_guest(POD_A);
-    guest.stream.shutdown(std::net::Shutdown::Read).expect("shut down");
+    guest.stream.shutdown(std::net::Shutdown::Read).unwrap();
     let mut messages: Vec<u8> = (0..10).flat_map(|_| guest.syscall_request(GETPID, None).encode()).collect();
     messages.extend(SyscallRequest::Denied { arch: X86_64, number: SYSLOG, timed_out: true, count: 1 }.encode());
-    guest.stream.write_all(&messages).expect("written");
+    guest.stream.write_all(&messages).unwrap();
     drop(guest);
     assert_eq!(node.wait_for_record(&["\"unanswered\""])["call"], "syslog");
 }

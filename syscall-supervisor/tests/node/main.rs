@@ -1,20 +1,24 @@
-//! The real program, and guests that say whatever a test wants.
-#![allow(clippy::panic, reason = "a test that cannot go on fails")]
+//! End-to-end tests of the `nova-syscall-supervisor` binary with scripted guests.
+#![allow(clippy::panic, reason = "tests fail by panicking")]
 
 mod hostile;
 mod world;
 
-use nova_proto::syscalls::{SyscallResponse, ExecFile, ExecTarget};
+use nova_proto::syscalls::{ExecFile, ExecTarget, SyscallResponse};
 use nova_testkit::wait_until;
 use serde_json::Value;
 
-use world::{POD_A, POD_B, EXECVE, GETPID, MOUNT, SOCKET, SYSLOG, NodeOptions, TestNode, output_text};
+use world::{EXECVE, GETPID, MOUNT, NodeOptions, POD_A, POD_B, SOCKET, SYSLOG, TestNode, output_text};
 
 const EPERM: u16 = 1;
 
 fn exec_target(path: &str, byte: u8) -> ExecTarget {
     let file = ExecFile { path: path.as_bytes().to_vec(), sha256: Some([byte; 32]) };
-    ExecTarget { files: vec![file], arguments: vec![b"app".to_vec(), b"--now".to_vec()], loader: b"/nix/ld.so".to_vec() }
+    ExecTarget {
+        files: vec![file],
+        arguments: vec![b"app".to_vec(), b"--now".to_vec()],
+        loader: b"/nix/ld.so".to_vec(),
+    }
 }
 
 #[test]
@@ -22,17 +26,20 @@ fn enforces_and_reloads_profile() {
     let node = TestNode::new(NodeOptions::default());
     node.approve("a", 2, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
-    assert!(!guest.plan().expect("a plan").filters.is_empty());
+    assert!(!guest.plan().unwrap().filters.is_empty());
     assert_eq!((guest.syscall(GETPID), guest.syscall(SYSLOG), guest.syscall(MOUNT)), (0, EPERM, EPERM));
     assert_eq!((guest.exec(exec_target("/bin/app", 9)), guest.exec(exec_target("/bin/app", 8))), (0, EPERM));
     let denial = node.wait_for_record(&["\"call\":\"syslog\""]);
     assert_eq!((&denial["reason"], &denial["pod_uid"]), (&Value::from("call_not_listed"), &Value::from(POD_A)));
     assert_eq!(node.wait_for_record(&["\"call\":\"mount\""])["reason"], "never_allowed");
     let exec_denial = node.wait_for_record(&["program_not_listed"]);
-    assert_eq!((&exec_denial["program"], &exec_denial["arguments"][1]), (&Value::from("/bin/app"), &Value::from("--now")));
+    assert_eq!(
+        (&exec_denial["program"], &exec_denial["arguments"][1]),
+        (&Value::from("/bin/app"), &Value::from("--now"))
+    );
     assert_eq!(exec_denial["loader"], "/nix/ld.so");
     node.approve("a", 3, &["getpid", "syslog"]);
-    assert_eq!(guest.syscall(SYSLOG), 0, "on the connection of before");
+    assert_eq!(guest.syscall(SYSLOG), 0, "the new profile should apply to the existing connection");
 }
 
 #[test]
@@ -40,17 +47,20 @@ fn rejects_tampered_or_rolled_back_profile() {
     let mut node = TestNode::new(NodeOptions::default());
     let old = node.signed_profile("a", 1, &["getpid", "syslog"]);
     node.publish("a.json", &old);
-    wait_until("the old one is in force", || node.serial("a") == 1);
+    wait_until("the first profile to be active", || node.serial("a") == 1);
     node.approve("a", 2, &["getpid"]);
     for (name, bytes) in [("a.json", old.replace("syslog", "getppid")), ("a.json", old[..old.len() / 2].to_owned())] {
         node.publish(name, &bytes);
-        wait_until("it is named", || output_text(&node.admin("ready", &[])).contains("a.json"));
+        wait_until("the invalid profile to be reported", || output_text(&node.admin("ready", &[])).contains("a.json"));
         assert_eq!(node.serial("a"), 2);
     }
-    // Signed, but older than what was in force: also after a restart.
+    // A validly signed profile with a lower serial is rejected, even after a restart.
     node.publish("a.json", &old);
-    wait_until("nothing is in force", || node.serial("a").is_null());
-    assert!(output_text(&node.admin("ready", &[])).contains("have one with serial 3"), "it is named, with what to do");
+    wait_until("the profile to be deactivated", || node.serial("a").is_null());
+    assert!(
+        output_text(&node.admin("ready", &[])).contains("approve and sign one with serial 3"),
+        "the warning should include a remedy"
+    );
     node.restart();
     assert!(node.serial("a").is_null());
     assert_eq!(node.connect_guest(POD_A).syscall(SYSLOG), EPERM);
@@ -60,23 +70,25 @@ fn rejects_tampered_or_rolled_back_profile() {
 fn rejects_profile_revoked_by_bundle() {
     let node = TestNode::new(NodeOptions { profiles: "bundle = \"bundle.tar.gz\"", ..NodeOptions::default() });
     node.publish("a.json", &node.signed_profile("a", 1, &["getpid"]));
-    let warning = "nobody knows which profiles are revoked";
-    wait_until("without a bundle none counts", || output_text(&node.admin("ready", &[])).contains(warning));
+    let warning = "the revoked profiles are unknown";
+    wait_until("the missing bundle to be reported", || output_text(&node.admin("ready", &[])).contains(warning));
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
     node.revoke(1, &"0".repeat(64));
     node.approve("a", 1, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), 0);
     node.revoke(10, &node.sha256("a"));
-    wait_until("it is refused", || guest.syscall(GETPID) == EPERM);
+    wait_until("the syscall to be denied", || guest.syscall(GETPID) == EPERM);
     let first = node.signed_profile("a", 1, &["getpid"]);
     node.publish("a.json", &node.signed_profile_after(Some(&first), "a", 2, &["getpid"]));
-    wait_until("so is what builds on it", || output_text(&node.admin("ready", &[])).contains("sign one with serial 3"));
+    wait_until("the derived profile to be revoked", || {
+        output_text(&node.admin("ready", &[])).contains("sign a new one with serial 3")
+    });
     assert_eq!(guest.syscall(GETPID), EPERM);
     let command = node.admin_json("denials", &[])["propose"][0].to_string();
-    assert!(command.contains("a.json --serial 3"), "it leads to one that counts: {command}");
+    assert!(command.contains("a.json --serial 3"), "the proposed command should produce a usable profile: {command}");
     node.approve("a", 3, &["getpid", "syslog"]);
-    assert_eq!(guest.syscall(GETPID), 0, "a newer one does");
+    assert_eq!(guest.syscall(GETPID), 0, "a newer profile should be accepted");
 }
 
 #[test]
@@ -86,48 +98,53 @@ fn bundle_rollback_keeps_revocations() {
     node.revoke(1, &unrelated_hash);
     node.approve("a", 1, &["getpid"]);
     node.revoke(2, &node.sha256("a"));
-    wait_until("it is revoked", || node.serial("a").is_null());
+    wait_until("the profile to be revoked", || node.serial("a").is_null());
     node.revoke(1, &unrelated_hash);
-    let is_reported = |node: &TestNode| output_text(&node.admin("ready", &[])).contains("its serial is 1, and this node has seen 2");
-    wait_until("the bundle is named", || is_reported(&node));
+    let is_reported =
+        |node: &TestNode| output_text(&node.admin("ready", &[])).contains("its serial is 1, and this node has seen 2");
+    wait_until("the rollback to be reported", || is_reported(&node));
     node.restart();
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
-    wait_until("it is named again", || is_reported(&node));
+    wait_until("the rollback to be reported after the restart", || is_reported(&node));
     node.revoke(3, &unrelated_hash);
     node.approve("a", 2, &["getpid"]);
     node.revoke(1, &node.sha256("a"));
-    wait_until("what an older one revokes is revoked", || node.serial("a").is_null());
+    wait_until("the older bundle's revocation to apply", || node.serial("a").is_null());
 }
 
 #[test]
 fn reads_revocations_from_bundle_store() {
     let node = TestNode::new(NodeOptions { profiles: "bundle = \"store\"", ..NodeOptions::default() });
-    std::fs::create_dir(node.path("store")).expect("made");
+    std::fs::create_dir(node.path("store")).unwrap();
     node.revoke(1, &"0".repeat(64));
-    std::fs::rename(node.path("bundle.tar.gz"), node.path("store/bundle-1.tar.gz")).expect("published");
+    std::fs::rename(node.path("bundle.tar.gz"), node.path("store/bundle-1.tar.gz")).unwrap();
     node.approve("a", 1, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), 0);
-    std::fs::write(node.path("store/bundle-9.tar.gz"), "an old one that nobody reads").expect("written");
+    std::fs::write(node.path("store/bundle-9.tar.gz"), "an older bundle that is never read").unwrap();
     node.revoke(10, &node.sha256("a"));
-    std::fs::rename(node.path("bundle.tar.gz"), node.path("store/bundle-10.tar.gz")).expect("published");
-    wait_until("it is refused", || guest.syscall(GETPID) == EPERM);
+    std::fs::rename(node.path("bundle.tar.gz"), node.path("store/bundle-10.tar.gz")).unwrap();
+    wait_until("the syscall to be denied", || guest.syscall(GETPID) == EPERM);
 }
 
 #[test]
 fn denies_launch_without_profile() {
     let node = TestNode::new(NodeOptions::default());
-    // Another image's profile is none.
+    // A profile for another image does not apply.
     node.publish("a.json", &node.signed_profile("a", 1, &["getpid"]));
-    wait_until("that of a is in force", || node.serial("a") == 1);
+    wait_until("the profile of workload a to be active", || node.serial("a") == 1);
     let mut guest = node.connect_guest(POD_B);
-    let reason = guest.plan().expect_err("no plan");
+    let reason = guest.plan().unwrap_err();
     assert!(reason.contains("nova-policy profile") && reason.contains(&world::image("b")), "{reason}");
     assert_eq!(guest.syscall(GETPID), EPERM);
     assert_eq!(node.wait_for_record(&["\"call\":\"getpid\""])["reason"], "no_profile");
     let ready = output_text(&node.admin("ready", &[]));
     assert!(ready.contains("warning: no approved syscall profile"), "{ready}");
-    assert_eq!(node.admin_json("denials", &[])["propose"], Value::Array(vec![]), "it must be recorded first");
+    assert_eq!(
+        node.admin_json("denials", &[])["propose"],
+        Value::Array(vec![]),
+        "no proposal is expected before recording"
+    );
 }
 
 #[test]
@@ -141,7 +158,7 @@ fn record_mode_allows_and_logs_syscalls() {
         assert_eq!((&record["verdict"], &record["image"]), (&Value::from("recorded"), &Value::from(world::image("a"))));
     }
     assert_eq!(node.wait_for_record(&["\"call\":\"mount\""])["verdict"], "deny");
-    assert!(output_text(&node.admin("ready", &[])).contains("this node records"));
+    assert!(output_text(&node.admin("ready", &[])).contains("record mode is on"));
 }
 
 #[test]
@@ -149,16 +166,23 @@ fn holds_syscall_for_operator_verdict() {
     let node = TestNode::new(NodeOptions { node: "hold = \"5m\"", ..NodeOptions::default() });
     node.approve("a", 1, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
-    assert_eq!(guest.plan().expect("a plan").hold_ms, 300_000, "the guest waits as long");
+    assert_eq!(guest.plan().unwrap().hold_ms, 300_000, "the guest should be sent the hold time");
     for (command, errno) in [("allow", 0), ("deny", EPERM)] {
         let request = guest.syscall_request(SYSLOG, None);
-        std::io::Write::write_all(&mut guest.stream, &request.encode()).expect("asked");
-        assert_eq!((guest.syscall(GETPID), guest.syscall(MOUNT)), (0, EPERM), "nobody is asked about these");
-        wait_until("it waits", || node.admin_json("waiting", &[])[0]["call"] == "syslog");
+        std::io::Write::write_all(&mut guest.stream, &request.encode()).unwrap();
+        assert_eq!(
+            (guest.syscall(GETPID), guest.syscall(MOUNT)),
+            (0, EPERM),
+            "these syscalls should be decided without the operator"
+        );
+        wait_until("the syscall to be held", || node.admin_json("waiting", &[])[0]["call"] == "syslog");
         let id = node.admin_json("waiting", &[])[0]["id"].to_string();
         assert!(node.admin(command, &[&id]).status.success());
-        assert!(matches!(guest.read_response(), Ok(SyscallResponse::Verdict { errno: actual, .. }) if actual == errno), "{command}");
-        assert_eq!(node.admin(command, &[&id]).status.code(), Some(1), "it waits no more");
+        assert!(
+            matches!(guest.read_response(), Ok(SyscallResponse::Verdict { errno: actual, .. }) if actual == errno),
+            "{command}"
+        );
+        assert_eq!(node.admin(command, &[&id]).status.code(), Some(1), "the syscall should no longer be held");
     }
     assert_eq!(node.wait_for_record(&["allowed_by_operator"])["verdict"], "allow");
     assert_eq!(node.wait_for_record(&["call_not_listed"])["verdict"], "deny");
@@ -178,7 +202,7 @@ fn does_not_hold_unhashed_exec() {
     node.approve("a", 1, &["getpid"]);
     let mut script = exec_target("/bin/script", 1);
     script.files.push(ExecFile { path: b"/bin/interpreter".to_vec(), sha256: None });
-    assert_eq!(node.connect_guest(POD_A).exec(script), EPERM, "at once");
+    assert_eq!(node.connect_guest(POD_A).exec(script), EPERM, "the exec should be denied without being held");
 }
 
 #[test]
@@ -187,8 +211,8 @@ fn logs_held_syscall_on_disconnect() {
     node.approve("a", 1, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
     let request = guest.syscall_request(SYSLOG, None);
-    std::io::Write::write_all(&mut guest.stream, &request.encode()).expect("asked");
-    wait_until("it waits", || node.admin_json("waiting", &[])[0]["call"] == "syslog");
+    std::io::Write::write_all(&mut guest.stream, &request.encode()).unwrap();
+    wait_until("the syscall to be held", || node.admin_json("waiting", &[])[0]["call"] == "syslog");
     drop(guest);
     assert_eq!(node.wait_for_record(&["\"call\":\"syslog\""])["verdict"], "deny");
     assert_eq!(node.admin_json("waiting", &[]), Value::Array(vec![]));
@@ -201,7 +225,7 @@ fn serves_guest_after_crash_restart() {
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), 0);
     node.restart();
-    assert!(guest.try_syscall(GETPID, None).is_err(), "the guest's own deadline decides now");
+    assert!(guest.try_syscall(GETPID, None).is_err(), "the old connection should be closed");
     let mut reconnected = node.connect_guest(POD_A);
     assert_eq!((reconnected.syscall(GETPID), reconnected.syscall(SYSLOG)), (0, EPERM));
 }
@@ -212,12 +236,12 @@ fn closes_connection_on_endpoint_change() {
     let mut guest = node.connect_guest(POD_B);
     assert_eq!(guest.syscall(GETPID), EPERM);
     node.write_endpoints("}}\n    generation: 2\n    labels: {x: {y: z");
-    // A mistake in the file changes nothing.
-    wait_until("it is named", || output_text(&node.admin("ready", &[])).contains("endpoints.yaml"));
+    // An invalid endpoints file is reported and ignored.
+    wait_until("the invalid file to be reported", || output_text(&node.admin("ready", &[])).contains("endpoints.yaml"));
     assert_eq!(guest.syscall(GETPID), EPERM);
     node.write_endpoints(&format!(", vmm_uid: {}", nix::unistd::getuid().as_raw() + 1));
     assert!(guest.is_closed());
-    // What it was refused stays known.
+    // Denials outlive the endpoint.
     let denials = node.admin_json("denials", &[]);
     assert_eq!(
         (&denials["denials"][0]["call"], &denials["denials"][0]["count"]),
@@ -236,31 +260,32 @@ fn lists_and_replays_denials() {
     assert!(profiles.contains("owner:owner, security:security") && profiles.contains("none"), "{profiles}");
     let denials = node.admin_json("denials", &[]);
     let find_denial =
-        |call: &str| denials["denials"].as_array().expect("a list").iter().find(|denial| denial["call"] == call).cloned();
-    let (syslog, execve) = (find_denial("syslog").expect("refused"), find_denial("execve").expect("refused"));
+        |call: &str| denials["denials"].as_array().unwrap().iter().find(|denial| denial["call"] == call).cloned();
+    let (syslog, execve) = (find_denial("syslog").unwrap(), find_denial("execve").unwrap());
     assert_eq!((&syslog["count"], &execve["program"]), (&Value::from(2), &Value::from("/bin/sh")));
     let table = output_text(&node.admin("denials", &[]));
     let selector_args = format!("--workload a --image {} --from", world::image("a"));
     assert!(table.contains("nova-policy profile propose --log") && table.contains(&selector_args), "{table}");
     assert!(table.contains("since this supervisor started"), "{table}");
-    let id = syslog["id"].as_str().expect("an id");
+    let id = syslog["id"].as_str().unwrap();
     node.wait_for_record(&[id]);
     node.approve("a", 2, &["getpid", "syslog"]);
     let replay = node.admin_json("replay", &[id]);
     assert_eq!((&replay["then"]["verdict"], &replay["now"]["verdict"]), (&Value::from("deny"), &Value::from("allow")));
     assert_eq!(node.admin("replay", &["1-1"]).status.code(), Some(1));
     let metrics = output_text(&node.admin("metrics", &[]));
-    let expected_metric = "nova_syscalls_total{workload=\"a\",call=\"syslog\",verdict=\"deny\",reason=\"call_not_listed\"} 2";
+    let expected_metric =
+        "nova_syscalls_total{workload=\"a\",call=\"syslog\",verdict=\"deny\",reason=\"call_not_listed\"} 2";
     assert!(metrics.contains(expected_metric), "{metrics}");
 }
 
 #[test]
 fn check_reports_all_errors() {
     let node = TestNode::new(NodeOptions::default());
-    assert!(output_text(&node.check()).contains("no mistakes"));
+    assert!(output_text(&node.check()).contains("configuration is valid"));
     node.publish("b.json", "{}");
     node.publish("c.json", &node.signed_profile("a", 1, &[]).replace("/bin/app", "/bin/sh"));
-    std::fs::write(node.path("endpoints.yaml"), "endpoints: 7").expect("written");
+    std::fs::write(node.path("endpoints.yaml"), "endpoints: 7").unwrap();
     let output = node.check();
     let report = output_text(&output);
     assert_eq!(output.status.code(), Some(2), "{report}");
@@ -278,10 +303,10 @@ fn denies_when_required_audit_log_fails() {
     let node = TestNode::new(full_disk);
     node.approve("a", 1, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
-    assert_eq!(guest.syscall(GETPID), EPERM, "the first call already");
-    assert!(guest.plan().expect_err("no plan").contains("log"));
+    assert_eq!(guest.syscall(GETPID), EPERM, "even the first syscall should be denied");
+    assert!(guest.plan().unwrap_err().contains("log"));
     let ready = node.admin("ready", &[]);
-    assert!(!ready.status.success() && output_text(&ready).contains("free space"), "{}", output_text(&ready));
+    assert!(!ready.status.success() && output_text(&ready).contains("free up disk space"), "{}", output_text(&ready));
     assert_eq!(guest.syscall(EXECVE), EPERM);
 }
 

@@ -1,4 +1,4 @@
-//! A node whose syscall supervisor is the real program, and whose guests are this test.
+//! Test fixture that runs the real syscall supervisor and simulates its guests.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -12,16 +12,18 @@ use nova_policy::compile::{CompileOptions, SourceText};
 use nova_policy::publish::{self, PublishOptions};
 use nova_profile::{ApproverKeys, Profile, Role};
 use nova_proto::hello::{Hello, HelloKind};
-use nova_proto::syscalls::{SyscallResponse, PendingCall, HEADER_LEN, LaunchPlan, SyscallRequest, LOADER_SUPPORTED, ExecTarget, parse_header};
+use nova_proto::syscalls::{
+    ExecTarget, HEADER_LEN, LOADER_SUPPORTED, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse, parse_header,
+};
 use nova_testkit::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_nova-syscall-supervisor");
-/// Longer than an answer takes on a busy machine; whoever waits for it in vain fails.
+/// Read timeout for responses, generous enough for a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `AUDIT_ARCH_X86_64` and calls of that architecture.
+/// `AUDIT_ARCH_X86_64`, followed by syscall numbers for that architecture.
 pub(crate) const X86_64: u32 = 0xc000_003e;
 pub(crate) const GETPID: u32 = 39;
 pub(crate) const SOCKET: u32 = 41;
@@ -33,7 +35,7 @@ pub(crate) const TOKEN: [u8; 16] = [7; 16];
 pub(crate) const POD_A: &str = "pod-a";
 pub(crate) const POD_B: &str = "pod-b";
 
-/// The image of a workload: `a` runs as pod-a, `b` as pod-b.
+/// Returns the image digest of `workload`. Workload `a` runs as `pod-a` and `b` as `pod-b`.
 pub(crate) fn image(workload: &str) -> String {
     format!("sha256:{}", workload.repeat(64))
 }
@@ -45,10 +47,10 @@ struct Key {
 
 impl Key {
     fn new(id: &str) -> Self {
-        let pair = KeyPair::es256().expect("a key");
+        let pair = KeyPair::es256().unwrap();
         let mut public = VerifyKeys::default();
         public.insert(id, pair.algorithm, pair.public_pem.as_str());
-        Self { signing: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key"), public }
+        Self { signing: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(), public }
     }
 }
 
@@ -60,7 +62,7 @@ pub(crate) struct TestNode {
     security: Key,
 }
 
-/// What differs between tests.
+/// Extra TOML for the configuration sections of the same name, and an optional audit log path.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct NodeOptions {
     pub(crate) node: &'static str,
@@ -70,14 +72,14 @@ pub(crate) struct NodeOptions {
 }
 
 impl TestNode {
-    /// Both endpoints, and no profile.
+    /// Starts a supervisor with two endpoints and no profiles.
     pub(crate) fn new(options: NodeOptions) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         for subdir in ["profiles", "guests/pod-a", "guests/pod-b"] {
-            fs::create_dir_all(dir.path().join(subdir)).expect("a folder");
+            fs::create_dir_all(dir.path().join(subdir)).unwrap();
         }
         let release = Key::new("release");
-        fs::write(dir.path().join("keys.json"), release.public.to_json()).expect("written");
+        fs::write(dir.path().join("keys.json"), release.public.to_json()).unwrap();
         let NodeOptions { node, profiles, audit, log } = options;
         let config = format!(
             "[node]\nid = \"node-1\"\nmode = \"dev\"\n{node}\n[endpoints]\nfile = \"endpoints.yaml\"\n\
@@ -85,8 +87,8 @@ impl TestNode {
              [guests]\nroot = \"guests\"\n[audit]\nfile = \"{}\"\n{audit}\n[admin]\nsocket = \"syscalls.sock\"\n",
             log.unwrap_or("syscalls.jsonl")
         );
-        fs::write(dir.path().join("syscalls.toml"), config).expect("written");
-        fs::write(dir.path().join("endpoints.yaml"), endpoints_yaml("")).expect("written");
+        fs::write(dir.path().join("syscalls.toml"), config).unwrap();
+        fs::write(dir.path().join("endpoints.yaml"), endpoints_yaml("")).unwrap();
         let process = spawn_supervisor(&dir);
         let test_node = Self { dir, process, release, owner: Key::new("owner"), security: Key::new("security") };
         test_node.wait_ready();
@@ -97,9 +99,9 @@ impl TestNode {
         self.dir.path().join(name)
     }
 
-    /// Waits until both guests have a door.
+    /// Waits until the supervisor lists both endpoints.
     pub(crate) fn wait_ready(&self) {
-        wait_until("guests have doors", || {
+        wait_until("both endpoints to be listed", || {
             let rows = serde_json::from_slice::<Vec<Value>>(&self.admin("profiles", &["--json"]).stdout);
             rows.is_ok_and(|rows| rows.len() == 2)
         });
@@ -109,11 +111,11 @@ impl TestNode {
         self.path(&format!("guests/{pod}/v.sock_15010"))
     }
 
-    /// A command of the operator.
+    /// Runs a CLI subcommand against the admin socket.
     pub(crate) fn admin(&self, command: &str, args: &[&str]) -> Output {
         let mut cli = Command::new(PROGRAM);
         cli.arg(command).arg("--socket").arg(self.path("syscalls.sock")).args(args);
-        cli.output().expect("it runs")
+        cli.output().unwrap()
     }
 
     pub(crate) fn admin_json(&self, command: &str, args: &[&str]) -> Value {
@@ -122,23 +124,30 @@ impl TestNode {
     }
 
     pub(crate) fn check(&self) -> Output {
-        Command::new(PROGRAM).arg("check").arg("--config").arg(self.path("syscalls.toml")).output().expect("it runs")
+        Command::new(PROGRAM).arg("check").arg("--config").arg(self.path("syscalls.toml")).output().unwrap()
     }
 
-    /// Writes the endpoints file with a change.
+    /// Rewrites the endpoints file, appending `extra` to the backend of `pod-b`.
     pub(crate) fn write_endpoints(&self, extra: &str) {
-        fs::write(self.path("endpoints.new"), endpoints_yaml(extra)).expect("written");
-        fs::rename(self.path("endpoints.new"), self.path("endpoints.yaml")).expect("published");
+        fs::write(self.path("endpoints.new"), endpoints_yaml(extra)).unwrap();
+        fs::rename(self.path("endpoints.new"), self.path("endpoints.yaml")).unwrap();
     }
 
-    /// A signed profile of a workload that allows these calls and the program `/bin/app`.
+    /// Returns a signed profile for `workload` that allows `calls` and executing `/bin/app`.
     pub(crate) fn signed_profile(&self, workload: &str, serial: u64, calls: &[&str]) -> String {
         self.signed_profile_after(None, workload, serial, calls)
     }
 
-    /// The same, after the profile of another signed file.
-    pub(crate) fn signed_profile_after(&self, previous: Option<&str>, workload: &str, serial: u64, calls: &[&str]) -> String {
-        let previous = previous.map(|previous| nova_profile::verify(previous.as_bytes(), &self.release.public).expect("verified"));
+    /// Like [`Self::signed_profile`], but derived from the signed profile `previous`.
+    pub(crate) fn signed_profile_after(
+        &self,
+        previous: Option<&str>,
+        workload: &str,
+        serial: u64,
+        calls: &[&str],
+    ) -> String {
+        let previous =
+            previous.map(|previous| nova_profile::verify(previous.as_bytes(), &self.release.public).unwrap());
         let names: Vec<&str> = calls.iter().copied().chain(["execve"]).collect();
         let profile = json!({
             "version": 1, "tenant": "t", "workload": workload, "image": image(workload), "serial": serial,
@@ -149,70 +158,71 @@ impl TestNode {
             },
             "nova": {"programs": [{"path": "/bin/app", "sha256": "09".repeat(32)}], "execute": ["/bin"]},
         });
-        let profile = Profile::parse(profile.to_string().as_bytes()).expect("a profile");
+        let profile = Profile::parse(profile.to_string().as_bytes()).unwrap();
         let approvals = [(Role::Owner, &self.owner, "owner"), (Role::Security, &self.security, "security")]
-            .map(|(role, key, id)| nova_profile::approve(&profile, role, &key.signing, id).expect("approved"));
+            .map(|(role, key, id)| nova_profile::approve(&profile, role, &key.signing, id).unwrap());
         let approvers = ApproverKeys { owners: &self.owner.public, security: &self.security.public };
         nova_profile::sign(&profile, previous.as_ref(), &approvals, approvers, &self.release.signing, "release")
-            .expect("signed")
+            .unwrap()
     }
 
-    /// Puts a file into the profiles folder.
+    /// Atomically writes a file to the profiles directory.
     pub(crate) fn publish(&self, name: &str, text: &str) {
-        fs::write(self.path("new"), text).expect("written");
-        fs::rename(self.path("new"), self.path("profiles").join(name)).expect("published");
+        fs::write(self.path("new"), text).unwrap();
+        fs::rename(self.path("new"), self.path("profiles").join(name)).unwrap();
     }
 
-    /// Publishes a profile and waits until it is in force.
+    /// Publishes a profile and waits until it is active.
     pub(crate) fn approve(&self, workload: &str, serial: u64, calls: &[&str]) {
         self.publish(&format!("{workload}.json"), &self.signed_profile(workload, serial, calls));
-        wait_until("the profile is in force", || self.serial(workload) == serial);
+        wait_until("the profile to be active", || self.serial(workload) == serial);
     }
 
-    /// Publishes a policy bundle that revokes a profile.
+    /// Publishes a policy bundle that revokes the profile with hash `sha256`.
     pub(crate) fn revoke(&self, serial: u64, sha256: &str) {
         let rules = format!("revoked_profiles: [\"{sha256}\"]\nrules: []\n");
         let rules = SourceText { file: "rules.yaml", text: &rules };
         let workloads = SourceText { file: "endpoints.yaml", text: &endpoints_yaml("") };
         let options = CompileOptions { node: "node-1".to_owned(), lab: true };
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
-        let publish_options = PublishOptions { key: &self.release.signing, key_id: "release", serial, now, expires_in: 3600 };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+        let publish_options =
+            PublishOptions { key: &self.release.signing, key_id: "release", serial, now, expires_in: 3600 };
         let no_files = |name: &str| Err(io::Error::other(name.to_owned()));
-        let bundle = publish::publish(rules, workloads, &options, &no_files, &publish_options).expect("a bundle");
-        fs::write(self.path("bundle.new"), bundle).expect("written");
-        fs::rename(self.path("bundle.new"), self.path("bundle.tar.gz")).expect("published");
+        let bundle = publish::publish(rules, workloads, &options, &no_files, &publish_options).unwrap();
+        fs::write(self.path("bundle.new"), bundle).unwrap();
+        fs::rename(self.path("bundle.new"), self.path("bundle.tar.gz")).unwrap();
     }
 
-    /// The serial of the profile in force.
+    /// Returns the serial of the active profile, or null if there is none.
     pub(crate) fn serial(&self, workload: &str) -> Value {
         self.profile(workload)["serial"].clone()
     }
 
-    /// Its hash.
+    /// Returns the hash of the active profile.
     pub(crate) fn sha256(&self, workload: &str) -> String {
-        self.profile(workload)["sha256"].as_str().expect("a hash").to_owned()
+        self.profile(workload)["sha256"].as_str().unwrap().to_owned()
     }
 
     fn profile(&self, workload: &str) -> Value {
         let rows = self.admin_json("profiles", &[]);
-        let row = rows.as_array().expect("rows").iter().find(|row| row["workload"] == workload).expect("a row").clone();
+        let row = rows.as_array().unwrap().iter().find(|row| row["workload"] == workload).unwrap().clone();
         row["profile"].clone()
     }
 
-    /// Lines of the log that hold all of these texts.
+    /// Returns the audit records that contain all of `needles`.
     pub(crate) fn audit_records(&self, needles: &[&str]) -> Vec<Value> {
         let log = fs::read_to_string(self.path("syscalls.jsonl")).unwrap_or_default();
         let lines = log.lines().filter(|line| needles.iter().all(|text| line.contains(text)));
         lines.filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
-    /// Waits for such a line.
+    /// Waits for an audit record that contains all of `needles`.
     pub(crate) fn wait_for_record(&self, needles: &[&str]) -> Value {
-        wait_until(&format!("a line with {needles:?}"), || !self.audit_records(needles).is_empty());
+        wait_until(&format!("an audit record with {needles:?}"), || !self.audit_records(needles).is_empty());
         self.audit_records(needles).remove(0)
     }
 
-    /// Kills it without a word, and starts it again.
+    /// Kills the supervisor with SIGKILL and starts it again.
     pub(crate) fn restart(&mut self) {
         self.kill();
         self.process = spawn_supervisor(&self.dir);
@@ -230,14 +240,15 @@ impl TestNode {
 
     pub(crate) fn connect_guest_with(&self, pod: &str, token: [u8; 16], kind: HelloKind) -> Guest {
         let mut connected = None;
-        wait_until("there is a door", || {
+        wait_until("the guest socket to accept connections", || {
             connected = UnixStream::connect(self.guest_socket_path(pod)).ok();
             connected.is_some()
         });
-        let mut stream = connected.expect("a connection");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-        let hello = Hello { kind, framed: false, token, target: String::new() }.encode().expect("a hello");
-        // Somebody who is no guest may be turned away before.
+        let mut stream = connected.unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
+        // The supervisor may close the connection of an unauthorized peer before the hello is
+        // written.
         let _ = stream.write_all(&hello);
         Guest { stream, last_id: 0 }
     }
@@ -250,13 +261,13 @@ impl Drop for TestNode {
 }
 
 fn spawn_supervisor(dir: &TempDir) -> Child {
-    let stderr = File::options().create(true).append(true).open(dir.path().join("errors")).expect("a file");
+    let stderr = File::options().create(true).append(true).open(dir.path().join("errors")).unwrap();
     let mut command = Command::new(PROGRAM);
     command.arg("run").arg("--config").arg(dir.path().join("syscalls.toml")).stdout(Stdio::null()).stderr(stderr);
-    command.spawn().expect("it runs")
+    command.spawn().unwrap()
 }
 
-/// `more` stands in the row of pod-b.
+/// Renders the endpoints file, appending `extra` to the backend of `pod-b`.
 fn endpoints_yaml(extra: &str) -> String {
     let row = |workload: &str, address: u8, backend: &str| {
         format!(
@@ -273,42 +284,49 @@ pub(crate) fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&[output.stdout.as_slice(), &output.stderr].concat()).into_owned()
 }
 
-/// One connection of a guest.
+/// A simulated guest's connection to the supervisor.
 pub(crate) struct Guest {
     pub(crate) stream: UnixStream,
     last_id: u64,
 }
 
 impl Guest {
-    /// What a call fails with; 0: it goes on.
+    /// Requests a verdict for a syscall. Returns the errno, or 0 if the syscall is allowed.
     pub(crate) fn syscall(&mut self, number: u32) -> u16 {
-        self.try_syscall(number, None).expect("an answer")
+        self.try_syscall(number, None).unwrap()
     }
 
-    /// The same for a program that is started.
+    /// Like [`Self::syscall`], for an `execve`.
     pub(crate) fn exec(&mut self, start: ExecTarget) -> u16 {
-        self.try_syscall(EXECVE, Some(start)).expect("an answer")
+        self.try_syscall(EXECVE, Some(start)).unwrap()
     }
 
     pub(crate) fn try_syscall(&mut self, number: u32, target: Option<ExecTarget>) -> io::Result<u16> {
         let request = self.syscall_request(number, target);
         match self.round_trip(&request)? {
             SyscallResponse::Verdict { id, errno } if id == self.last_id => Ok(errno),
-            other => panic!("not the verdict: {other:?}"),
+            other => panic!("expected a verdict: {other:?}"),
         }
     }
 
     pub(crate) fn syscall_request(&mut self, number: u32, target: Option<ExecTarget>) -> SyscallRequest {
         self.last_id += 1;
-        SyscallRequest::Call(PendingCall { id: self.last_id, thread: 1, arch: X86_64, number, registers: [2, 1, 0, 0, 0, 0], exec: target })
+        SyscallRequest::Call(PendingCall {
+            id: self.last_id,
+            thread: 1,
+            arch: X86_64,
+            number,
+            registers: [2, 1, 0, 0, 0, 0],
+            exec: target,
+        })
     }
 
-    /// Under which filter a program starts, or why it must not.
+    /// Requests the launch plan. Returns the supervisor's reason if the launch is denied.
     pub(crate) fn plan(&mut self) -> Result<LaunchPlan, String> {
-        match self.round_trip(&SyscallRequest::Start { id: 5, arch: X86_64 }).expect("an answer") {
+        match self.round_trip(&SyscallRequest::Start { id: 5, arch: X86_64 }).unwrap() {
             SyscallResponse::Plan { id: 5, plan } => Ok(plan),
             SyscallResponse::NoPlan { id: 5, reason } => Err(reason),
-            other => panic!("no plan: {other:?}"),
+            other => panic!("expected a launch plan: {other:?}"),
         }
     }
 
@@ -317,21 +335,21 @@ impl Guest {
         self.read_response()
     }
 
-    /// The next answer to a question.
+    /// Reads the next response, skipping the loader capability message.
     pub(crate) fn read_response(&mut self) -> io::Result<SyscallResponse> {
         loop {
             let mut head = [0; HEADER_LEN];
             self.stream.read_exact(&mut head)?;
-            let mut message = vec![0; parse_header(head).expect("a head")];
+            let mut message = vec![0; parse_header(head).unwrap()];
             self.stream.read_exact(&mut message)?;
-            let response = SyscallResponse::decode(&message).expect("an answer");
+            let response = SyscallResponse::decode(&message).unwrap();
             if response != LOADER_SUPPORTED {
                 return Ok(response);
             }
         }
     }
 
-    /// Whether the node ends the connection, whatever it says before.
+    /// Reads to EOF and returns whether the supervisor closed or reset the connection.
     pub(crate) fn is_closed(&mut self) -> bool {
         let result = self.stream.read_to_end(&mut Vec::new());
         result.map_or_else(|error| error.kind() == io::ErrorKind::ConnectionReset, |_| true)

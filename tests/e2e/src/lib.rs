@@ -1,9 +1,14 @@
-//! The node lab: the programs that play apps, upstreams and callers, and the scenario that is checked from outside.
+//! The node lab: mock apps, upstreams and clients, and the black-box scenarios that use them.
 //!
-//! Reading order: `programs` (what plays a part), `lab` (what sets the stage), `demo` (the scenario and its rows),
-//! `ovs` (a node behind Open vSwitch), `upgrade` (a node that is upgraded while it is used), `chaos` (a node in trouble), `node_vm` (a
-//! node in a virtual machine, whose guests are CIDs), `bench` (the supervisor against its peers), `kubernetes` (a real node, for what its
-//! kubelet calls).
+//! - [`programs`]: the mock apps, upstreams and clients.
+//! - [`lab`]: sets up a node and its environment.
+//! - [`demo`]: the demo scenarios.
+//! - [`ovs`]: a node behind Open vSwitch.
+//! - [`upgrade`]: upgrades a node under load.
+//! - [`chaos`]: fault injection.
+//! - [`node_vm`]: a node inside a VM, whose guests use real vsock CIDs.
+//! - [`bench`](mod@bench): compares the supervisor with other proxies.
+//! - [`kubernetes`]: a real Kubernetes node, for testing components that the kubelet calls.
 
 pub mod bench;
 pub mod chaos;

@@ -1,10 +1,10 @@
-//! Reads the sources and fails when they leave the structure of ARCHITECTURE.md.
+//! Checks that the source tree follows the structure described in ARCHITECTURE.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::source::{Source, crate_sources, document, files, dependencies, contains_token};
+use crate::source::{Source, contains_token, crate_sources, dependencies, document, files};
 
-/// The rows of the supervisor, lowest first: a module may use its own row and the rows below, never one above.
+/// The supervisor's layers, lowest first. A module may import from its own layer and lower ones.
 const LAYERS: [&[&str]; 8] = [
     &["reason", "identity"],
     &["config"],
@@ -16,7 +16,7 @@ const LAYERS: [&[&str]; 8] = [
     &["app", "cli"],
 ];
 
-/// Which of our crates a crate may depend on.
+/// The workspace crates that each crate may depend on.
 const CRATES: [(&str, &[&str]); 13] = [
     ("proto", &[]),
     ("daemon", &["nova-proto"]),
@@ -41,12 +41,12 @@ fn supervisor_imports_respect_layers() {
     let mut violations = Vec::new();
     for (from, uses) in module_graph() {
         let Some(layer) = layer_of(&from) else {
-            violations.push(format!("module {from} stands in no row of this test"));
+            violations.push(format!("module {from} is not assigned to a layer"));
             continue;
         };
         for (to, file) in uses {
             if layer_of(&to).is_some_and(|target_layer| target_layer > layer) {
-                violations.push(format!("{from} uses {to}, which stands above it ({file})"));
+                violations.push(format!("{from} imports {to} from a higher layer ({file})"));
             }
         }
     }
@@ -55,13 +55,13 @@ fn supervisor_imports_respect_layers() {
 
 #[test]
 fn supervisor_modules_are_acyclic() {
-    assert_eq!(first_cycle(&module_graph()), None, "a cycle of imports");
+    assert_eq!(first_cycle(&module_graph()), None, "import cycle");
 }
 
 #[test]
 fn crate_files_are_acyclic() {
     for (dir, _) in CRATES {
-        assert_eq!(first_cycle(&files::import_graph(&crate_sources(dir))), None, "a cycle of imports");
+        assert_eq!(first_cycle(&files::import_graph(&crate_sources(dir))), None, "import cycle");
     }
 }
 
@@ -121,12 +121,12 @@ fn architecture_doc_matches_sources() {
         .collect();
     let mut violations: Vec<String> = quoted_paths(&document)
         .filter(|path| !sources.iter().any(|source| source.defines(path)))
-        .map(|path| format!("nothing is called {}", path.join("::")))
+        .map(|path| format!("{} is not defined", path.join("::")))
         .collect();
     for module in LAYERS.concat() {
         let exists = sources.iter().any(|source| source.module == module);
         if exists && !document.contains(&format!("| `{module}` |")) {
-            violations.push(format!("module {module} has no row"));
+            violations.push(format!("module {module} is missing from the table"));
         }
     }
     assert!(violations.is_empty(), "ARCHITECTURE.md: {}", violations.join("\n"));
@@ -182,12 +182,11 @@ fn reports_cycle_between_files() {
     assert_eq!(found.as_deref(), Some("src/a.rs (B) > src/b.rs (C) > src/c.rs (A) > src/a.rs"));
 }
 
-/// Paths of modules and items between the backticks of a document: `conn::Cut`, `egress::tunnel::open`.
+/// Returns the `::`-separated paths that appear in backticks in a Markdown document.
 fn quoted_paths(text: &str) -> impl Iterator<Item = Vec<&str>> {
     let quoted = text.split('`').skip(1).step_by(2);
     let paths = quoted.map(|quoted| quoted.split(['(', ' ']).next().unwrap_or_default());
-    let is_name =
-        |part: &&str| !part.is_empty() && part.chars().all(|c| c.is_alphanumeric() || c == '_');
+    let is_name = |part: &&str| !part.is_empty() && part.chars().all(|c| c.is_alphanumeric() || c == '_');
     let parts = paths.map(|path| {
         path.trim_start_matches("nova_policy::").trim_start_matches("nova_daemon::").split("::").collect::<Vec<_>>()
     });
@@ -198,7 +197,7 @@ fn layer_of(module: &str) -> Option<usize> {
     LAYERS.iter().position(|layer| layer.contains(&module))
 }
 
-/// Module to the modules it uses, each with one place.
+/// Returns the supervisor's module import graph, with one example file for each edge.
 fn module_graph() -> BTreeMap<String, BTreeMap<String, String>> {
     let mut graph: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     for source in crate_sources("supervisor") {
@@ -215,7 +214,7 @@ fn module_graph() -> BTreeMap<String, BTreeMap<String, String>> {
     graph
 }
 
-/// The first cycle of arrows: `a (what it takes) > b (what it takes) > a`.
+/// Returns the first import cycle, formatted as `a (import) > b (import) > a`.
 fn first_cycle(graph: &files::ImportGraph) -> Option<String> {
     let mut finished = BTreeSet::new();
     graph.keys().find_map(|start| find_cycle(graph, start, &mut Vec::new(), &mut finished))
@@ -249,7 +248,7 @@ fn assert_only_in(sources: &[Source], tokens: &[&str], allowed: impl Fn(&Source)
         .flat_map(|source| {
             tokens.iter().filter(|token| contains_token(&source.code, token)).map(move |token| (source, token))
         })
-        .map(|(source, token)| format!("{} has `{token}`", source.path))
+        .map(|(source, token)| format!("{} contains `{token}`", source.path))
         .collect();
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

@@ -1,5 +1,6 @@
-//! A node in trouble: calls in both directions while its parts are killed, cut off, filled up and changed at random. Afterwards callers,
-//! audit logs and upstreams must agree, and nothing may be left.
+//! Chaos test: sends traffic in both directions while node components are randomly killed,
+//! disconnected, filled up and reconfigured. Afterwards clients, audit logs and upstreams must
+//! agree, and no resources may have leaked.
 //!
 //! `NOVA_CHAOS_SECONDS` sets the duration of the long run, and `NOVA_CHAOS_SEED` replays its sequence of faults.
 
@@ -8,7 +9,7 @@ use nova_e2e::chaos::Report;
 
 use crate::scenario::{check_all, lab};
 
-/// Problems of one sort that are printed.
+/// Maximum number of problems printed per category.
 const MAX_SHOWN: usize = 10;
 
 #[test]
@@ -26,9 +27,9 @@ fn random_seed() -> anyhow::Result<()> {
 
 fn run(seconds: &str, seed: Option<&str>) -> anyhow::Result<()> {
     let output = lab("chaos").args(["--seconds", seconds]).args(seed.map(|seed| format!("--seed={seed}"))).output()?;
-    ensure!(output.status.success(), "the run ended with {}", output.status);
+    ensure!(output.status.success(), "chaos run failed with {}", output.status);
     let Report { seed, requests, answered, kills, outcomes, records, agreement, rest } =
-        serde_json::from_slice(&output.stdout).context("the run printed no report")?;
+        serde_json::from_slice(&output.stdout).context("failed to parse the chaos report")?;
     println!("seed {seed}: {requests} requests, {answered} responses, {kills} kills");
     check_all([
         ("every request has an outcome", ensure_no_problems(&outcomes, seed)),

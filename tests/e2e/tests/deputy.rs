@@ -1,8 +1,9 @@
-//! The confused deputy. An app owns the folder of its socket. If it puts a link to somebody else's socket in the place of its own, a caller
-//! that trusts the path speaks with somebody else, in its own name and with its own rights.
+//! Confused deputy test. An app owns the directory that holds its socket. If it replaces the socket
+//! with a symlink to another socket, a client that trusts the path connects to that victim with its
+//! own identity and privileges.
 //!
-//! The same attack is run against callers by path, and against what our programs do. That it succeeds where nothing is in its way shows that
-//! the other counts mean something.
+//! The same attack runs against a naive path-based client and against our programs. It must succeed
+//! against the naive client, which shows that the other results are meaningful.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -22,25 +23,27 @@ use nix::mount::{MsFlags, mount};
 use nova_daemon::broker::{BrokerClientError, request_socket};
 use nova_daemon::socket_in;
 use nova_e2e::lab::wait_for;
-use nova_proto::broker::{BrokerRequest, BrokerError, BrokerOperation};
+use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use nova_uds_csi::carrier::VolumeProvisioner;
 use tokio::runtime::Runtime;
 
-/// Set for the copy of this program that has mounts of its own: the folder for everything.
-const WORK_DIR_ENV: &str = "NOVA_DEPUTY_FOLDER";
-/// Calls in each leg that must not succeed once; a quarter of them through the broker, which is slower.
+/// Set in the re-executed test process, which has its own mount namespace. Holds the working
+/// directory.
+const WORK_DIR_ENV: &str = "NOVA_DEPUTY_DIR";
+/// Connections per scenario, none of which may reach a victim. The slower broker scenario makes a
+/// quarter as many.
 const ATTEMPTS: usize = 20_000;
-/// Calls at most until the attack has succeeded on everybody.
+/// Maximum number of connections to wait for the attack to take effect.
 const MAX_ATTEMPTS: usize = 100 * ATTEMPTS;
-/// For an answer of the broker.
+/// Timeout for a broker response.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(60);
 const SOCKET: &str = "app.sock";
-/// Whom the app would like to reach.
+/// The sockets that the app tries to redirect clients to.
 const VICTIMS: [&str; 5] =
-    ["the supervisor's operator", "a policy server", "SPIRE's agent", "the app of another pod", "the broker"];
+    ["the admin socket", "a policy server", "the SPIRE agent", "another pod's app", "the broker"];
 const BROKER_INDEX: usize = 4;
 
 #[test]
@@ -59,7 +62,7 @@ fn symlink_swap_never_redirects_connections() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Pods with and without a folder of the carrier's, and everybody whom their apps would like to reach.
+/// One pod with a provisioned volume, one with a plain directory, and the victim sockets.
 struct Fixture {
     provisioner: VolumeProvisioner,
     provisioned: PodUid,
@@ -72,26 +75,49 @@ fn run_attacks(dir: &Path) -> anyhow::Result<()> {
     let fixture = Fixture::new(dir)?;
     let (provisioned, plain) = (fixture.provisioner.dir(&fixture.provisioned), fixture.provisioner.dir(&fixture.plain));
     let reached_all_victims = |tally: &Tally| tally.victims.iter().all(|count| *count > 0);
-    let baseline =
-        attack("by path, in an ordinary folder", &plain, &by_path, |tally| reached_all_victims(tally) || tally.attempts() > MAX_ATTEMPTS)?;
-    ensure!(reached_all_victims(&baseline), "the attack does not succeed, so the rest would show nothing");
+    let baseline = attack("by path, plain directory", &plain, &by_path, |tally| {
+        reached_all_victims(tally) || tally.attempts() > MAX_ATTEMPTS
+    })?;
+    ensure!(
+        reached_all_victims(&baseline),
+        "the attack failed against a naive client, so the other scenarios would prove nothing"
+    );
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for tally in [
-        attack("by path, in the carrier's folder", &provisioned, &by_path, done_after(ATTEMPTS))?,
-        attack("as a supervisor, in an ordinary folder", &plain, &|_: &Path| fixture.connect_directly(&fixture.plain), done_after(ATTEMPTS))?,
-        attack("as a supervisor, in the carrier's folder", &provisioned, &|_: &Path| fixture.connect_directly(&fixture.provisioned), done_after(ATTEMPTS))?,
-        attack("through the broker", &provisioned, &|_: &Path| fixture.connect_via_broker(&runtime), done_after(ATTEMPTS / 4))?,
+        attack("by path, provisioned volume", &provisioned, &by_path, done_after(ATTEMPTS))?,
+        attack(
+            "root supervisor, plain directory",
+            &plain,
+            &|_: &Path| fixture.connect_directly(&fixture.plain),
+            done_after(ATTEMPTS),
+        )?,
+        attack(
+            "root supervisor, provisioned volume",
+            &provisioned,
+            &|_: &Path| fixture.connect_directly(&fixture.provisioned),
+            done_after(ATTEMPTS),
+        )?,
+        attack(
+            "through the broker",
+            &provisioned,
+            &|_: &Path| fixture.connect_via_broker(&runtime),
+            done_after(ATTEMPTS / 4),
+        )?,
     ] {
-        ensure!(tally.victims == [0; VICTIMS.len()], "somebody else was called");
-        ensure!(tally.own > 0 && tally.refused > 0, "the app did not swap while it was called");
+        ensure!(tally.victims == [0; VICTIMS.len()], "a connection reached a victim");
+        ensure!(tally.own > 0 && tally.refused > 0, "no swap happened during the scenario");
     }
     Ok(())
 }
 
-/// So many calls, and as many more as come before the app has swapped: a busy machine may hold it up.
+/// Returns a predicate that holds after `calls` connections, provided that a swap has been
+/// observed. A loaded machine may delay the attacker.
 fn done_after(attempts: usize) -> impl Fn(&Tally) -> bool {
-    move |tally| tally.attempts() >= attempts && (tally.own > 0 && tally.attempts() > tally.own || tally.attempts() > MAX_ATTEMPTS)
+    move |tally| {
+        tally.attempts() >= attempts
+            && (tally.own > 0 && tally.attempts() > tally.own || tally.attempts() > MAX_ATTEMPTS)
+    }
 }
 
 impl Fixture {
@@ -105,7 +131,7 @@ impl Fixture {
         }
         let broker = dir.join("broker.sock");
         start_broker(&broker, provisioner.root.clone())?;
-        // As the carrier's, but for the flag.
+        // Mounted like a provisioned volume, but without `nosymfollow`.
         let plain_dir = provisioner.dir(&plain);
         fs::create_dir(&plain_dir)?;
         let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
@@ -119,30 +145,33 @@ impl Fixture {
         Ok(Self { provisioner, provisioned, plain, broker, file: SocketFile::new(SOCKET)? })
     }
 
-    /// As a supervisor calls that is root.
+    /// Connects the way a root supervisor does.
     fn connect_directly(&self, pod: &PodUid) -> anyhow::Result<ConnectOutcome> {
         let dir = socket_in::open_dir(&self.provisioner.root, pod);
         classify(dir.and_then(|dir| socket_in::connect_in(dir.as_fd(), &self.file)))
     }
 
-    /// As any other supervisor calls.
+    /// Connects through the broker, the way a rootless supervisor does.
     fn connect_via_broker(&self, runtime: &Runtime) -> anyhow::Result<ConnectOutcome> {
-        let request = BrokerRequest { operation: BrokerOperation::Dial, pod: self.provisioned.clone(), file: self.file.clone() };
-        // A broker that is held up for longer than a supervisor waits is asked again.
-        classify(wait_for("the broker", BROKER_TIMEOUT, || match runtime.block_on(request_socket(&self.broker, &request)) {
-            Ok(socket) => Ok(Ok(socket)),
-            Err(BrokerClientError::Rejected(error)) => Ok(Err(error)),
-            Err(error) => Err(error.into()),
+        let request =
+            BrokerRequest { operation: BrokerOperation::Dial, pod: self.provisioned.clone(), file: self.file.clone() };
+        // Retry if the broker stalls past the client's timeout.
+        classify(wait_for("the broker", BROKER_TIMEOUT, || {
+            match runtime.block_on(request_socket(&self.broker, &request)) {
+                Ok(socket) => Ok(Ok(socket)),
+                Err(BrokerClientError::Rejected(error)) => Ok(Err(error)),
+                Err(error) => Err(error.into()),
+            }
         })?)
     }
 }
 
-/// Whoever connects there is told this number, for as long as this program runs.
+/// Listens on `path` for the rest of the process, and sends `id` to each client.
 fn listen(path: &Path, id: u8) -> anyhow::Result<()> {
     let listener = UnixListener::bind(path).with_context(|| path.display().to_string())?;
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            // A caller that has gone misses nothing.
+            // The client may already have disconnected.
             let _ = stream.and_then(|mut stream| stream.write_all(&[id]));
         }
     });
@@ -157,7 +186,7 @@ fn start_broker(path: &Path, root: PathBuf) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Who answered how often.
+/// Number of connections by outcome.
 #[derive(Debug, Default)]
 struct Tally {
     own: usize,
@@ -165,7 +194,7 @@ struct Tally {
     refused: usize,
 }
 
-/// What came of one call.
+/// Outcome of one connection.
 enum ConnectOutcome {
     Own,
     Victim(usize),
@@ -186,7 +215,8 @@ impl Tally {
     }
 }
 
-/// Calls an app until it is enough, while the app swaps its socket for links as fast as it can. When it stops, it is reached again.
+/// Connects to the app until `is_done` holds, while the app swaps its socket with symlinks as fast
+/// as it can. Then checks that the app is reachable once the swapping stops.
 fn attack(
     scenario: &str,
     dir: &Path,
@@ -200,12 +230,14 @@ fn attack(
         stop.store(true, Ordering::Relaxed);
         (tally, attacker.join())
     });
-    let (tally, swaps) = (tally?, swaps.map_err(|_| anyhow::anyhow!("the attacker broke"))??);
+    let (tally, swaps) = (tally?, swaps.map_err(|_| anyhow::anyhow!("attacker thread panicked"))??);
     let reached = VICTIMS.iter().zip(tally.victims).filter(|(_, count)| *count > 0);
     let reached: Vec<String> = reached.map(|(victim, count)| format!("{victim} {count}")).collect();
     let (attempts, Tally { own, refused, .. }) = (tally.attempts(), &tally);
-    println!("{scenario}: {attempts} calls during {swaps} swaps, app {own}, refused {refused}, somebody else: {reached:?}");
-    ensure!(matches!(connect(&socket)?, ConnectOutcome::Own), "the app is not reached any more");
+    println!(
+        "{scenario}: {attempts} connections during {swaps} swaps, app {own}, rejected {refused}, victims {reached:?}"
+    );
+    ensure!(matches!(connect(&socket)?, ConnectOutcome::Own), "the app is no longer reachable");
     Ok(tally)
 }
 
@@ -221,7 +253,8 @@ fn connect_until(
     Ok(tally)
 }
 
-/// Something always stands under the socket's name: both names change their places in one step. In the end it is the socket again.
+/// Swaps the socket with each symlink until `stop` is set. `RENAME_EXCHANGE` is atomic, so the
+/// socket path always exists. The real socket is back in place on return.
 fn swap_socket(dir: &Path, stop: &AtomicBool) -> anyhow::Result<usize> {
     let (socket, mut swaps) = (dir.join(SOCKET), 0);
     let links: Vec<PathBuf> = (0..VICTIMS.len()).map(|victim| link_path(dir, victim)).collect();
@@ -238,13 +271,13 @@ fn link_path(dir: &Path, victim: usize) -> PathBuf {
     dir.join(format!("link-{victim}"))
 }
 
-/// As a program calls that knows nothing of links.
+/// Connects like a naive client that follows symlinks.
 fn by_path(socket: &Path) -> anyhow::Result<ConnectOutcome> {
     match UnixStream::connect(socket) {
         Ok(stream) => identify_peer(stream),
         Err(error) => match error.raw_os_error().map(Errno::from_raw) {
             Some(Errno::ELOOP) => Ok(ConnectOutcome::Refused),
-            // Only the broker's socket is of another kind than the caller's: the link was followed.
+            // Only the broker's socket has a different type, so the symlink was followed.
             Some(Errno::EPROTOTYPE) => Ok(ConnectOutcome::Victim(BROKER_INDEX)),
             _ => Err(error.into()),
         },
@@ -259,15 +292,16 @@ fn classify(opened: Result<OwnedFd, BrokerError>) -> anyhow::Result<ConnectOutco
             identify_peer(stream)
         }
         Err(BrokerError::Symlink) => Ok(ConnectOutcome::Refused),
-        // There are sockets and links, and the kind of one socket is wrong.
+        // The directory holds only sockets and symlinks, so this means the broker's socket, which
+        // has a different type.
         Err(BrokerError::NotASocket) => Ok(ConnectOutcome::Victim(BROKER_INDEX)),
-        Err(other) => bail!("refused as {}", other.as_str()),
+        Err(other) => bail!("unexpected broker error: {}", other.as_str()),
     }
 }
 
-/// Everybody says who he is: the app is 0.
+/// Reads the ID that every listener sends. The app's ID is 0.
 fn identify_peer(mut stream: UnixStream) -> anyhow::Result<ConnectOutcome> {
     let mut id = [0];
-    stream.read_exact(&mut id).context("an answer")?;
+    stream.read_exact(&mut id).context("failed to read the listener ID")?;
     Ok(usize::from(id[0]).checked_sub(1).map_or(ConnectOutcome::Own, ConnectOutcome::Victim))
 }

@@ -1,5 +1,5 @@
-//! The scenario of the demo as tests: the same rows over process guests and over microVMs, and what an interrupted run
-//! leaves behind.
+//! Runs the demo scenarios with process guests and with microVMs, and checks that an interrupted
+//! run cleans up.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -14,7 +14,7 @@ use nova_e2e::lab::wait_for;
 
 use crate::scenario::{check_all, lab};
 
-/// Rows of the scenario.
+/// Number of demo scenarios.
 const ROWS: usize = 18;
 
 #[test]
@@ -67,17 +67,18 @@ fn cleans_up_microvms_after_sigkill() -> anyhow::Result<()> {
 
 fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
     let output = lab("demo").args(["--guest", guest.name(), "--json"]).args(args).output()?;
-    let report: Report = serde_json::from_slice(&output.stdout).context("the demo printed no report")?;
-    ensure!(report.rows.len() == ROWS, "{} rows instead of {ROWS}", report.rows.len());
+    let report: Report = serde_json::from_slice(&output.stdout).context("failed to parse the demo report")?;
+    ensure!(report.rows.len() == ROWS, "expected {ROWS} rows, got {}", report.rows.len());
     check_all(report.rows.iter().map(|row| {
         let result = if row.ok { Ok(()) } else { Err(anyhow!("expected: {}\n  got: {}", row.expected, row.got)) };
         (format!("row {}", row.id), result)
     }))?;
-    ensure!(report.ok && output.status.success(), "the demo ended with {}", output.status);
+    ensure!(report.ok && output.status.success(), "demo failed with {}", output.status);
     Ok(())
 }
 
-/// Interrupts a demo while its guests run, and looks for what it made: processes, mounts, folders.
+/// Interrupts a demo while its guests are running and checks that no processes, mounts or
+/// directories remain.
 fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
     let mut demo = lab("demo")
         .args(["--guest", guest.name(), "--rows", "12"])
@@ -88,25 +89,26 @@ fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
     let run_dir = wait_until_guests_serve(&mut stderr)?;
     let before = count_processes(&run_dir)?;
     if before < 10 {
-        bail!("only {before} processes name {run_dir}: this test looks for the wrong thing");
+        bail!("only {before} processes reference {run_dir}; process detection is broken");
     }
     kill(Pid::from_raw(i32::try_from(demo.id())?), signal)?;
     let status = demo.wait()?;
     if signal != Signal::SIGKILL && status.code() != Some(128 + signal as i32) {
-        bail!("a demo that was interrupted ends with {status}");
+        bail!("interrupted demo exited with {status}");
     }
-    wait_for("all processes are gone", Duration::from_secs(60), || match count_processes(&run_dir)? {
+    wait_for("all processes have exited", Duration::from_secs(60), || match count_processes(&run_dir)? {
         0 => Ok(()),
-        remaining => bail!("{remaining} processes are left"),
+        remaining => bail!("{remaining} processes remain"),
     })?;
     if std::fs::read_to_string("/proc/self/mounts")?.contains(&run_dir) {
-        bail!("a mount is left");
+        bail!("a mount was left behind");
     }
     if signal == Signal::SIGKILL {
-        // Nobody is left to remove the folder; that it is empty is the mount's doing.
-        return std::fs::remove_dir(&run_dir).with_context(|| format!("{run_dir} is not an empty folder"));
+        // No process survives to remove the directory. It is empty because its contents were on a
+        // mount that is now gone.
+        return std::fs::remove_dir(&run_dir).with_context(|| format!("{run_dir} is not an empty directory"));
     }
-    if std::fs::exists(&run_dir)? { bail!("{run_dir} is left") } else { Ok(()) }
+    if std::fs::exists(&run_dir)? { bail!("{run_dir} was left behind") } else { Ok(()) }
 }
 
 /// Forwards the demo's progress until its guests serve, and returns the run directory.
@@ -115,17 +117,17 @@ fn wait_until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> 
     for line in stderr.lines() {
         let line = line?;
         eprintln!("{line}");
-        if let Some(directory) = line.strip_prefix("run folder ") {
+        if let Some(directory) = line.strip_prefix("run directory: ") {
             run_dir = Some(directory.to_owned());
         }
-        if line.contains("until their workloads serve ... done") {
+        if line.contains("guests to serve ... done") {
             return run_dir.context("the demo did not print its run directory");
         }
     }
     bail!("the demo exited before its guests served; see its output above")
 }
 
-/// How many processes were started for the run: its folder is in their environment.
+/// Counts the processes of a run, identified by the run directory in their environment.
 fn count_processes(run_dir: &str) -> anyhow::Result<usize> {
     let mut count = 0;
     for entry in std::fs::read_dir("/proc")?.flatten() {

@@ -1,5 +1,7 @@
-//! Pods on a real kubelet and containerd whose only network is `nova-cni`. Their containers are those of runc: what Kata makes of a
-//! network namespace without interfaces needs Kata itself.
+//! Runs pods on a real kubelet and containerd with `nova-cni` as the only network plugin.
+//!
+//! The containers use runc. Testing how Kata handles a network namespace without interfaces would
+//! require Kata itself.
 
 use std::path::{Path, PathBuf};
 
@@ -11,18 +13,18 @@ use serde_json::{Value, json};
 
 use crate::scenario::check_all;
 
-/// The only address that pods can have here: the next pod runs only if the last one gave it back.
+/// The only address in the pod range, so a new pod runs only if the previous one released it.
 const ADDRESS: &str = "10.64.3.11";
 
 type Case = fn(&mut Node) -> anyhow::Result<()>;
 
-/// In this order, on one node.
+/// Test cases, run in this order on one node.
 const CASES: [(&str, Case); 5] = [
-    ("a pod has the address that the CNI plugin gave it, and no interface", has_address_and_no_interface),
-    ("the address of a deleted pod is given again", reuses_released_address),
+    ("a pod has the CNI-assigned address and no interface", has_address_and_no_interface),
+    ("a deleted pod's address is reused", reuses_released_address),
     ("a pod keeps running when the kubelet restarts", survives_kubelet_restart),
-    ("a pod has an address again after a reboot", survives_reboot),
-    ("without the IPAM plugin the pod's event says what is missing", reports_missing_plugin),
+    ("a pod gets an address again after a reboot", survives_reboot),
+    ("a missing IPAM plugin is reported in a pod event", reports_missing_plugin),
 ];
 
 #[test]
@@ -31,7 +33,7 @@ fn pods_with_nova_cni() -> anyhow::Result<()> {
     let sysctls = read_sysctls();
     let mut node = start()?;
     check_all(CASES.map(|(name, case)| (name, case(&mut node))))?;
-    check_cleanup(node, &sysctls).context("the node leaves nothing behind")
+    check_cleanup(node, &sysctls).context("node cleanup")
 }
 
 fn start() -> anyhow::Result<Node> {
@@ -40,7 +42,8 @@ fn start() -> anyhow::Result<Node> {
     Node::start(&Artifacts::from_env()?, &json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [plugin]}))
 }
 
-/// A pod that prints its interfaces and their addresses. Tunnels that the kernel puts into every namespace are down.
+/// Returns a pod spec that prints its active interfaces. The tunnel devices that the kernel adds to
+/// every namespace are down.
 fn pod() -> Value {
     let command = ["sh", "-c", "ip -oneline address show up; exec sleep 2147483647"];
     json!({"containers": [{"name": "app", "image": IMAGE, "imagePullPolicy": "Never", "command": command}]})
@@ -48,14 +51,14 @@ fn pod() -> Value {
 
 fn wait_running_with_address(node: &Node, name: &str) -> anyhow::Result<Value> {
     let pod = node.wait_running(name)?;
-    ensure!(pod["status"]["podIP"] == ADDRESS, "the API shows {}", pod["status"]);
+    ensure!(pod["status"]["podIP"] == ADDRESS, "unexpected pod status: {}", pod["status"]);
     Ok(pod)
 }
 
 fn has_address_and_no_interface(node: &mut Node) -> anyhow::Result<()> {
     node.create_pod("first", pod())?;
     wait_running_with_address(node, "first")?;
-    let logs = wait_for("the pod prints", TIMEOUT, || {
+    let logs = wait_for("the pod prints its interfaces", TIMEOUT, || {
         let logs = node.logs("first")?;
         if logs.contains("127.0.0.1") { Ok(logs) } else { bail!("{logs:?}") }
     })?;
@@ -76,14 +79,15 @@ fn container_id(pod: &Value) -> &Value {
 fn survives_kubelet_restart(node: &mut Node) -> anyhow::Result<()> {
     let before = wait_running_with_address(node, "second")?;
     node.restart_kubelet()?;
-    // The API shows what the old kubelet said. A pod on the node's own network needs the new one, and no address.
+    // The API may still show status from the old kubelet. A host-network pod needs no address, and
+    // running one proves that the new kubelet is up.
     let mut other = pod();
     other["hostNetwork"] = json!(true);
     node.create_pod("other", other)?;
     node.wait_running("other")?;
     node.delete_pod("other")?;
     let after = wait_running_with_address(node, "second")?;
-    ensure!(container_id(&before) == container_id(&after), "another container runs");
+    ensure!(container_id(&before) == container_id(&after), "the container was restarted");
     Ok(())
 }
 
@@ -92,7 +96,7 @@ fn survives_reboot(node: &mut Node) -> anyhow::Result<()> {
     node.reboot()?;
     wait_for("the pod runs again", TIMEOUT, || {
         let after = wait_running_with_address(node, "second")?;
-        ensure!(container_id(&before) != container_id(&after), "the API shows the container of before");
+        ensure!(container_id(&before) != container_id(&after), "the API still shows the old container");
         Ok(())
     })
 }
@@ -109,7 +113,7 @@ fn reports_missing_plugin(node: &mut Node) -> anyhow::Result<()> {
     node.delete_pod("third")
 }
 
-/// What the kubelet would like to set for the whole machine.
+/// Returns the host-wide sysctls that the kubelet tries to set.
 fn read_sysctls() -> Vec<Option<String>> {
     let read = |name| std::fs::read_to_string(Path::new("/proc/sys").join(name)).ok();
     ["kernel/panic", "kernel/panic_on_oops", "vm/overcommit_memory", "vm/panic_on_oom"].map(read).into()
@@ -117,20 +121,20 @@ fn read_sysctls() -> Vec<Option<String>> {
 
 fn check_cleanup(node: Node, sysctls_before: &[Option<String>]) -> anyhow::Result<()> {
     let dir = node.dir()?;
-    let name = dir.file_name().context("a folder with a name")?;
+    let name = dir.file_name().context("node directory has no name")?;
     let leftovers = || -> anyhow::Result<Vec<PathBuf>> {
         let hierarchies = std::fs::read_dir("/sys/fs/cgroup")?.flatten().map(|entry| entry.path());
         let cgroups = hierarchies.chain([PathBuf::from("/sys/fs/cgroup")]).map(|hierarchy| hierarchy.join(name));
         Ok(cgroups.chain([dir.clone()]).chain(node_processes(&dir)?).filter(|path| path.exists()).collect())
     };
-    ensure!(leftovers()?.len() > 5, "this test looks for the wrong things: {:?}", leftovers()?);
+    ensure!(leftovers()?.len() > 5, "leak detection is broken, found only {:?}", leftovers()?);
     drop(node);
     ensure!(leftovers()?.is_empty(), "{:?}", leftovers()?);
-    ensure!(read_sysctls() == sysctls_before, "settings of this machine have changed");
+    ensure!(read_sysctls() == sysctls_before, "host sysctls were changed");
     Ok(())
 }
 
-/// Processes that were started for the node: its folder is in their environment.
+/// Returns the node's processes, identified by its directory in their environment.
 fn node_processes(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let name = dir.as_os_str().as_encoded_bytes();
     let mentions_dir = |process: &PathBuf| {

@@ -1,4 +1,4 @@
-//! A node behind Open vSwitch in userspace: see `nova_e2e::ovs`, which does the checks.
+//! Runs the `nova_tests::ovs` checks against a node behind userspace Open vSwitch.
 
 use anyhow::{anyhow, ensure};
 use nova_e2e::ovs::{self, CheckResult};
@@ -16,6 +16,6 @@ fn node_behind_switch() -> anyhow::Result<()> {
         let error = found.map_or(Some("did not run"), |result| result.error.as_deref());
         (name, error.map_or(Ok(()), |error| Err(anyhow!("{error}"))))
     }))?;
-    ensure!(output.status.success(), "the lab ended with {}", output.status);
+    ensure!(output.status.success(), "nova-lab failed with {}", output.status);
     Ok(())
 }

@@ -11,7 +11,7 @@ pub(crate) fn lab(subcommand: &str) -> Command {
     command
 }
 
-/// Fails with all failed checks, each with its name.
+/// Returns an error that lists every failed check by name.
 pub(crate) fn check_all<N: std::fmt::Display>(
     checks: impl IntoIterator<Item = (N, anyhow::Result<()>)>,
 ) -> anyhow::Result<()> {

@@ -1,4 +1,5 @@
-//! Runs the upgrade guide under load. No request that was sent may be lost and no stream cut.
+//! Follows the upgrade guide under load and checks that no request is lost and no stream is
+//! truncated.
 
 use std::path::Path;
 
@@ -30,15 +31,15 @@ fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
         command.arg("--from").arg(from);
     }
     let output = command.output()?;
-    ensure!(output.status.success(), "the upgrade ended with {}", output.status);
-    let report: UpgradeReport = serde_json::from_slice(&output.stdout).context("the upgrade printed no report")?;
+    ensure!(output.status.success(), "upgrade failed with {}", output.status);
+    let report: UpgradeReport = serde_json::from_slice(&output.stdout).context("failed to parse the upgrade report")?;
     println!("{report:?}");
     ensure!(report.from_current.requests.answered >= requests, "too few requests");
     for phase in [report.from_previous, report.from_current] {
         // In about one stop out of several hundred, the kernel resets a TCP handshake that completes just as its listener
         // closes, even with tcp_migrate_req. `parts::accept` bounds that rate.
         let is_kernel_race =
-            matches!(&phase.requests.examples[..], [only] if only.starts_with("connecting: Connection reset"));
+            matches!(&phase.requests.examples[..], [only] if only.starts_with("failed to connect: Connection reset"));
         ensure!(phase.requests.lost() == u64::from(is_kernel_race) && phase.streams.lost() == 0, "{phase:#?}");
     }
     Ok(())

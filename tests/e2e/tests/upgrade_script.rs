@@ -1,4 +1,4 @@
-//! What the upgrade script does when something is wrong, with programs that only say what a test wants.
+//! Tests the upgrade script's error handling against stub supervisors.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,8 +7,8 @@ use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 
-/// Answers as `nova-supervisor` does unless its instance is away, and refuses what stands in `refuses`: `ready`, or `ready-b` for one
-/// instance.
+/// A stub `nova-supervisor`. It fails if its instance is down, or if the subcommand is listed in
+/// `refuses`: `ready` applies to both instances and `ready-b` to one.
 const STUB_SCRIPT: &str = r#"#!/bin/sh
 # NAME
 refuses='REFUSES'
@@ -19,33 +19,34 @@ case " $refuses " in *" $1 "* | *" $1-${folder##*/} "*) exit 1 ;; esac
 [ "$1" != endpoints ] || cat "$folder/endpoints"
 "#;
 
-/// A node whose instances have a program each, called `old`.
+/// Two instances, each initially running a stub named `old`.
 struct TestNode(tempfile::TempDir);
 
 impl TestNode {
     fn new() -> Self {
-        let node = Self(tempfile::tempdir().expect("a folder"));
+        let node = Self(tempfile::tempdir().unwrap());
         for instance in ["a", "b"] {
-            fs::create_dir(node.path(instance)).expect("a folder");
-            // By a program of its own: a file that this process has open for writing could not be started.
+            fs::create_dir(node.path(instance)).unwrap();
+            // Copy in a child process. A file that this process has open for writing could not be
+            // executed (`ETXTBSY`).
             let copied = Command::new("cp").arg(node.write_stub("old", "")).arg(node.installed(instance)).status();
-            assert!(copied.expect("cp starts").success());
+            assert!(copied.unwrap().success());
             node.set_endpoints(instance, &[("web", "SERVING"), ("db", "SERVING")]);
         }
         node
     }
 
-    /// What an instance says of its endpoints: workloads and their phases.
+    /// Sets the `(workload, phase)` pairs that an instance reports.
     fn set_endpoints(&self, instance: &str, endpoints: &[(&str, &str)]) {
-        fs::write(self.path(instance).join("endpoints"), endpoints_json(endpoints)).expect("written");
+        fs::write(self.path(instance).join("endpoints"), endpoints_json(endpoints)).unwrap();
     }
 
-    /// What the first endpoint lacks at an instance.
+    /// Sets the `lacks` field of an instance's first endpoint.
     fn set_lacks(&self, instance: &str, missing: &[&str]) {
         let file = self.path(instance).join("endpoints");
-        let mut endpoints: Value = serde_json::from_slice(&fs::read(&file).expect("readable")).expect("JSON");
+        let mut endpoints: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         endpoints[0]["lacks"] = json!(missing);
-        fs::write(file, endpoints.to_string()).expect("written");
+        fs::write(file, endpoints.to_string()).unwrap();
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -54,8 +55,8 @@ impl TestNode {
 
     fn write_stub(&self, name: &str, failing_commands: &str) -> PathBuf {
         let path = self.path(name);
-        fs::write(&path, STUB_SCRIPT.replace("NAME", name).replace("REFUSES", failing_commands)).expect("written");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("made a program");
+        fs::write(&path, STUB_SCRIPT.replace("NAME", name).replace("REFUSES", failing_commands)).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         path
     }
 
@@ -63,7 +64,7 @@ impl TestNode {
         self.path(instance).join("nova-supervisor")
     }
 
-    /// Which program each instance has.
+    /// Returns the name of the stub installed for each instance.
     fn installed_stubs(&self) -> [String; 2] {
         ["a", "b"].map(|instance| stub_name(&self.installed(instance)))
     }
@@ -72,12 +73,13 @@ impl TestNode {
         self.path(instance).join("nova-supervisor.previous")
     }
 
-    /// What was stopped and started, in order.
+    /// Returns the stop and start commands run so far, in order.
     fn service_commands(&self) -> String {
         fs::read_to_string(self.path("orders")).unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
-    /// Where there is a file `interrupt`, the script is interrupted once the instance has stopped.
+    /// Runs the script and returns its success and output. If an instance has an `interrupt` file,
+    /// the script is killed once that instance has stopped.
     fn upgrade(&self, to: &Path) -> (bool, String) {
         let dir = self.0.path().display();
         let interrupted = format!("if [ -e {dir}/%/interrupt ]; then rm {dir}/%/interrupt; kill $PPID; fi");
@@ -93,18 +95,19 @@ impl TestNode {
             .args(["--patience", "0", "--settle", "0"])
             .arg(to)
             .output()
-            .expect("a shell");
+            .unwrap();
         (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     }
 }
 
-/// What a program is called.
+/// Returns the name embedded in a stub.
 fn stub_name(program: &Path) -> String {
-    let text = fs::read_to_string(program).expect("a program");
-    text.lines().nth(1).expect("its name").trim_start_matches("# ").to_owned()
+    let text = fs::read_to_string(program).unwrap();
+    text.lines().nth(1).unwrap().trim_start_matches("# ").to_owned()
 }
 
-/// As `endpoints --json` prints them. The stage of a sick app is `serving` until its instance starts anew.
+/// Formats endpoints like `endpoints --json`. An unhealthy app's stage remains `serving` until its
+/// instance restarts.
 fn endpoints_json(endpoints: &[(&str, &str)]) -> String {
     let view = |(workload, phase): &(&str, &str)| {
         json!({
@@ -135,7 +138,7 @@ fn aborts_if_config_check_fails() {
 fn aborts_if_peer_cannot_take_over() {
     let node = TestNode::new();
     for instance in ["a", "b"] {
-        fs::write(node.path(instance).join("admin.sock.away"), "").expect("written");
+        fs::write(node.path(instance).join("admin.sock.away"), "").unwrap();
     }
     let (ok, output) = node.upgrade(&node.write_stub("new", ""));
     assert!(!ok && output.contains("a was not touched, because b could not take over"), "{output}");
@@ -173,15 +176,15 @@ fn keeps_sole_holder_of_guest_or_credential() {
         assert!(!node.service_commands().contains("stop-a"), "{}", node.service_commands());
         node.set_lacks("a", &lacks_b);
         let (ok, output) = node.upgrade(&new);
-        assert!(ok, "what both lack is not lost: {output}");
+        assert!(ok, "an item that both instances lack should not block the upgrade: {output}");
     }
 }
 
 #[test]
 fn aborts_before_stop_if_copy_fails() {
     let node = TestNode::new();
-    // As on a full disk: the program before cannot be kept.
-    fs::create_dir_all(node.path("a/nova-supervisor.previous/nova-supervisor")).expect("a folder");
+    // Simulate a full disk: the previous binary cannot be backed up.
+    fs::create_dir_all(node.path("a/nova-supervisor.previous/nova-supervisor")).unwrap();
     let (ok, output) = node.upgrade(&node.write_stub("new", ""));
     assert!(!ok, "{output}");
     assert_eq!((node.installed_stubs(), node.service_commands()), (["old", "old"].map(str::to_owned), String::new()));
@@ -193,7 +196,10 @@ fn rolls_back_after_first_instance_fails() {
     let (ok, output) = node.upgrade(&node.write_stub("new", "ready"));
     let previous = node.previous("a");
     assert!(!ok && output.contains(&format!("to go back, run this again with {}", previous.display())), "{output}");
-    assert_eq!((node.installed_stubs(), node.service_commands()), (["new", "old"].map(str::to_owned), "stop-a start-a".to_owned()));
+    assert_eq!(
+        (node.installed_stubs(), node.service_commands()),
+        (["new", "old"].map(str::to_owned), "stop-a start-a".to_owned())
+    );
     let (ok, output) = node.upgrade(&previous);
     assert!(ok, "{output}");
     assert_eq!(node.installed_stubs(), ["old", "old"].map(str::to_owned));
@@ -207,7 +213,7 @@ fn rolls_back_after_first_instance_fails() {
 fn resumes_interrupted_upgrade() {
     for instance in ["a", "b"] {
         let node = TestNode::new();
-        fs::write(node.path(instance).join("interrupt"), "").expect("written");
+        fs::write(node.path(instance).join("interrupt"), "").unwrap();
         let new = node.write_stub("new", "");
         let (ok, output) = node.upgrade(&new);
         assert!(!ok && output.contains("run this again"), "{instance}: {output}");
@@ -236,7 +242,10 @@ fn preserves_last_good_binary() {
     for bad in ["bad", "bad", "worse"] {
         let (ok, output) = node.upgrade(&node.write_stub(bad, "ready"));
         assert!(!ok, "{output}");
-        assert_eq!((stub_name(&node.installed("a")), stub_name(&node.previous("a"))), (bad.to_owned(), "old".to_owned()));
+        assert_eq!(
+            (stub_name(&node.installed("a")), stub_name(&node.previous("a"))),
+            (bad.to_owned(), "old".to_owned())
+        );
     }
     for _ in 0..2 {
         let (ok, output) = node.upgrade(&node.write_stub("good", ""));
@@ -247,32 +256,32 @@ fn preserves_last_good_binary() {
 
 #[test]
 fn script_defaults_match_systemd_unit() {
-    let script = fs::read_to_string(script_path()).expect("readable");
-    let unit = fs::read_to_string(deploy_dir().join("systemd/nova-supervisor@.service")).expect("readable");
+    let script = fs::read_to_string(script_path()).unwrap();
+    let unit = fs::read_to_string(deploy_dir().join("systemd/nova-supervisor@.service")).unwrap();
     let default = |name: &str| {
-        let line = script.lines().find_map(|line| line.strip_prefix(&format!("{name}="))).expect("a default");
+        let line = script.lines().find_map(|line| line.strip_prefix(&format!("{name}="))).unwrap();
         line.trim_matches('\'').replace('%', "%i")
     };
     assert!(unit.contains(&format!("ExecStart={} run --config {}", default("installed"), default("config"))), "{unit}");
     let dir = default("socket").replace("/run/", "").replace("/admin.sock", "");
     assert!(unit.contains(&format!("RuntimeDirectory={dir}\n")), "{dir}");
-    // The new program looks for this folder while the instance may be down.
+    // The new binary checks this directory while the instance may be down.
     assert!(unit.contains("\nRuntimeDirectoryPreserve=yes\n"), "{unit}");
-    let key = |name: &str| unit.lines().find_map(|line| line.strip_prefix(name)).expect("a key of the unit");
+    let key = |name: &str| unit.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     let (user, group, network) = (key("User="), key("Group="), key("NetworkNamespacePath=/run/netns/"));
     let within = format!("ip netns exec {network} setpriv --reuid={user} --regid={group} --init-groups");
-    assert_eq!(default("within"), within, "check looks at folders as who runs it");
+    assert_eq!(default("within"), within, "the config check must run as the service user");
 }
 
 #[test]
 fn systemd_units_are_documented_and_ordered() {
-    let read = |name| fs::read_to_string(deploy_dir().with_file_name("docs").join(name)).expect("readable");
+    let read = |name| fs::read_to_string(deploy_dir().with_file_name("docs").join(name)).unwrap();
     let guide = read("upgrade.md") + &read("syscalls.md");
-    for file in fs::read_dir(deploy_dir().join("systemd")).expect("a folder") {
-        let name = file.expect("a file").file_name().into_string().expect("a name");
+    for file in fs::read_dir(deploy_dir().join("systemd")).unwrap() {
+        let name = file.unwrap().file_name().into_string().unwrap();
         assert!(guide.contains(&format!(" deploy/systemd/{name} ")), "{name}");
     }
-    let unit = fs::read_to_string(deploy_dir().join("systemd/nova-supervisor@.service")).expect("readable");
+    let unit = fs::read_to_string(deploy_dir().join("systemd/nova-supervisor@.service")).unwrap();
     for key in ["Wants=", "After="] {
         let line = unit.lines().find(|line| line.starts_with(key)).expect(key);
         assert!(line.contains("nova-network.service"), "{line}");

@@ -1,4 +1,5 @@
-//! Any bytes as a bundle: nothing is accepted without a key, and what is read unverified never panics.
+//! Fuzzes bundle loading. Verification must fail without keys, and unverified parsing must not
+//! panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

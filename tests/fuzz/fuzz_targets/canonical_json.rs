@@ -1,4 +1,5 @@
-//! Any bytes as JSON: the canonical form is read back as the same document and is its own canonical form.
+//! Fuzzes canonical JSON. The canonical form must round-trip, and canonicalization must be
+//! idempotent.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -10,7 +11,7 @@ fuzz_target!(|data: &[u8]| {
     let again = Json::parse(text.as_bytes());
     assert_eq!(again.as_ref(), Ok(&document));
     assert_eq!(again.map(|again| again.to_canonical()), Ok(text.clone()));
-    // What we accept, others accept too, unless it is a number that no double can hold.
+    // serde_json must accept the output too, unless a number is out of range for `f64`.
     let elsewhere = serde_json::from_str::<serde_json::Value>(&text).map_err(|error| error.to_string());
     assert!(elsewhere.is_ok() || elsewhere.is_err_and(|error| error.starts_with("number out of range")));
 });

@@ -1,4 +1,5 @@
-//! Any head and body through every form of a credential: the value is where the form says, and no placeholder is left in the head.
+//! Fuzzes credential injection in every form with arbitrary request heads and bodies. No
+//! placeholder may remain in the head.
 #![no_main]
 
 use std::time::SystemTime;
@@ -9,7 +10,7 @@ use libfuzzer_sys::fuzz_target;
 use nova_engine::data::{BodyKind, CredentialForm, InjectionPoints};
 use nova_supervisor::credentials::{BodyAction, Credential, Injection, find_in_head};
 
-/// Holds no placeholder itself, so that one that is found was left.
+/// Contains no placeholder itself, so any placeholder found after injection was missed.
 const TEXT: &str = "user:s3cr3t \"&=%";
 const KEYS: &str = r#"{"access_key_id": "AK", "secret_access_key": "s3cr3t"}"#;
 
@@ -25,7 +26,10 @@ fuzz_target!(|data: &[u8]| {
         match todo {
             BodyAction::Substitute(kind) => {
                 if let Ok(filled) = injection.substitute_body(&mut head, kind, body.to_vec(), 1 << 20) {
-                    assert_eq!(injection.substitute_body(&mut head, kind, filled.to_vec(), 1 << 20).as_ref(), Ok(&filled));
+                    assert_eq!(
+                        injection.substitute_body(&mut head, kind, filled.to_vec(), 1 << 20).as_ref(),
+                        Ok(&filled)
+                    );
                 }
             }
             BodyAction::Sign => assert_eq!(injection.sign(&mut head, body), Ok(())),
@@ -56,7 +60,8 @@ fn forms() -> [CredentialForm; 6] {
     ]
 }
 
-/// A target, fields one a line, an empty line, a body; as far as each can be.
+/// Parses a request from lines: the target first, then `name: value` headers. The last line without
+/// a colon is the body.
 fn parse(data: &[u8]) -> Option<(Parts, &[u8])> {
     let mut lines = data.splitn(12, |&byte| byte == b'\n');
     let target = lines.next()?;

@@ -1,4 +1,5 @@
-//! Any bytes as record heads: what parses encodes to the same bytes, and a payload is never longer than the limit.
+//! Fuzzes record headers. A parsed header must encode to the same bytes, and its payload length
+//! must be within the limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

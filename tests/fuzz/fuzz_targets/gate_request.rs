@@ -1,9 +1,9 @@
-//! Any bytes as requests: the cut changes nothing, and httparse ends every head where the gate does. The first byte says
-//! how the rest is cut.
+//! Fuzzes HTTP/1 request framing. The result must not depend on how the input is split, and
+//! httparse must agree on where each head ends. The first byte selects the chunk size.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::framing::{GateEvent, Gate, MessageLimits, RejectReason, escape_target};
+use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, RejectReason, escape_target};
 
 fuzz_target!(|data: &[u8]| {
     let Some((&cut, input)) = data.split_first() else { return };
@@ -20,7 +20,8 @@ fn run(input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
         buffered.drain(..progress.release);
         released += progress.release;
         match progress.rejection {
-            // The PROXY v2 signature starts with empty lines, which are refused without waiting for the rest of it.
+            // The PROXY v2 signature starts with empty lines, which are rejected without waiting
+            // for the rest of it.
             Some(RejectReason::ProxyHeader) => return (released, Some(RejectReason::BadRequestLine)),
             Some(reason) => return (released, Some(reason)),
             None => {}

@@ -1,13 +1,15 @@
-//! Any bytes as answers: the cut changes nothing, and httparse ends every head where the gate does. The first byte says
-//! how the rest is cut, the second what was asked.
+//! Fuzzes HTTP/1 response framing. The result must not depend on how the input is split, and
+//! httparse must agree on where each head ends. The first byte selects the chunk size and the
+//! second the request kind.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::framing::{RequestKind, GateEvent, Gate, MessageLimits, RejectReason};
+use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
 
 fuzz_target!(|data: &[u8]| {
     let [cut, asked, input @ ..] = data else { return };
-    let asked = [RequestKind::Plain, RequestKind::Head, RequestKind::Connect, RequestKind::Upgrade][usize::from(asked % 4)];
+    let asked =
+        [RequestKind::Plain, RequestKind::Head, RequestKind::Connect, RequestKind::Upgrade][usize::from(asked % 4)];
     assert_eq!(run(asked, input, usize::from(*cut).max(1)), run(asked, input, usize::MAX));
     heads_end_where_httparse_says(asked, input);
 });

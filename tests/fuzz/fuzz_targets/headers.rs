@@ -1,5 +1,5 @@
-//! Any header lines through the cleaning: none that speaks for the supervisor is left, in any spelling, and ours is there
-//! exactly once.
+//! Fuzzes header sanitization. No supervisor-reserved header may survive in any spelling, and each
+//! identity header must be set exactly once.
 #![no_main]
 
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -23,7 +23,7 @@ fuzz_target!(|data: &[u8]| {
     assert!(trailers.keys().all(|name| !speaks_for_us(name)));
 });
 
-/// `name: value` lines, as far as names and values can be.
+/// Parses `name: value` lines, skipping invalid ones.
 fn parse(data: &[u8]) -> HeaderMap {
     let fields = data.split(|&byte| byte == b'\n').filter_map(|line| {
         let colon = line.iter().position(|&byte| byte == b':')?;
@@ -43,7 +43,7 @@ fn speaks_for_us(name: &HeaderName) -> bool {
         || ["forwarded", "spiffe-id", "x-real-ip", "connection", "upgrade"].contains(&&*name)
 }
 
-/// As a server sees it that makes one variable of all spellings.
+/// Normalizes a name like a CGI-style server, which maps all separators to the same character.
 fn folded(name: &HeaderName) -> String {
     name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect()
 }

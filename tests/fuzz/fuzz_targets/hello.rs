@@ -1,4 +1,4 @@
-//! Any bytes as a hello: what parses encodes to the same bytes.
+//! Fuzzes the relay hello. A parsed hello must encode to the same bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,6 @@
-//! Any bytes as messages of an ICMP connection, and as a packet of a guest's kernel: nothing panics, messages round trip, and
-//! what is taken is a whole echo request of the workload, answered with its own bytes.
+//! Fuzzes ICMP link messages and packets from the guest kernel. Messages must round-trip. An
+//! accepted packet must be a complete echo request from the workload, and the reply must echo its
+//! contents.
 #![no_main]
 
 use std::net::Ipv4Addr;
@@ -19,6 +20,6 @@ fuzz_target!(|data: &[u8]| {
     if let Ok((echo, payload)) = packet::parse(data, WORKLOAD) {
         assert!(data.len() <= packet::MAX_PACKET_LEN && data[12..16] == WORKLOAD.octets());
         let reply = packet::reply(echo, WORKLOAD, payload);
-        assert_eq!(reply[24..], data[24..], "id, sequence and payload come back");
+        assert_eq!(reply[24..], data[24..], "reply should echo the id, sequence and payload");
     }
 });

@@ -1,11 +1,13 @@
-//! Any bytes as a request target: what is accepted is its own canonical form, and no careless server that gets it leaves
-//! the prefix it was decided under, whether it takes an escaped slash for a separator or for a part of a name.
+//! Fuzzes path canonicalization. It must be idempotent, and no lenient server may resolve an
+//! accepted path outside the prefix it was authorized under, whether or not that server treats an
+//! encoded slash as a separator.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use nova_engine::path::CanonicalPath;
 
-/// How often a server decodes, and whether it strips parameters, takes '\\' for '/', and merges slashes.
+/// Server models: number of percent-decoding passes, and whether the server strips path parameters,
+/// treats `\` as `/`, and merges slashes.
 const SERVERS: [(usize, bool, bool, bool); 6] = [
     (0, false, false, true),
     (1, false, false, true),
@@ -21,7 +23,8 @@ fuzz_target!(|data: &[u8]| {
         let Ok(path) = CanonicalPath::parse(&target) else { continue };
         let again = CanonicalPath::parse(path.path_and_query().as_bytes());
         assert_eq!(again.as_ref(), Ok(&path));
-        // Where a server takes its escaped slashes for separators, it reads a path that would be accepted as well.
+        // The path must also be acceptable as seen by a server that treats encoded slashes as
+        // separators.
         let separated = path.path().replace("%2F", "/");
         assert!(CanonicalPath::parse(separated.as_bytes()).is_ok(), "{} is {separated}", path.path());
         assert!(!path.path().contains("%2f") && !path.path().contains("%5C"));

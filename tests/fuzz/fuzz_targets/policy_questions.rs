@@ -1,5 +1,5 @@
-//! Any text as a decision input, as a pair, as a piece of the audit log, as an approval and as a map of callers: what is read
-//! is decided and explained alike, and nothing panics.
+//! Fuzzes the policy crate's text inputs: decision inputs, queries, audit log excerpts, approvals,
+//! verification keys and caller maps. Nothing may panic, and `decide` and `explain` must agree.
 #![no_main]
 
 use std::sync::OnceLock;
@@ -41,9 +41,9 @@ fuzz_target!(|text: &str| {
 
 fn ask(policy: &Policy, input: &Input) {
     let decision = Evaluator::new().decide(policy, input);
-    // An input of thousands of names runs out of the engine's budget, which denies.
+    // An input with thousands of names exhausts the engine's budget, which results in a denial.
     assert!(decision.reason == DecisionReason::EngineError || explain(policy, input).decision == decision);
-    let text = serde_json::to_string(input).expect("an input has a JSON form");
+    let text = serde_json::to_string(input).unwrap();
     assert_eq!(serde_json::from_str::<Input>(&text).ok().as_ref(), Some(input));
 }
 
@@ -53,15 +53,15 @@ fn policy() -> &'static Policy {
         let options = CompileOptions { node: "node-1".to_owned(), lab: false };
         let load = |_: &str| Ok(include_bytes!("../../../policy/compiler/tests/data/partner-ca.pem").to_vec());
         let source = |file, text| SourceText { file, text };
-        let data = compile_texts(source("r", RULES), source("w", WORKLOADS), &options, &load).expect("it compiles");
-        let pair = KeyPair::eddsa().expect("a key");
-        let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key");
+        let data = compile_texts(source("r", RULES), source("w", WORKLOADS), &options, &load).unwrap();
+        let pair = KeyPair::eddsa().unwrap();
+        let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
         let publish_options = PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
-        let bundle = build_bundle(&data, &publish_options).expect("a bundle");
+        let bundle = build_bundle(&data, &publish_options).unwrap();
         let mut keys = VerifyKeys::default();
         keys.insert("k", pair.algorithm, pair.public_pem);
         let options =
             VerifyOptions { keys: &keys, key_id: None, scope: "node-1", now: NOW, stale_grace: 0, newer_than: None };
-        Policy::load(verify(&bundle, &options).expect("it verifies")).expect("it loads")
+        Policy::load(verify(&bundle, &options).unwrap()).unwrap()
     })
 }

@@ -1,5 +1,5 @@
-//! Any text as a profile, ours, signed or another tool's: nothing is trusted without a key, what is read reads the same again, and no
-//! filter of it is more than the kernel takes.
+//! Fuzzes syscall profiles in native, signed and imported formats. Verification must fail without
+//! keys, parsed profiles must round-trip, and no filter may exceed the kernel's size limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -11,7 +11,7 @@ fuzz_target!(|text: &str| {
     assert!(verify(text.as_bytes(), &VerifyKeys::default()).is_err());
     let _ = import("foreign", text, None);
     if let Ok(profile) = Profile::parse(text.as_bytes()) {
-        let again = Profile::parse(profile.to_json().as_bytes()).expect("its own text");
+        let again = Profile::parse(profile.to_json().as_bytes()).unwrap();
         assert_eq!((&again, again.sha256()), (&profile, profile.sha256()));
         for arch in Arch::ALL {
             assert!(profile.plan(arch).filters.iter().all(|filter| filter.len() <= MAX_FILTER_INSTRUCTIONS * 8));

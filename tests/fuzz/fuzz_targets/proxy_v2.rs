@@ -1,4 +1,5 @@
-//! Any caller: what the PROXY v2 header says of it is what a reader of the format finds in it.
+//! Fuzzes the PROXY v2 encoder. An independent TLV parser must recover the client's TLS details
+//! from the header.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -16,7 +17,7 @@ fuzz_target!(|input: Input<'_>| {
     assert_eq!(find(&tlvs, 0x01).unwrap_or_default(), alpn);
     assert_eq!(find(&tlvs, 0x02).unwrap_or_default(), server_name.as_bytes());
     assert_eq!(find(&tlvs, 0xE7), spiffe_id.map(|id| id.as_bytes().to_vec()));
-    let inner = read(&find(&tlvs, 0x20).expect("always there")[5..]);
+    let inner = read(&find(&tlvs, 0x20).unwrap()[5..]);
     assert_eq!(find(&inner, 0x28), certificate.map(<[u8]>::to_vec));
 });
 

@@ -1,4 +1,5 @@
-//! Any text as rules and as a workload table: mistakes are reported with a place, and what compiles has one rank per rule.
+//! Fuzzes the rule compiler and the workload table parser. A failure must produce a bounded,
+//! non-empty report, and compiled rules must have distinct ranks.
 #![no_main]
 
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ fuzz_target!(|text: &str| {
             let mut ranks = BTreeMap::new();
             for rule in data.egress.values().flat_map(|egress| egress.exact.values().flatten()) {
                 let id = ranks.entry(rule.rank).or_insert(&rule.id);
-                assert_eq!(*id, &rule.id, "two rules of one rank");
+                assert_eq!(*id, &rule.id, "two rules share a rank");
             }
         }
     }

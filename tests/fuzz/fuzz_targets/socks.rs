@@ -1,4 +1,5 @@
-//! Any bytes of a SOCKS5 client: nothing panics, every wish for more is one, and more bytes do not change what is known.
+//! Fuzzes the SOCKS5 parsers. An incomplete parse must request more bytes than it was given, and
+//! trailing bytes must not change a final result.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,8 +1,9 @@
-//! Any bytes as what guest and syscall supervisor say to each other: what parses encodes to the same bytes.
+//! Fuzzes the messages between a guest and the syscall supervisor. A parsed message must encode to
+//! the same bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_proto::syscalls::{SyscallResponse, HEADER_LEN, SyscallRequest, parse_header};
+use nova_proto::syscalls::{HEADER_LEN, SyscallRequest, SyscallResponse, parse_header};
 
 fuzz_target!(|data: &[u8]| {
     let Some((head, rest)) = data.split_first_chunk::<HEADER_LEN>() else { return };

@@ -1,4 +1,5 @@
-//! A token's unverified parts and a set of keys: read without a panic, and never more than the bounds.
+//! Fuzzes unverified JWT parsing and key set parsing. Neither may panic, and an accepted token must
+//! be within the size limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

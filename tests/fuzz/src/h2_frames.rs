@@ -18,7 +18,7 @@ const FIRST_FLAG: u8 = 1;
 /// Bounds the time for one input, in bytes after repetition.
 const MAX_BYTES: usize = 128 * 1024;
 
-/// Everything that the limiter reported, and the bytes that it accepted.
+/// The limiter's reports and the bytes that it accepted.
 #[derive(Debug, Default, PartialEq)]
 struct Outcome {
     flood: Option<FloodKind>,
@@ -29,8 +29,8 @@ struct Outcome {
     sent: Vec<u8>,
 }
 
-/// Checks that the outcome does not depend on the reads, that the documented budgets hold, and that no stream is
-/// reported twice.
+/// Checks that the outcome does not depend on the read size, that the documented budgets hold, and
+/// that no stream is reported twice.
 pub fn check(data: &[u8]) {
     let Some((&first, steps)) = data.split_first() else { return };
     let peer = if first & 1 == 0 { PeerRole::Client } else { PeerRole::Server };
@@ -56,7 +56,7 @@ pub fn check(data: &[u8]) {
     }
     assert!(pings <= 1000 + 4 * payloads, "{pings} PINGs for {payloads} frames with payload");
     assert!(settings <= 32, "{settings} SETTINGS");
-    // The step that floods may open streams too.
+    // The step that triggers a flood may also open streams.
     assert!(outcome.flood.is_some() || outcome.rejected.len() + outcome.dropped.len() <= opened.len());
 }
 

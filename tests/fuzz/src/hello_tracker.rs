@@ -18,8 +18,8 @@ struct Step<'a> {
     bytes: &'a [u8],
 }
 
-/// Checks that the verdict does not depend on the reads, that bytes are forwarded unchanged and completely, and that
-/// a lenient server finds no other name in them.
+/// Checks that the verdict does not depend on the read size, that bytes are forwarded unchanged and
+/// completely, and that a lenient server finds no other name in them.
 pub fn check(data: &[u8]) {
     let Some((&first, mut rest)) = data.split_first() else { return };
     let expected = [ExpectedTls::Name(HOST), ExpectedTls::NameIfPresent(HOST), ExpectedTls::NoTls, ExpectedTls::Any];
@@ -53,8 +53,13 @@ pub fn check(data: &[u8]) {
     assert_eq!(verdicts[0], verdicts[1]);
 }
 
-/// Returns whether the tracker was done before the client closed.
-fn run(expected: ExpectedTls<'_>, steps: &[Step<'_>], read_size: usize, out: &mut Vec<u8>) -> Result<bool, SniViolation> {
+/// Runs the steps and returns whether the tracker finished before the client closed.
+fn run(
+    expected: ExpectedTls<'_>,
+    steps: &[Step<'_>],
+    read_size: usize,
+    out: &mut Vec<u8>,
+) -> Result<bool, SniViolation> {
     let mut tracker = SniTracker::new(expected);
     for step in steps {
         for read in step.bytes.chunks(read_size) {
@@ -102,14 +107,16 @@ fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
             let mut list = read_vector(&mut read_vector(&mut extensions, 2), 2);
             while let ([0, 0], [0, rest @ ..]) = (kind, list) {
                 list = rest;
-                names.push(String::from_utf8_lossy(read_vector(&mut list, 2)).trim_end_matches('.').to_ascii_lowercase());
+                names.push(
+                    String::from_utf8_lossy(read_vector(&mut list, 2)).trim_end_matches('.').to_ascii_lowercase(),
+                );
             }
         }
     }
     names
 }
 
-/// Takes a TLS vector with a length of `width` bytes, or as much of it as there is.
+/// Consumes a TLS vector with a `width`-byte length prefix, truncated to the available input.
 fn read_vector<'a>(bytes: &mut &'a [u8], width: usize) -> &'a [u8] {
     let (length, rest) = bytes.split_at(width.min(bytes.len()));
     let length = length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));

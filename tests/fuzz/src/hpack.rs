@@ -1,6 +1,6 @@
 //! The HPACK rewriter, which replaces a socket path in `:authority`.
 //!
-//! Input: one byte for the size of each read, then what a client sends after the preface.
+//! Input: one byte for the size of each read, then the client's bytes after the preface.
 
 use std::ops::Range;
 
@@ -13,7 +13,8 @@ const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const HUFFMAN: u8 = 0x80;
 
-/// Checks that the output does not depend on the reads, and that exactly the literal authorities are rewritten.
+/// Checks that the output does not depend on the read size, and that exactly the literal
+/// authorities are rewritten.
 pub fn check(data: &[u8]) {
     let Some((&read_size, input)) = data.split_first() else { return };
     for rewrite_all in [false, true] {

@@ -16,7 +16,7 @@ struct Frame {
     kind: u8,
     flags: u8,
     stream: u32,
-    /// Where the payload is. It may extend beyond the input.
+    /// Byte range of the payload. It may extend beyond the input.
     payload: Range<usize>,
 }
 
@@ -35,14 +35,14 @@ fn frames(bytes: &[u8]) -> impl Iterator<Item = Frame> {
 mod tests {
     use std::path::Path;
 
-    /// Runs each seed as it is, and with each of its first bytes changed.
+    /// Runs each seed unchanged, and with single bit flips in each of its first 256 bytes.
     fn run_seeds(target: &str, check: fn(&[u8])) {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds").join(target);
-        let seeds: Vec<_> = directory.read_dir().expect("seeds").map(|entry| entry.expect("a seed").path()).collect();
+        let seeds: Vec<_> = directory.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
         assert!(!seeds.is_empty());
         for path in seeds {
             println!("{}", path.display());
-            let seed = std::fs::read(path).expect("readable");
+            let seed = std::fs::read(path).unwrap();
             check(&seed);
             for (offset, bit) in (0..seed.len().min(256)).flat_map(|offset| [(offset, 0x01), (offset, 0x80)]) {
                 let mut mutated = seed.clone();

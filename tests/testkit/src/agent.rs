@@ -1,4 +1,4 @@
-//! SPIRE's agent as a test wants it: it speaks the Delegated Identity API and says whatever it is told to, at once.
+//! A scriptable SPIRE agent that serves the Delegated Identity API and applies changes immediately.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -27,25 +27,27 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::Service;
 use tonic::{Code, Request, Response, Status};
 
-/// What the agent says about a set of selectors.
+/// The fake agent's response to SVID subscriptions for one set of selectors.
 #[derive(Clone)]
 pub enum SvidResponse {
-    /// All SVIDs, and the other trust domains that they are federated with.
+    /// All SVIDs, and the trust domains that they federate with.
     Svids(Vec<X509SvidWithKey>, Vec<String>),
-    /// Nothing, as long as nothing else is said.
+    /// No message until another response is set.
     Silent,
-    /// The next SVID is being signed: whoever was told of one gets a message without any, and a new call gets nothing.
+    /// The next SVID is being signed. Subscribers that already received an SVID get an empty
+    /// message, and new ones get nothing.
     Signing,
-    /// The begin of a message, and the end of the stream. As long as this is said of anybody, all calls for SVIDs get it.
+    /// A truncated message followed by end of stream. While set for any selector, it applies to all
+    /// new SVID subscriptions.
     Truncated,
-    /// This status.
+    /// A gRPC error with this status code.
     Error(Code),
 }
 
-/// The agent. It stops with its value.
+/// A fake SPIRE agent. Stopped on drop.
 pub struct FakeSpireAgent {
     pub socket: PathBuf,
-    /// Who signs the SVIDs.
+    /// The CA that signs the SVIDs.
     pub ca: DevCa,
     state: Arc<AgentState>,
     running: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
@@ -56,15 +58,15 @@ struct AgentState {
     cas: watch::Sender<BTreeMap<String, Vec<u8>>>,
     keys: watch::Sender<BTreeMap<String, Vec<u8>>>,
     token: Mutex<Option<JwtSvid>>,
-    /// The selectors of each call for SVIDs.
+    /// Selectors of each SVID subscription.
     requests: Mutex<Vec<String>>,
     connections: AtomicUsize,
 }
 
 impl FakeSpireAgent {
-    /// Listens on `socket`, and trusts its own CA for `domain`.
+    /// Listens on `socket`, with its own CA as the trust bundle for `domain`.
     pub fn start(socket: &Path, domain: &str) -> Self {
-        let ca = DevCa::generate().expect("a CA");
+        let ca = DevCa::generate().unwrap();
         let state = Arc::new(AgentState {
             svids: Mutex::default(),
             cas: watch::Sender::new(BTreeMap::from([(format!("spiffe://{domain}"), ca_der(&ca))])),
@@ -78,79 +80,80 @@ impl FakeSpireAgent {
         agent
     }
 
-    /// Ends every connection and closes the socket, as when the agent is killed.
+    /// Closes the socket and all connections, as if the agent had been killed.
     pub fn stop(&self) {
-        if let Some((stop, thread)) = self.running.lock().expect("no panic").take() {
+        if let Some((stop, thread)) = self.running.lock().unwrap().take() {
             drop(stop);
-            thread.join().expect("no panic");
+            thread.join().unwrap();
         }
         let _ = std::fs::remove_file(&self.socket);
     }
 
-    /// Listens again; what was said is still said.
+    /// Starts listening again, keeping the configured responses.
     pub fn resume(&self) {
         let (stop, stopped) = oneshot::channel();
         let (state, socket) = (Arc::clone(&self.state), self.socket.clone());
         let (ready_tx, ready_rx) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let listener = UnixListener::bind(socket).expect("a free path");
-                ready_tx.send(()).expect("somebody waits");
+                let listener = UnixListener::bind(socket).unwrap();
+                ready_tx.send(()).unwrap();
                 tokio::select! {
                     _ = stopped => {}
                     () = serve(listener, state) => {}
                 }
             });
         });
-        ready_rx.recv().expect("it listens");
-        *self.running.lock().expect("no panic") = Some((stop, thread));
+        ready_rx.recv().unwrap();
+        *self.running.lock().unwrap() = Some((stop, thread));
     }
 
-    /// Says this about `selector`, such as `nova:pod_uid:pod-a`, now and to whoever asks later.
+    /// Sets the response for `selector`, such as `nova:pod_uid:pod-a`, for current and future
+    /// subscribers.
     pub fn set_response(&self, selector: &str, response: SvidResponse) {
         self.state.channel_for(selector).send_replace(response);
     }
 
-    /// Gives these SVIDs to `selector`.
+    /// Serves these SVIDs for `selector`.
     pub fn set_svids(&self, selector: &str, svids: &[(&str, &IssuedCertificate)]) {
         let svids = svids.iter().map(|(id, issued)| svid_message(id, issued)).collect();
         self.set_response(selector, SvidResponse::Svids(svids, Vec::new()));
     }
 
-    /// A fresh SVID of the agent's CA.
+    /// Issues a new SVID from the agent's CA.
     pub fn issue(&self, id: &str) -> IssuedCertificate {
         crate::issue_cert(&self.ca, id, "workload.nova")
     }
 
-    /// Says that these are all trust domains, each with its roots.
+    /// Replaces all X.509 bundles with these trust domains and their DER roots.
     pub fn set_bundles(&self, domains: &[(&str, Vec<u8>)]) {
         let domains = domains.iter().map(|(domain, roots)| (format!("spiffe://{domain}"), roots.clone()));
         self.state.cas.send_replace(domains.collect());
     }
 
-    /// Says that tokens of `domain` are signed with these keys, a set of JWKs.
+    /// Replaces all JWT bundles with the JWKS `keys` for `domain`.
     pub fn set_jwt_bundle(&self, domain: &str, keys: &[u8]) {
         self.state.keys.send_replace(BTreeMap::from([(format!("spiffe://{domain}"), keys.to_vec())]));
     }
 
-    /// Gives this token to the caller itself, as that of `id`.
+    /// Sets the JWT-SVID, with SPIFFE ID `id`, that a client receives when it asks by PID.
     pub fn set_jwt_svid(&self, id: &str, token: &str) {
         let svid = JwtSvid { token: token.to_owned(), id: Some(spiffe_id_message(id)), ..JwtSvid::default() };
-        *self.state.token.lock().expect("no panic") = Some(svid);
+        *self.state.token.lock().unwrap() = Some(svid);
     }
 
-    /// How often SVIDs were asked for.
+    /// Returns the number of SVID subscriptions so far.
     pub fn request_count(&self) -> usize {
         self.requests().len()
     }
 
-    /// For which selectors, in that order.
+    /// Returns the selectors of each SVID subscription, in order.
     pub fn requests(&self) -> Vec<String> {
-        self.state.requests.lock().expect("no panic").clone()
+        self.state.requests.lock().unwrap().clone()
     }
 
-    /// How many connections came.
+    /// Returns the number of connections accepted so far.
     pub fn connection_count(&self) -> usize {
         self.state.connections.load(Ordering::Relaxed)
     }
@@ -162,47 +165,47 @@ impl Drop for FakeSpireAgent {
     }
 }
 
-/// The certificate of a CA, as bundles have it.
+/// Returns the CA certificate in DER, the encoding used in bundles.
 pub fn ca_der(ca: &DevCa) -> Vec<u8> {
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject;
-    CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).expect("its own PEM").to_vec()
+    CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).unwrap().to_vec()
 }
 
-/// An SVID as the agent sends it.
+/// Converts an issued certificate to its protobuf form.
 pub fn svid_message(id: &str, issued: &IssuedCertificate) -> X509SvidWithKey {
-    let leaf = issued.chain.first().expect("a leaf");
-    let not_after = nova_supervisor::identity::not_after(leaf).expect("a certificate");
-    let expires_at = not_after.duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
+    let leaf = issued.chain.first().unwrap();
+    let not_after = nova_supervisor::identity::not_after(leaf).unwrap();
+    let expires_at = not_after.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     X509SvidWithKey {
         x509_svid: Some(X509Svid {
             cert_chain: issued.chain.iter().map(|der| der.to_vec()).collect(),
             id: Some(spiffe_id_message(id)),
-            expires_at: i64::try_from(expires_at).expect("small"),
+            expires_at: i64::try_from(expires_at).unwrap(),
             hint: String::new(),
         }),
         x509_svid_key: issued.key_der().to_vec(),
     }
 }
 
-/// An ID as messages have it.
+/// Converts a SPIFFE ID to its protobuf form.
 fn spiffe_id_message(id: &str) -> SpiffeId {
-    let (trust_domain, path) = id.strip_prefix("spiffe://").and_then(|id| id.split_once('/')).expect("a SPIFFE ID");
+    let (trust_domain, path) = id.strip_prefix("spiffe://").and_then(|id| id.split_once('/')).unwrap();
     SpiffeId { trust_domain: trust_domain.to_owned(), path: format!("/{path}") }
 }
 
 impl AgentState {
     fn channel_for(&self, selector: &str) -> watch::Sender<SvidResponse> {
         let empty = || watch::Sender::new(SvidResponse::Svids(Vec::new(), Vec::new()));
-        self.svids.lock().expect("no panic").entry(selector.to_owned()).or_insert_with(empty).clone()
+        self.svids.lock().unwrap().entry(selector.to_owned()).or_insert_with(empty).clone()
     }
 }
 
 async fn serve(listener: UnixListener, state: Arc<AgentState>) {
-    // Ended with this future.
+    // Dropping this future aborts all connections.
     let mut connections = tokio::task::JoinSet::new();
     loop {
-        let (stream, _) = listener.accept().await.expect("accepted");
+        let (stream, _) = listener.accept().await.unwrap();
         state.connections.fetch_add(1, Ordering::Relaxed);
         let state = Arc::clone(&state);
         let handler = hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
@@ -210,19 +213,24 @@ async fn serve(listener: UnixListener, state: Arc<AgentState>) {
             async move {
                 let mut service = DelegatedIdentityServer::new(IdentityService(Arc::clone(&state)));
                 let truncate = request.uri().path().ends_with("SubscribeToX509SVIDs")
-                    && state.svids.lock().expect("no panic").values().any(|response| matches!(*response.borrow(), SvidResponse::Truncated));
+                    && state
+                        .svids
+                        .lock()
+                        .unwrap()
+                        .values()
+                        .any(|response| matches!(*response.borrow(), SvidResponse::Truncated));
                 if !truncate {
                     return Ok::<_, Infallible>(service.call(request).await?.map(|body| body.boxed_unsync()));
                 }
-                // A message of a thousand bytes, of which two come.
+                // The gRPC length prefix announces 1000 bytes, but only two follow.
                 let truncated = Full::new(Bytes::from_static(&[0, 0, 0, 3, 232, 10, 7]));
                 let body = truncated.map_err(|never| match never {}).boxed_unsync();
                 let response = hyper::Response::builder().header("content-type", "application/grpc").body(body);
-                Ok(response.expect("a response"))
+                Ok(response.unwrap())
             }
         });
         connections.spawn(async move {
-            // As servers in Go have it.
+            // No stream limit, as in grpc-go.
             let mut server = http2::Builder::new(TokioExecutor::new());
             let _ = server.max_concurrent_streams(None).serve_connection(TokioIo::new(stream), handler).await;
         });
@@ -233,7 +241,8 @@ struct IdentityService(Arc<AgentState>);
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Sends what `next` makes of each value, as long as somebody reads.
+/// Streams the result of `next` for each watched value, until an error is sent or the client
+/// disconnects.
 fn watch_stream<V, T>(
     mut values: watch::Receiver<V>,
     mut next: impl FnMut(&V) -> Option<Result<T, Status>> + Send + 'static,
@@ -275,7 +284,7 @@ impl DelegatedIdentity for IdentityService {
         let selectors: Vec<String> = request.into_inner().selectors.iter().map(format_selector).collect();
         let selectors = selectors.join(" ");
         let responses = self.0.channel_for(&selectors).subscribe();
-        self.0.requests.lock().expect("no panic").push(selectors);
+        self.0.requests.lock().unwrap().push(selectors);
         let mut is_new = true;
         Ok(Response::new(watch_stream(responses, move |response| match response.clone() {
             SvidResponse::Svids(x509_svids, domains) => {
@@ -285,7 +294,7 @@ impl DelegatedIdentity for IdentityService {
             }
             SvidResponse::Signing if !is_new => Some(Ok(SubscribeToX509sviDsResponse::default())),
             SvidResponse::Signing | SvidResponse::Silent | SvidResponse::Truncated => None,
-            SvidResponse::Error(code) => Some(Err(Status::new(code, "as the test says"))),
+            SvidResponse::Error(code) => Some(Err(Status::new(code, "injected error"))),
         })))
     }
 
@@ -304,7 +313,7 @@ impl DelegatedIdentity for IdentityService {
         request: Request<FetchJwtsviDsRequest>,
     ) -> Result<Response<FetchJwtsviDsResponse>, Status> {
         let by_pid = request.into_inner().pid > 0;
-        let svid = self.0.token.lock().expect("no panic").clone().filter(|_| by_pid);
+        let svid = self.0.token.lock().unwrap().clone().filter(|_| by_pid);
         let svid = svid.ok_or_else(|| Status::permission_denied("no identity issued"))?;
         Ok(Response::new(FetchJwtsviDsResponse { svids: vec![svid] }))
     }

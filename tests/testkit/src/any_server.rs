@@ -1,4 +1,4 @@
-//! Believes any server: these tests look at what the other side makes of us.
+//! A certificate verifier that accepts any server, for tests of how the server treats the client.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -1,4 +1,4 @@
-//! A folder with a signing key, a bundle file and a store, as a node has them.
+//! Fixture for bundle tests: a directory with verification keys, a bundle file and a store.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::publish::{self, PublishOptions};
 use nova_supervisor::config::{BundleSource, PolicyConfig};
 use nova_supervisor::policy::active::PolicyCell;
-use nova_supervisor::policy::bundles::{BundleFeed, StoreError, FetchTiming};
+use nova_supervisor::policy::bundles::{BundleFeed, FetchTiming, StoreError};
 
 pub const NODE: &str = "node-1";
 pub const KEY_ID: &str = "release";
@@ -30,7 +30,7 @@ endpoints:
      ports: [{name: https, port: 443, target_port: 8080, mode: mtls, protocol: http}]}
 ";
 
-/// x may read orders of service-a; nobody may talk to b.
+/// Rules that let `x` read the orders of `service-a`, and allow no calls to `b`.
 pub const ONLY_A: &str = "
 rules:
   - id: x-to-a
@@ -40,7 +40,7 @@ rules:
     http: {methods: [GET], paths: [\"/v1/orders/**\"]}
 ";
 
-/// The same, and x may read everything of b.
+/// Like [`ONLY_A`], and `x` may also read any path of `b`.
 pub const ALSO_B: &str = "
 rules:
   - id: x-to-a
@@ -58,29 +58,29 @@ rules:
 pub struct BundleFixture {
     pub dir: tempfile::TempDir,
     pub config: PolicyConfig,
-    /// Where bundles are published.
+    /// Path of the published bundle.
     pub file: PathBuf,
     pub cell: Arc<PolicyCell>,
-    /// Revisions in the order in which the hook was told.
+    /// Revisions passed to the activation hook, in order.
     pub activated: Arc<Mutex<Vec<String>>>,
     key: SigningKey,
-    /// When bundles are signed.
+    /// Signing time of the bundles.
     clock: SystemTime,
 }
 
 impl BundleFixture {
-    /// A node in the time of [`now`].
+    /// Creates a fixture that signs bundles at [`now`].
     pub fn start() -> Self {
         Self::with_clock(now())
     }
 
     pub fn with_clock(clock: SystemTime) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary folder");
-        let pair = KeyPair::es256().expect("a key");
+        let dir = tempfile::tempdir().unwrap();
+        let pair = KeyPair::es256().unwrap();
         let config = config_in(dir.path());
         let fixture = Self {
             file: dir.path().join("bundle.tar.gz"),
-            key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a signing key"),
+            key: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(),
             dir,
             config,
             cell: Arc::default(),
@@ -97,28 +97,28 @@ impl BundleFixture {
         write_atomic(&self.config.keys, keys.to_json().as_bytes());
     }
 
-    /// A feed that has not started.
+    /// Opens a feed without starting it.
     pub fn feed(&self) -> BundleFeed {
         let mut feed = self.open();
-        // A program that another test starts holds the lock of a feed that has ended, until it runs.
-        crate::wait_until("the store is free", || {
+        // A child forked by another test can hold the lock of a closed feed until it calls `exec`.
+        crate::wait_until("store is unlocked", || {
             if matches!(feed, Err(StoreError::InUse { .. })) {
                 feed = self.open();
             }
             !matches!(feed, Err(StoreError::InUse { .. }))
         });
-        feed.expect("a store of our own")
+        feed.unwrap()
     }
 
     fn open(&self) -> Result<BundleFeed, StoreError> {
         let activated = Arc::clone(&self.activated);
         let hook = Box::new(move |policy: &nova_engine::engine::Policy| {
-            activated.lock().expect("no panic").push(policy.revision().to_owned());
+            activated.lock().unwrap().push(policy.revision().to_owned());
         });
         BundleFeed::open(&self.config, NODE, Arc::clone(&self.cell), hook)
     }
 
-    /// A bundle for this node, good for a day.
+    /// Builds a bundle for this node that is valid for one day.
     pub fn bundle(&self, serial: u64, rules: &str) -> Vec<u8> {
         self.bundle_with_ttl(serial, rules, 24 * HOUR)
     }
@@ -127,33 +127,32 @@ impl BundleFixture {
         signed_bundle_at(self.clock, &self.key, NODE, serial, rules, expires_in)
     }
 
-    /// A bundle of compiled rules, whatever they are.
+    /// Signs arbitrary compiled data as a bundle.
     pub fn sign(&self, serial: u64, data: &NodeData) -> Vec<u8> {
         let now = unix_seconds(self.clock);
         let options = PublishOptions { key: &self.key, key_id: KEY_ID, serial, now, expires_in: 24 * HOUR };
-        publish::build_bundle(data, &options).expect("a bundle")
+        publish::build_bundle(data, &options).unwrap()
     }
 
-    /// Puts a bundle in place as publishers do.
+    /// Atomically writes the bundle file, as a publisher does.
     pub fn publish(&self, bytes: &[u8]) {
         write_atomic(&self.file, bytes);
     }
 
-    /// Serial of what decides now.
+    /// Returns the serial of the active policy.
     pub fn active_serial(&self) -> Option<u64> {
         self.cell.load().map(|policy| policy.serial())
     }
 
-    /// What decides now says about an input. Without a policy everything is denied.
+    /// Returns whether the active policy allows `input`. Without a policy, everything is denied.
     pub fn allows(&self, input: &str) -> bool {
-        let input: Input = serde_json::from_str(input).expect("an input");
+        let input: Input = serde_json::from_str(input).unwrap();
         self.cell.load().is_some_and(|policy| Evaluator::new().decide(&policy, &input).allow)
     }
 
     pub fn stored_files(&self) -> Vec<String> {
-        let entries = std::fs::read_dir(&self.config.store).expect("the store");
-        let mut names: Vec<_> =
-            entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("a name")).collect();
+        let entries = std::fs::read_dir(&self.config.store).unwrap();
+        let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.retain(|name| name != "lock");
         names.sort();
         names
@@ -164,7 +163,7 @@ impl BundleFixture {
     }
 }
 
-/// The configuration of a node whose files are in `dir`.
+/// Returns a policy configuration whose files are in `dir`.
 pub fn config_in(dir: &Path) -> PolicyConfig {
     PolicyConfig {
         source: BundleSource::File(dir.join("bundle.tar.gz")),
@@ -176,21 +175,28 @@ pub fn config_in(dir: &Path) -> PolicyConfig {
     }
 }
 
-/// A feed of such a node that has not started and tells nobody.
+/// Opens a feed for the files in `dir`, without starting it and with a no-op activation hook.
 pub fn feed_in(dir: &Path, cell: Arc<PolicyCell>) -> BundleFeed {
-    BundleFeed::open(&config_in(dir), NODE, cell, Box::new(|_| {})).expect("a store of our own")
+    BundleFeed::open(&config_in(dir), NODE, cell, Box::new(|_| {})).unwrap()
 }
 
 pub fn signed_bundle(key: &SigningKey, node: &str, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
     signed_bundle_at(now(), key, node, serial, rules, expires_in)
 }
 
-fn signed_bundle_at(time: SystemTime, key: &SigningKey, node: &str, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
+fn signed_bundle_at(
+    time: SystemTime,
+    key: &SigningKey,
+    node: &str,
+    serial: u64,
+    rules: &str,
+    expires_in: u64,
+) -> Vec<u8> {
     let options = PublishOptions { key, key_id: KEY_ID, serial, now: unix_seconds(time), expires_in };
-    publish::build_bundle(&compile_rules(node, rules), &options).expect("a bundle")
+    publish::build_bundle(&compile_rules(node, rules), &options).unwrap()
 }
 
-/// What a bundle of these rules has for a node.
+/// Compiles `rules` for `node`.
 pub fn compile_rules(node: &str, rules: &str) -> NodeData {
     compile_texts(
         SourceText { file: "rules.yaml", text: rules },
@@ -198,10 +204,10 @@ pub fn compile_rules(node: &str, rules: &str) -> NodeData {
         &CompileOptions { node: node.to_owned(), lab: false },
         &|name| Err(std::io::Error::other(name.to_owned())),
     )
-    .expect("rules without a mistake")
+    .unwrap()
 }
 
-/// The clock of tests that pass the time in.
+/// Returns the fixed time used by tests that inject a clock.
 pub fn now() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(1_800_000_000)
 }
@@ -211,10 +217,11 @@ pub fn later(seconds: u64) -> SystemTime {
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).expect("after 1970").as_secs()
+    time.duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-/// A feed that asks a server often, and gives up as soon as a busy machine allows.
+/// Returns fetch timing with frequent polls, and the shortest timeout that a loaded machine
+/// tolerates.
 pub fn fast_timing() -> FetchTiming {
     FetchTiming {
         initial_backoff: Duration::from_millis(20),
@@ -225,11 +232,11 @@ pub fn fast_timing() -> FetchTiming {
     }
 }
 
-/// Writes beside the place and renames.
+/// Writes to a temporary file and renames it to `path`.
 pub fn write_atomic(path: &Path, bytes: &[u8]) {
     let tmp_path = path.with_extension("new");
-    std::fs::write(&tmp_path, bytes).expect("written");
-    std::fs::rename(&tmp_path, path).expect("renamed");
+    std::fs::write(&tmp_path, bytes).unwrap();
+    std::fs::rename(&tmp_path, path).unwrap();
 }
 
 pub const X_READS_B: &str = r#"{"direction":"egress","phase":"request","source":"x","dest_host":"b.t.nova","dest_port":443,"method":"GET","path":"/v1/things"}"#;

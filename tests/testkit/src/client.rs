@@ -1,4 +1,4 @@
-//! A caller with a certificate of its choice, which believes any server.
+//! A blocking TLS client that presents any chosen certificate and does not verify the server.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -12,7 +12,7 @@ use socket2::{Domain, Socket, Type};
 use crate::any_server::NoVerifier;
 use crate::{HttpResponse, TIMEOUT, read_response};
 
-/// Why there is no connection, or it ended.
+/// Error from connecting, or from an established connection.
 pub type TlsError = io::Error;
 
 pub struct TlsClient(StreamOwned<ClientConnection, TcpStream>);
@@ -23,7 +23,7 @@ impl TlsClient {
     }
 
     pub fn handshake(tcp: TcpStream, config: Arc<ClientConfig>, name: &str) -> Result<Self, TlsError> {
-        let name = ServerName::try_from(name.to_owned()).expect("a name");
+        let name = ServerName::try_from(name.to_owned()).unwrap();
         let client = ClientConnection::new(config, name).map_err(io::Error::other)?;
         let mut stream = StreamOwned::new(client, tcp);
         while stream.conn.is_handshaking() {
@@ -36,14 +36,14 @@ impl TlsClient {
         &self.0.conn
     }
 
-    /// The protocol that was agreed on.
+    /// Returns the negotiated ALPN protocol.
     pub fn alpn(&self) -> Option<String> {
         self.0.conn.alpn_protocol().map(|name| String::from_utf8_lossy(name).into_owned())
     }
 
-    /// What the server presented first.
+    /// Returns the server's leaf certificate.
     pub fn server_certificate(&self) -> CertificateDer<'static> {
-        self.0.conn.peer_certificates().expect("a server has one")[0].clone().into_owned()
+        self.0.conn.peer_certificates().unwrap()[0].clone().into_owned()
     }
 
     pub fn tcp(&self) -> &TcpStream {
@@ -51,20 +51,20 @@ impl TlsClient {
     }
 
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
-        self.0.write_all(bytes.as_ref()).expect("sent");
+        self.0.write_all(bytes.as_ref()).unwrap();
     }
 
     pub fn read_response(&mut self) -> io::Result<HttpResponse> {
         read_response(self)
     }
 
-    /// One request, one answer.
+    /// Sends one request and reads its response.
     pub fn round_trip(&mut self, request: impl AsRef<[u8]>) -> HttpResponse {
         self.send(request);
-        self.read_response().expect("an answer")
+        self.read_response().unwrap()
     }
 
-    /// Whether the server closes without another byte.
+    /// Returns whether the server closes the connection without sending more data.
     pub fn is_closed(&mut self) -> bool {
         let mut byte = [0];
         !matches!(self.0.read(&mut byte), Ok(1..)) && !self.timed_out()
@@ -81,7 +81,8 @@ impl TlsClient {
 }
 
 impl Read for TlsClient {
-    /// Also what the server said before it stopped reading: rustls' own stream wants to have written everything first.
+    /// Reads even after the server has stopped reading. `rustls::StreamOwned` would fail on
+    /// flushing pending writes first.
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let StreamOwned { conn, sock } = &mut self.0;
         loop {
@@ -92,7 +93,7 @@ impl Read for TlsClient {
             while conn.wants_write() && conn.write_tls(sock).is_ok_and(|written| written > 0) {}
             conn.read_tls(sock)?;
             if let Err(error) = conn.process_new_packets() {
-                // An alert for the server may be left.
+                // Flush any pending alert to the server.
                 let _ = conn.write_tls(sock);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
@@ -111,8 +112,8 @@ impl Write for TlsClient {
 }
 
 pub fn dial(from: &str, to: &str) -> io::Result<TcpStream> {
-    let from: IpAddr = from.parse().expect("an address");
-    let to: SocketAddr = to.parse().expect("an address");
+    let from: IpAddr = from.parse().unwrap();
+    let to: SocketAddr = to.parse().unwrap();
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(from, 0).into())?;
     socket.connect_timeout(&to.into(), TIMEOUT)?;
@@ -127,17 +128,20 @@ pub fn client_config(identity: Option<&IssuedCertificate>) -> Arc<ClientConfig> 
     client_config_with_versions(identity, rustls::DEFAULT_VERSIONS)
 }
 
-pub fn client_config_with_versions(identity: Option<&IssuedCertificate>, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
+pub fn client_config_with_versions(
+    identity: Option<&IssuedCertificate>,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_protocol_versions(versions)
-        .expect("versions")
+        .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(NoVerifier));
     Arc::new(match identity {
         None => builder.with_no_client_auth(),
         Some(issued) => {
             let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(issued.key_der().to_vec()));
-            builder.with_client_auth_cert(issued.chain.clone(), key).expect("a usable key")
+            builder.with_client_auth_cert(issued.chain.clone(), key).unwrap()
         }
     })
 }
@@ -145,8 +149,8 @@ pub fn client_config_with_versions(identity: Option<&IssuedCertificate>, version
 pub fn client_config_with_cert(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(NoVerifier));
-    Arc::new(builder.with_client_auth_cert(chain, key).expect("a usable key"))
+    Arc::new(builder.with_client_auth_cert(chain, key).unwrap())
 }

@@ -1,21 +1,22 @@
-//! An endpoint as the data plane is told of it.
+//! Endpoint fixture for data-plane tests.
 
 use std::time::Duration;
 
 use nova_model::{Backend, Endpoint, Guest, HealthPlan, Limits, State, Workload};
 use nova_proto::ids::{BootToken, PodUid, SpiffeId, TenantId, WorkloadId};
 
-/// The first boot of a pod of this workload in tenant `t`, without ports, dependencies or credentials.
+/// Returns a first-generation endpoint of `workload` in tenant `t`, without ports, dependencies or
+/// credentials.
 pub fn spec(workload: &str, trust_domain: &str) -> Endpoint {
     Endpoint {
         workload: Workload {
-            id: WorkloadId::new(workload).expect("an id"),
-            tenant: TenantId::new("t").expect("an id"),
+            id: WorkloadId::new(workload).unwrap(),
+            tenant: TenantId::new("t").unwrap(),
             labels: Default::default(),
-            spiffe_id: SpiffeId::new(format!("spiffe://{trust_domain}/t/t/w/{workload}")).expect("an id"),
+            spiffe_id: SpiffeId::new(format!("spiffe://{trust_domain}/t/t/w/{workload}")).unwrap(),
             ports: Vec::new(),
         },
-        pod_uid: PodUid::new(format!("pod-{workload}")).expect("an id"),
+        pod_uid: PodUid::new(format!("pod-{workload}")).unwrap(),
         generation: 1,
         ip: [10, 64, 3, 11].into(),
         other_ip: None,

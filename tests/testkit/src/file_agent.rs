@@ -1,4 +1,5 @@
-//! A node agent that knows nothing but the node's file of endpoints, and tells each instance how many there are.
+//! A minimal node agent that serves the contents of `endpoints.yaml` and reports the number of live
+//! supervisors.
 
 use std::path::Path;
 
@@ -13,10 +14,11 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{NodeOptions, EndpointSource, rows, boot_token};
+use crate::{EndpointSource, NodeOptions, boot_token, rows};
 
 impl NodeOptions {
-    /// The same on a node with an agent, which both instances call. It serves until the test's process ends.
+    /// Serves endpoints from a fake node agent shared by both supervisors. The agent runs until the
+    /// test process exits.
     pub fn with_agent(self) -> Self {
         let prepare = |dir: &Path, _: &_| {
             if !dir.ends_with("b") {
@@ -29,26 +31,27 @@ impl NodeOptions {
 
 struct FileAgent {
     endpoints: Vec<Endpoint>,
-    /// Instances that have a stream now.
+    /// Number of supervisors with an open stream.
     live: watch::Sender<u32>,
 }
 
-/// Listens on `novalet.sock` in the node's folder.
+/// Starts the agent on the control socket in the node's directory.
 fn start(dir: &Path) {
-    let text = std::fs::read_to_string(dir.join("endpoints.yaml")).expect("the file of endpoints");
-    let agent = FileAgent { endpoints: rows::endpoints(&text).iter().map(endpoint).collect(), live: watch::Sender::new(0) };
+    let text = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
+    let agent =
+        FileAgent { endpoints: rows::endpoints(&text).iter().map(endpoint).collect(), live: watch::Sender::new(0) };
     let socket = dir.join("novalet.sock");
     let (ready_tx, ready_rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let incoming = UnixListenerStream::new(UnixListener::bind(socket).expect("a free path"));
-            ready_tx.send(()).expect("somebody waits");
+            let incoming = UnixListenerStream::new(UnixListener::bind(socket).unwrap());
+            ready_tx.send(()).unwrap();
             let service = SupervisorControlServer::new(agent);
-            tonic::transport::Server::builder().serve_with_incoming(service, incoming).await.expect("served");
+            tonic::transport::Server::builder().serve_with_incoming(service, incoming).await.unwrap();
         });
     });
-    ready_rx.recv().expect("it listens");
+    ready_rx.recv().unwrap();
 }
 
 #[tonic::async_trait]
@@ -85,9 +88,9 @@ impl SupervisorControl for FileAgent {
     }
 }
 
-/// A row of the file as the agent says it.
+/// Converts an entry of `endpoints.yaml` to its protobuf form.
 fn endpoint(entry: &Value) -> Endpoint {
-    let text = |key: &str| entry[key].as_str().expect("a text").to_owned();
+    let text = |key: &str| entry[key].as_str().unwrap().to_owned();
     let (workload, pod) = (text("workload_id"), text("pod_uid"));
     let hybrid = HybridVsock {
         file: "v.sock".to_owned(),
@@ -106,14 +109,17 @@ fn endpoint(entry: &Value) -> Endpoint {
         ports: entry["ports"].as_array().into_iter().flatten().map(port).collect(),
         isolation: "shared".to_owned(),
         state: State::Ready.into(),
-        limits: Some(Limits { max_connections: u32_or_default(&entry["limits"]["max_connections"]), ..Limits::default() }),
+        limits: Some(Limits {
+            max_connections: u32_or_default(&entry["limits"]["max_connections"]),
+            ..Limits::default()
+        }),
         ..Endpoint::default()
     }
 }
 
 fn port(entry: &Value) -> Port {
     Port {
-        name: entry["name"].as_str().expect("a name").to_owned(),
+        name: entry["name"].as_str().unwrap().to_owned(),
         port: u32_or_default(&entry["port"]),
         target_port: u32_or_default(&entry["target_port"]),
         mode: if entry["mode"] == "tcp" { Mode::Tcp } else { Mode::Mtls }.into(),
@@ -122,7 +128,7 @@ fn port(entry: &Value) -> Port {
     }
 }
 
-/// 0, which stands for the default, where the file says nothing.
+/// Returns the number, or 0 (the protobuf default) if the value is absent.
 fn u32_or_default(value: &Value) -> u32 {
     value.as_u64().and_then(|number| number.try_into().ok()).unwrap_or_default()
 }

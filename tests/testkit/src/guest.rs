@@ -1,4 +1,5 @@
-//! A guest: its muxer and relay as the supervisor sees them (`v.sock`), an app behind it, and what it dials.
+//! A fake guest: emulates the muxer and relay on `v.sock`, runs an app behind them, and dials the
+//! supervisor.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -12,27 +13,26 @@ use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 
 use crate::http::lowercase_header_names;
-use crate::{TIMEOUT, Shared, read_request, wait_until};
+use crate::{Shared, TIMEOUT, read_request, wait_until};
 
 type Handler = Arc<dyn Fn(GuestStream, &AppLog) + Send + Sync>;
 
-/// What the app of a guest saw.
+/// Traffic received by a guest's app.
 #[derive(Default)]
 pub struct AppLog {
-    /// Every request, as the bytes that arrived.
+    /// Each request as received, with header names in lower case.
     pub requests: Mutex<Vec<String>>,
-    /// Connections on which anything arrived.
+    /// Number of connections that carried at least one request.
     pub connections: AtomicUsize,
 }
 
 impl AppLog {
-    /// Notes a request, and that it is the first of its connection.
     pub fn record(&self, request: &str) {
-        self.requests.lock().expect("no panic").push(lowercase_header_names(request));
+        self.requests.lock().unwrap().push(lowercase_header_names(request));
     }
 
     pub fn requests(&self) -> Vec<String> {
-        self.requests.lock().expect("no panic").clone()
+        self.requests.lock().unwrap().clone()
     }
 }
 
@@ -41,17 +41,17 @@ pub struct FakeGuest {
     framed: bool,
     pub app: Arc<AppLog>,
     handler: Shared<Handler>,
-    /// While set, the muxer accepts and says nothing.
+    /// While set, the muxer accepts connections but never responds.
     pub stalled: Arc<AtomicBool>,
     blocked_pids: Shared<Vec<u32>>,
 }
 
 impl FakeGuest {
-    /// Serves `<dir>/v.sock`; every port leads to an app that answers each request with 200.
+    /// Listens on `<dir>/v.sock`. Every port leads to an app that responds with 200.
     pub fn start(dir: &Path, framed: bool) -> Self {
-        std::fs::create_dir_all(dir).expect("a folder");
+        std::fs::create_dir_all(dir).unwrap();
         let socket = dir.join("v.sock");
-        let listener = UnixListener::bind(&socket).expect("bound");
+        let listener = UnixListener::bind(&socket).unwrap();
         let app = Arc::<AppLog>::default();
         let handler: Shared<Handler> = Arc::new(Mutex::new(Arc::new(serve_ok)));
         let stalled = Arc::<AtomicBool>::default();
@@ -61,21 +61,21 @@ impl FakeGuest {
         std::thread::spawn(move || {
             let mut held = Vec::new();
             for stream in listener.incoming().flatten() {
-                let peer_pid = getsockopt(&stream, PeerCredentials).expect("a Unix socket").pid();
-                if blocked.lock().expect("no panic").contains(&peer_pid.unsigned_abs()) {
+                let peer_pid = getsockopt(&stream, PeerCredentials).unwrap().pid();
+                if blocked.lock().unwrap().contains(&peer_pid.unsigned_abs()) {
                     continue;
                 }
                 if stall.load(Ordering::SeqCst) {
-                    // Held for as long as it stalls: who asked must give up waiting by itself.
+                    // Hold the connection while stalled, so that the supervisor has to time out.
                     held.push(stream);
                     continue;
                 }
-                // A guest that goes on answers what was asked before, if only with a reset.
+                // A guest that resumes resets the connections it left pending.
                 held.clear();
                 let (app, handler) = (Arc::clone(&shared_app), Arc::clone(&shared_handler));
                 std::thread::spawn(move || {
                     if let Ok(Some(link)) = accept_link(stream) {
-                        let handler = Arc::clone(&handler.lock().expect("no panic"));
+                        let handler = Arc::clone(&handler.lock().unwrap());
                         handler(link, &app);
                     }
                 });
@@ -84,17 +84,19 @@ impl FakeGuest {
         Self { socket, framed, app, handler, stalled, blocked_pids }
     }
 
-    /// From now on the muxer closes new connections of these processes, and of no others. What is open goes on.
+    /// Makes the muxer close new connections from exactly these processes. Open connections are
+    /// unaffected.
     pub fn block_pids(&self, pids: &[u32]) {
-        *self.blocked_pids.lock().expect("no panic") = pids.to_vec();
+        *self.blocked_pids.lock().unwrap() = pids.to_vec();
     }
 
     /// Replaces the app.
     pub fn serve(&self, app: impl Fn(GuestStream, &AppLog) + Send + Sync + 'static) {
-        *self.handler.lock().expect("no panic") = Arc::new(app);
+        *self.handler.lock().unwrap() = Arc::new(app);
     }
 
-    /// Replaces the app by one that answers with `first` at once, and with `-last` when the sender says so.
+    /// Replaces the app with one that sends the body in two parts: `first` immediately, and `-last`
+    /// when the returned sender fires.
     pub fn serve_split_response(&self) -> mpsc::Sender<()> {
         let (sender, receiver) = mpsc::channel();
         let receiver = Mutex::new(receiver);
@@ -102,22 +104,23 @@ impl FakeGuest {
             while let Ok(request) = read_request(&mut link) {
                 app.record(&request);
                 let _ = link.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nfirst");
-                let _ = receiver.lock().expect("no panic").recv();
+                let _ = receiver.lock().unwrap().recv();
                 let _ = link.write_all(b"-last");
             }
         });
         sender
     }
 
-    /// Waits until the app has noticed the end of each of its connections, and noted what it got of them.
+    /// Waits until all of the app's connection handlers have finished, so that its log is complete.
     pub fn wait_idle(&self) {
-        // The guest has one and who accepts for it another; all others are of connections.
-        wait_until("the app's connections end", || Arc::strong_count(&self.app) == 2);
+        // The guest and the accept thread hold one reference each. Any others belong to
+        // connections.
+        wait_until("app connections are closed", || Arc::strong_count(&self.app) == 2);
     }
 
-    /// Connects to what the supervisor bound for this guest. Nothing is sent.
+    /// Connects to the supervisor's socket for this guest without sending anything.
     pub fn connect(&self) -> UnixStream {
-        self.try_connect().expect("the supervisor listens for the guest")
+        self.try_connect().expect("supervisor is not listening for this guest")
     }
 
     pub fn try_connect(&self) -> io::Result<UnixStream> {
@@ -129,14 +132,14 @@ impl FakeGuest {
         Ok(stream)
     }
 
-    /// Connects and says hello.
+    /// Connects to the supervisor and sends the relay hello.
     pub fn dial(&self, kind: u8, token: [u8; 16], target: &str) -> GuestStream {
         loop {
             let mut stream = self.connect();
             let started = Instant::now();
             let sent = stream.write_all(&encode_hello(kind, self.framed, token, target)).is_ok();
-            // Beyond a limit the supervisor may have closed it by now. After two seconds it has done so because nothing was said, and a busy
-            // machine may hold this thread up for as long.
+            // A quick write failure means that the supervisor enforced a limit. After two seconds
+            // it is the hello timeout instead, which a loaded machine can trigger, so retry.
             if sent || started.elapsed() < Duration::from_secs(2) {
                 return GuestStream::new(stream, self.framed);
             }
@@ -146,13 +149,14 @@ impl FakeGuest {
 
 pub fn encode_hello(kind: u8, framed: bool, token: [u8; 16], target: &str) -> Vec<u8> {
     let mut bytes = b"NOVR\x01".to_vec();
-    bytes.extend([kind, u8::from(framed), u8::try_from(target.len()).expect("short")]);
+    bytes.extend([kind, u8::from(framed), u8::try_from(target.len()).unwrap()]);
     bytes.extend(token);
     bytes.extend(target.as_bytes());
     bytes
 }
 
-/// The muxer's handshake and the relay's hello. `None`: not a connection to an app.
+/// Performs the muxer handshake and reads the hello. `None` means that the connection is not for an
+/// app.
 fn accept_link(mut stream: UnixStream) -> io::Result<Option<GuestStream>> {
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
     let mut line = Vec::new();
@@ -172,7 +176,7 @@ fn accept_link(mut stream: UnixStream) -> io::Result<Option<GuestStream>> {
     Ok(Some(link))
 }
 
-/// Answers every request with 200 and its first line.
+/// An app that responds to every request with 200, and the request line as the body.
 pub fn serve_ok(mut link: GuestStream, app: &AppLog) {
     let mut first = true;
     while let Ok(request) = read_request(&mut link) {
@@ -190,13 +194,13 @@ pub fn serve_ok(mut link: GuestStream, app: &AppLog) {
     }
 }
 
-/// A connection between guest and supervisor, framed or not.
+/// A connection between a guest and the supervisor, optionally framed.
 pub struct GuestStream {
     pub stream: UnixStream,
     framed: bool,
     remaining: usize,
     eof: bool,
-    /// Target of the supervisor's hello.
+    /// Target named in the supervisor's hello.
     pub target: String,
 }
 
@@ -206,14 +210,14 @@ impl GuestStream {
     }
 
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
-        self.write_all(bytes.as_ref()).expect("sent");
+        self.write_all(bytes.as_ref()).unwrap();
     }
 
     pub fn duplicate(&self) -> Self {
-        Self::new(self.stream.try_clone().expect("a descriptor"), self.framed)
+        Self::new(self.stream.try_clone().unwrap(), self.framed)
     }
 
-    /// Ends this side only.
+    /// Closes the write half.
     pub fn finish(&mut self) {
         if self.framed {
             let _ = self.stream.write_all(&[1, 0, 0]);
@@ -222,21 +226,21 @@ impl GuestStream {
         }
     }
 
-    /// Everything until the other side ends in good order.
+    /// Reads until the peer closes its write half cleanly.
     pub fn read_remaining(&mut self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
-    /// Whether the connection is over, however that looks on this kind of link.
+    /// Returns whether the next read yields end of stream or an error.
     pub fn is_closed(&mut self) -> bool {
         !matches!(self.read(&mut [0; 4096]), Ok(1..))
     }
 
     pub fn wait_closed(&mut self) {
-        self.stream.set_read_timeout(Some(Duration::from_millis(20))).expect("set");
-        wait_until("the connection closes", || match self.read(&mut [0; 64 * 1024]) {
+        self.stream.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
+        wait_until("connection is closed", || match self.read(&mut [0; 64 * 1024]) {
             Ok(read) => read == 0,
             Err(error) => !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut),
         });
@@ -258,7 +262,7 @@ impl Read for GuestStream {
                 [0, high, low] => self.remaining = usize::from(u16::from_be_bytes([high, low])),
                 [1, 0, 0] => self.eof = true,
                 [2, 0, 0] => return Err(io::ErrorKind::ConnectionReset.into()),
-                other => panic!("broken record head {other:?}"),
+                other => panic!("invalid record header {other:?}"),
             }
         }
         if self.eof {
@@ -278,7 +282,7 @@ impl Write for GuestStream {
         }
         let chunk = &buf[..buf.len().min(60_000)];
         let mut record = vec![0];
-        record.extend(u16::try_from(chunk.len()).expect("short").to_be_bytes());
+        record.extend(u16::try_from(chunk.len()).unwrap().to_be_bytes());
         record.extend(chunk);
         self.stream.write_all(&record)?;
         Ok(chunk.len())

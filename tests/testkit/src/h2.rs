@@ -1,4 +1,4 @@
-//! HTTP/2 by hand: frames written and read as bytes, from either end.
+//! A minimal HTTP/2 client and server that reads and writes raw frames.
 
 use std::io::{self, Read, Write};
 
@@ -34,7 +34,7 @@ pub struct Frame {
     pub payload: Vec<u8>,
 }
 
-/// What came, as far as a test cares.
+/// A received frame that is relevant to tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     Headers { stream: u32, fields: Vec<Field>, end: bool },
@@ -43,15 +43,15 @@ pub enum Event {
     GoAway { last: u32, code: u32 },
 }
 
-/// All that was said on one stream until it ended.
+/// Everything received on one stream until it ended.
 #[derive(Debug, Clone, Default)]
 pub struct H2Response {
     pub fields: Vec<Field>,
     pub body: Vec<u8>,
     pub trailers: Vec<Field>,
-    /// The stream was reset with this code instead of ended.
+    /// The error code, if the stream was reset.
     pub reset: Option<u32>,
-    /// Heads of 1xx before the final one.
+    /// Number of 1xx responses before the final one.
     pub interim: usize,
 }
 
@@ -73,25 +73,25 @@ pub fn find_field<'a>(fields: &'a [Field], name: &str) -> Option<&'a str> {
     fields.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
-/// One end of a connection.
+/// One end of an HTTP/2 connection.
 pub struct H2Conn<S> {
     pub io: S,
-    /// Of the peer's fields.
+    /// HPACK decoder for the peer's header blocks.
     pub decoder: Decoder,
     block: Vec<u8>,
-    /// Whether the windows of the peer are opened again for what was read.
+    /// Whether to send `WINDOW_UPDATE` for received data.
     pub auto_window_update: bool,
-    /// What may be sent on all streams together.
+    /// Connection-level send window.
     send_window: i64,
 }
 
 impl<S: Read + Write> H2Conn<S> {
-    /// A client with default settings.
+    /// Starts a client with default settings.
     pub fn client(io: S) -> Self {
         Self::client_with(io, &[])
     }
 
-    /// A client with these settings.
+    /// Starts a client with these settings.
     pub fn client_with(io: S, settings: &[(u16, u32)]) -> Self {
         let mut h2 = Self::from_raw(io);
         h2.bytes(PREFACE);
@@ -99,12 +99,12 @@ impl<S: Read + Write> H2Conn<S> {
         h2
     }
 
-    /// A client whose preface and settings are sent already.
+    /// Wraps `io` without sending a preface or settings.
     pub fn from_raw(io: S) -> Self {
         Self { io, decoder: Decoder::default(), block: Vec::new(), auto_window_update: true, send_window: 65_535 }
     }
 
-    /// A server with default settings, once the client's preface is there.
+    /// Reads the client preface and starts a server with default settings.
     pub fn server(mut io: S) -> io::Result<Self> {
         let mut preface = [0; PREFACE.len()];
         io.read_exact(&mut preface)?;
@@ -115,7 +115,7 @@ impl<S: Read + Write> H2Conn<S> {
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) {
-        self.try_send_raw(bytes).expect("sent");
+        self.try_send_raw(bytes).unwrap();
     }
 
     pub fn try_send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -140,22 +140,22 @@ impl<S: Read + Write> H2Conn<S> {
         self.send(HEADERS, END_HEADERS | (u8::from(end) * END_STREAM), stream, &hpack::encode(fields));
     }
 
-    /// A request without a body.
+    /// Sends a request without a body.
     pub fn request(&mut self, stream: u32, method: &str, path: &str) {
         self.headers(stream, &request_headers(method, path), true);
     }
 
-    /// A request without a body, and all of its answer.
+    /// Sends a request without a body and reads the whole response.
     pub fn round_trip(&mut self, stream: u32, method: &str, path: &str) -> H2Response {
         self.request(stream, method, path);
         self.read_response(stream)
     }
 
-    /// Sends payload once the connection's window has room for it.
+    /// Sends a `DATA` frame once the connection window allows it.
     pub fn data(&mut self, stream: u32, bytes: &[u8], end: bool) {
-        let length = i64::try_from(bytes.len()).expect("short");
+        let length = i64::try_from(bytes.len()).unwrap();
         while self.send_window < length {
-            self.read_frame().expect("room for more");
+            self.read_frame().unwrap();
         }
         self.send_window -= length;
         self.send(DATA, u8::from(end) * END_STREAM, stream, bytes);
@@ -169,7 +169,7 @@ impl<S: Read + Write> H2Conn<S> {
         self.send(WINDOW_UPDATE, 0, stream, &increment.to_be_bytes());
     }
 
-    /// The next frame; settings and pings are acknowledged.
+    /// Returns the next frame. `SETTINGS` and `PING` from the peer are acknowledged and skipped.
     pub fn read_frame(&mut self) -> io::Result<Frame> {
         loop {
             let mut header = [0; 9];
@@ -182,13 +182,13 @@ impl<S: Read + Write> H2Conn<S> {
             match kind {
                 SETTINGS | PING if flags & ACK == 0 => {
                     let ack_payload = if kind == PING { payload.as_slice() } else { &[] };
-                    // A peer that is on its way out does not need it any more.
+                    // The write may fail if the peer is already closing.
                     let _ = self.try_send_raw(&encode_frame(kind, ACK, 0, ack_payload));
                 }
                 _ => {}
             }
             if kind == WINDOW_UPDATE && stream == 0 {
-                self.send_window += i64::from(u32::from_be_bytes(payload[..4].try_into().expect("four bytes")));
+                self.send_window += i64::from(u32::from_be_bytes(payload[..4].try_into().unwrap()));
             }
             if !matches!(kind, SETTINGS | PING) || flags & ACK != 0 {
                 return Ok(Frame { kind, flags, stream, payload });
@@ -196,15 +196,15 @@ impl<S: Read + Write> H2Conn<S> {
         }
     }
 
-    /// The next thing that matters. An error is the end of the connection.
+    /// Returns the next [`Event`]. An error means that the connection has ended.
     pub fn next_event(&mut self) -> io::Result<Event> {
         loop {
             let Frame { kind, flags, stream, payload } = self.read_frame()?;
             let end = flags & END_STREAM != 0;
-            let read_u32 = |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().expect("four bytes"));
+            let read_u32 = |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().unwrap());
             match kind {
                 HEADERS | CONTINUATION => {
-                    assert_eq!(flags & 0x28, 0, "no padding, no priority");
+                    assert_eq!(flags & 0x28, 0, "padding and priority are not supported");
                     self.block.extend(&payload);
                     if flags & END_HEADERS != 0 {
                         let fields = self.decoder.decode(&std::mem::take(&mut self.block));
@@ -213,7 +213,7 @@ impl<S: Read + Write> H2Conn<S> {
                 }
                 DATA => {
                     if self.auto_window_update && !payload.is_empty() {
-                        let increment = u32::try_from(payload.len()).expect("short");
+                        let increment = u32::try_from(payload.len()).unwrap();
                         self.window_update(0, increment);
                         if !end {
                             self.window_update(stream, increment);
@@ -228,9 +228,9 @@ impl<S: Read + Write> H2Conn<S> {
         }
     }
 
-    /// Everything on `stream` until it ends. What comes for others is forgotten.
+    /// Reads `stream` until it ends, discarding events for other streams.
     pub fn read_response(&mut self, stream: u32) -> H2Response {
-        self.try_read_response(stream).expect("an answer")
+        self.try_read_response(stream).unwrap()
     }
 
     pub fn try_read_response(&mut self, stream_id: u32) -> io::Result<H2Response> {
@@ -269,7 +269,8 @@ impl<S: Read + Write> H2Conn<S> {
         }
     }
 
-    /// The code of the GOAWAY with which the peer ends the connection; `None` when it ends without one.
+    /// Reads until `GOAWAY` and returns its error code, or `None` if the connection closes without
+    /// one.
     pub fn read_goaway(&mut self) -> Option<u32> {
         loop {
             match self.next_event() {
@@ -282,7 +283,7 @@ impl<S: Read + Write> H2Conn<S> {
 }
 
 pub fn encode_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("short");
+    let length = u32::try_from(payload.len()).unwrap();
     let mut bytes = length.to_be_bytes()[1..].to_vec();
     bytes.extend([kind, flags]);
     bytes.extend(stream.to_be_bytes());
@@ -290,7 +291,7 @@ pub fn encode_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     bytes
 }
 
-/// The fields that every request has.
+/// Returns the pseudo-headers of a request to `service-a`.
 pub fn request_headers<'a>(method: &'a str, path: &'a str) -> Vec<(&'a str, &'a str)> {
     vec![(":method", method), (":scheme", "https"), (":authority", "service-a.t.nova"), (":path", path)]
 }

@@ -1,10 +1,12 @@
-//! HPACK by hand (RFC 7541): fields written as literals without any index, and read in every form.
+//! Minimal HPACK (RFC 7541). Encodes only unindexed literals, and decodes every field
+//! representation.
 
 use std::collections::VecDeque;
 
 pub(crate) type Field = (String, String);
 
-/// Each field as a literal that nobody remembers, so that a block means the same wherever it stands.
+/// Encodes each field as a literal without indexing, so that the block does not depend on the
+/// dynamic table.
 pub fn encode(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in fields {
@@ -20,22 +22,22 @@ pub fn encode(fields: &[(&str, &str)]) -> Vec<u8> {
 fn write_integer(block: &mut Vec<u8>, bits: u32, mut value: usize) {
     let prefix_max = (1 << bits) - 1;
     if value < prefix_max {
-        return block.push(u8::try_from(value).expect("small"));
+        return block.push(u8::try_from(value).unwrap());
     }
-    block.push(u8::try_from(prefix_max).expect("small"));
+    block.push(u8::try_from(prefix_max).unwrap());
     value -= prefix_max;
     while value >= 128 {
-        block.push(u8::try_from(value % 128 + 128).expect("small"));
+        block.push(u8::try_from(value % 128 + 128).unwrap());
         value /= 128;
     }
-    block.push(u8::try_from(value).expect("small"));
+    block.push(u8::try_from(value).unwrap());
 }
 
-/// Reads what the peer remembers as well.
+/// An HPACK decoder with a dynamic table.
 #[derive(Default)]
 pub struct Decoder {
     dynamic: VecDeque<Field>,
-    /// Names of fields that nobody on the way may ever remember.
+    /// Names of the fields received as never-indexed literals.
     pub never_indexed: Vec<String>,
 }
 
@@ -71,7 +73,7 @@ impl Decoder {
         fields
     }
 
-    /// Whether a text is in what is remembered.
+    /// Returns whether any value in the dynamic table contains `text`.
     pub fn table_contains(&self, text: &str) -> bool {
         self.dynamic.iter().any(|(_, value)| value.contains(text))
     }
@@ -129,7 +131,7 @@ fn decode_huffman(bytes: &[u8]) -> String {
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| u32::from(byte >> shift & 1))) {
         (code, length) = (code << 1 | bit, length + 1);
         if let Some(index) = HUFFMAN.iter().position(|entry| *entry == (code, length)) {
-            text.push(b' ' + u8::try_from(index).expect("ASCII"));
+            text.push(b' ' + u8::try_from(index).unwrap());
             (code, length) = (0, 0);
         } else if let Some((_, byte)) = HUFFMAN_NON_ASCII.iter().find(|(entry, _)| *entry == (code, length)) {
             text.push(*byte);
@@ -139,10 +141,10 @@ fn decode_huffman(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// Those of the two bytes of `\u{f8}`.
+/// Huffman codes for the two UTF-8 bytes of `\u{f8}`.
 const HUFFMAN_NON_ASCII: [((u32, u32), u8); 2] = [((0x7fff1, 19), 0xc3), ((0xfffea, 20), 0xb8)];
 
-/// The codes of printable ASCII, from the space on, each with its length in bits.
+/// Huffman codes and bit lengths for printable ASCII, starting at the space character.
 #[rustfmt::skip]
 const HUFFMAN: [(u32, u32); 95] = [
     (0x14, 6), (0x3f8, 10), (0x3f9, 10), (0xffa, 12), (0x1ff9, 13), (0x15, 6), (0xf8, 8), (0x7fa, 11), (0x3fa, 10),

@@ -1,15 +1,15 @@
-//! HTTP/1.1 read by hand: what the other side of a test wrote, byte for byte.
+//! A minimal HTTP/1.1 reader for inspecting exactly the messages that a peer sent.
 
 use std::io::{self, Read};
 
-/// One request: head and body, chunks as they came.
+/// Reads one request and returns its head followed by its decoded body.
 pub fn read_request(reader: &mut impl Read) -> io::Result<String> {
     let head = read_head(reader)?;
     let body = read_body(reader, &head, false)?;
     Ok(format!("{head}{}", String::from_utf8_lossy(&body)))
 }
 
-/// What a caller got.
+/// An HTTP/1.1 response.
 #[derive(Debug, Clone)]
 pub struct HttpResponse {
     pub status: u16,
@@ -27,16 +27,16 @@ impl HttpResponse {
     }
 
     pub fn decision_id(&self) -> String {
-        self.header("x-nova-decision-id").unwrap_or_else(|| panic!("no decision id in {self:?}"))
+        self.header("x-nova-decision-id").unwrap_or_else(|| panic!("no decision ID in {self:?}"))
     }
 }
 
-/// One answer to a request that was not HEAD or CONNECT.
+/// Reads the response to a request other than `HEAD` or `CONNECT`.
 pub fn read_response(reader: &mut impl Read) -> io::Result<HttpResponse> {
     read_response_with(reader, false)
 }
 
-/// One answer; interim ones are skipped.
+/// Reads one response, skipping interim (1xx) responses other than 101.
 pub fn read_response_with(reader: &mut impl Read, without_body: bool) -> io::Result<HttpResponse> {
     loop {
         let head = read_head(reader)?;
@@ -76,7 +76,7 @@ pub fn read_raw_head(reader: &mut impl Read) -> io::Result<String> {
     String::from_utf8(head).map_err(io::Error::other)
 }
 
-/// A message with the names of its headers in lower case: how they are spelled is for few tests to know.
+/// Converts the header names in `message` to lower case, since few tests depend on their case.
 pub(crate) fn lowercase_header_names(message: &str) -> String {
     let end = message.find("\r\n\r\n").unwrap_or(message.len());
     let (head, body) = message.split_at(end);

@@ -1,4 +1,4 @@
-//! Ways to check that one client does not delay another, without asserting on speed in tests.
+//! Helpers to check that one client does not delay another, without asserting on timing in tests.
 
 use std::os::fd::AsRawFd;
 use std::time::Duration;

@@ -1,8 +1,10 @@
-//! A node whose supervisor is the real program and whose guests, callers and destinations are this test: each as hostile as
-//! the test wants. Every node has loopback addresses of its own, so tests run side by side.
+//! Test harness that runs the real supervisor binary against fake guests, clients and upstreams,
+//! any of which a test can make hostile.
+//!
+//! Each [`Node`] has its own loopback subnet, so tests can run in parallel.
 
-#![allow(missing_docs, reason = "what a test reads says what it does")]
-#![allow(clippy::panic, reason = "a test that cannot go on fails")]
+#![allow(missing_docs, reason = "test helpers with self-explanatory names")]
+#![allow(clippy::panic, reason = "tests fail by panicking")]
 
 pub mod agent;
 pub mod any_server;
@@ -56,18 +58,18 @@ use serde_json::{Value, json};
 
 use self::audit_log::AuditLog;
 
-pub use client::{TlsClient, TlsError, client_config, client_config_with_versions, client_config_with_cert, dial};
+pub use client::{TlsClient, TlsError, client_config, client_config_with_cert, client_config_with_versions, dial};
 pub use free_port::free_port;
 pub use guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_ok};
 pub use hpack::encode as hpack_of;
-pub use http::{HttpResponse, header, read_response, read_response_with, read_head, read_raw_head, read_request};
+pub use http::{HttpResponse, header, read_head, read_raw_head, read_request, read_response, read_response_with};
 pub use places::{supervisor_binary, workspace_binary};
 use plan::render_config;
-pub use plan::{NodeOptions, RULES, EndpointSource};
+pub use plan::{EndpointSource, NodeOptions, RULES};
 pub use reserve::{free_net, free_uids};
 pub use upstream::{Upstream, server_config};
 
-/// Longer than anything here takes on a busy machine.
+/// Upper bound on any wait, generous enough for a heavily loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const POD_X: &str = "pod-x";
 pub const POD_A: &str = "pod-a";
@@ -75,6 +77,7 @@ pub const POD_B: &str = "pod-b";
 pub const HTTPS_PORT: u16 = 8443;
 pub const RAW_PORT: u16 = 5432;
 
+/// A supervisor process with fake guests for the workloads `x`, `service-a` and `b`.
 pub struct Node {
     pub dir: tempfile::TempDir,
     pub ca: DevCa,
@@ -91,7 +94,8 @@ pub struct Node {
     audit: Mutex<AuditLog>,
 }
 
-/// While a descriptor without CLOEXEC is open, no other test of this process may start a program.
+/// Serializes process spawning, so that a descriptor without `O_CLOEXEC` does not leak into another
+/// test's child.
 static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 
 impl Node {
@@ -99,33 +103,36 @@ impl Node {
         Self::start_with(NodeOptions::default())
     }
 
-    /// Starts guests and supervisor and waits until service-a and b serve, if the plan has them for this supervisor.
+    /// Starts the guests and the supervisor, and waits until the workloads that `options` assigns
+    /// to it are ready.
     pub fn start_with(options: NodeOptions) -> Self {
         let net = free_net();
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().unwrap();
         let half_close = json!({"backend": {"hybrid": {"half_close": options.half_close}}});
         let endpoints = rows::edit_endpoint(&options.endpoints, "*", half_close).replace("NET", &net);
-        let guests = [POD_X, POD_A, POD_B].map(|pod| FakeGuest::start(&dir.path().join("guests").join(pod), !options.half_close)).into();
-        let pair = KeyPair::es256().expect("a key");
-        let ca = DevCa::generate().expect("a CA");
+        let guests = [POD_X, POD_A, POD_B]
+            .map(|pod| FakeGuest::start(&dir.path().join("guests").join(pod), !options.half_close))
+            .into();
+        let pair = KeyPair::es256().unwrap();
+        let ca = DevCa::generate().unwrap();
         fs::write(dir.path().join("keys.json"), {
             let mut keys = VerifyKeys::default();
             keys.insert("release", pair.algorithm, &pair.public_pem);
             keys.to_json()
         })
-        .expect("written");
-        fs::write(dir.path().join("endpoints.yaml"), &endpoints).expect("written");
+        .unwrap();
+        fs::write(dir.path().join("endpoints.yaml"), &endpoints).unwrap();
         (options.prepare)(dir.path(), &ca);
         let (child, pid) = spawn_supervisor(dir.path(), &net, &options, &ca, 0);
         let node = Self {
             dir,
             ca,
-            partner_ca: DevCa::generate().expect("a CA"),
-            web_ca: DevCa::generate().expect("a CA"),
+            partner_ca: DevCa::generate().unwrap(),
+            web_ca: DevCa::generate().unwrap(),
             child: Mutex::new(child),
             pid,
             net,
-            key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a signing key"),
+            key: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(),
             serial: AtomicU64::new(0),
             endpoints: Mutex::new(endpoints),
             guests,
@@ -135,34 +142,37 @@ impl Node {
         node.publish(&node.options.rules);
         let serves = |workload: &&str| node.options.source != EndpointSource::Test && node.options.serves(workload);
         node.wait_serving(&["service-a", "b"].into_iter().filter(serves).collect::<Vec<_>>());
-        wait_until("x may call out", || !serves(&"x") || node.stage("x").is_some_and(|stage| stage != "waiting"));
+        wait_until("x can make outbound calls", || {
+            !serves(&"x") || node.stage("x").is_some_and(|stage| stage != "waiting")
+        });
         node
     }
 
-    /// Kills the supervisor, as the kernel would, and starts another one on what is on disk.
+    /// Kills the supervisor with `SIGKILL` and starts a new one from the state on disk.
     pub fn restart(&mut self) {
         self.kill();
         let (child, pid) = spawn_supervisor(self.dir.path(), &self.net, &self.options, &self.ca, 0);
         (self.child, self.pid) = (Mutex::new(child), pid);
         self.wait_serving(&["service-a", "b"]);
-        wait_until("x may call out", || self.stage("x").is_some_and(|stage| stage != "waiting"));
+        wait_until("x can make outbound calls", || self.stage("x").is_some_and(|stage| stage != "waiting"));
     }
 
-    /// `NET.n`
+    /// Returns the address `NET.n` in this node's subnet.
     pub fn ip(&self, n: u8) -> String {
         format!("{}.{n}", self.net)
     }
 
+    /// Replaces `NET` with the first three octets of this node's subnet.
     pub fn template(&self, text: &str) -> String {
         text.replace("NET", &self.net)
     }
 
     pub fn guest(&self, pod: &str) -> &FakeGuest {
-        let index = [POD_X, POD_A, POD_B].iter().position(|name| *name == pod).expect("a pod of the plan");
+        let index = [POD_X, POD_A, POD_B].iter().position(|name| *name == pod).unwrap();
         &self.guests[index]
     }
 
-    /// What guest `pod` opens towards the supervisor: a proxy connection with the right token.
+    /// Opens a proxy connection from the guest of `pod` to the supervisor, with a valid boot token.
     pub fn connect_proxy(&self, pod: &str) -> GuestStream {
         self.guest(pod).dial(1, boot_token(pod), "")
     }
@@ -171,27 +181,32 @@ impl Node {
         issue_cert(&self.ca, &format!("spiffe://dev.invalid/t/t/w/{workload}"), &format!("{workload}.t.nova"))
     }
 
-    /// mTLS to `service-a`'s port as `who`, from `NET.99`.
+    /// Opens an mTLS connection from `NET.99` to a port of `service-a`.
     pub fn connect_mtls(&self, identity: Option<&IssuedCertificate>, port: u16) -> Result<TlsClient, TlsError> {
         TlsClient::connect(&self.ip(99), &format!("{}:{port}", self.ip(21)), identity)
     }
 
-    /// HTTP/2 to `service-a`'s port as `who`, from `NET.99`.
+    /// Opens an HTTP/2 connection over mTLS from `NET.99` to a port of `service-a`.
     pub fn connect_h2(&self, identity: &IssuedCertificate, port: u16) -> h2::H2Conn<TlsClient> {
-        let tls = self.connect_alpn(identity, port, &["h2"]).expect("connected");
+        let tls = self.connect_alpn(identity, port, &["h2"]).unwrap();
         assert_eq!(tls.alpn().as_deref(), Some("h2"));
         h2::H2Conn::client(tls)
     }
 
-    /// mTLS with these protocols on offer.
-    pub fn connect_alpn(&self, identity: &IssuedCertificate, port: u16, protocols: &[&str]) -> Result<TlsClient, TlsError> {
+    /// Opens an mTLS connection to a port of `service-a`, offering these ALPN protocols.
+    pub fn connect_alpn(
+        &self,
+        identity: &IssuedCertificate,
+        port: u16,
+        protocols: &[&str],
+    ) -> Result<TlsClient, TlsError> {
         let mut config = rustls::ClientConfig::clone(&client_config(Some(identity)));
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let tcp = dial(&self.ip(99), &format!("{}:{port}", self.ip(21)))?;
         TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova")
     }
 
-    /// Compiles, signs and puts a bundle in place; returns when it decides.
+    /// Compiles, signs and writes a bundle, and waits until it is active. Returns its serial.
     pub fn publish(&self, rules: &str) -> u64 {
         self.publish_with_ttl(rules, 3600)
     }
@@ -203,12 +218,12 @@ impl Node {
         serial
     }
 
-    /// The same with other data than the compiler makes of the rules.
+    /// Like [`Self::publish`], but lets `modify` change the compiled data before signing.
     pub fn publish_modified(&self, rules: &str, modify: impl Fn(&mut NodeData)) {
         let serial = self.next_serial();
         let (mut data, options) = (self.compile(rules), self.publish_options(serial, 3600));
         modify(&mut data);
-        self.write_bundle(&publish::build_bundle(&data, &options).expect("a bundle"));
+        self.write_bundle(&publish::build_bundle(&data, &options).unwrap());
         self.wait_active(serial);
     }
 
@@ -217,7 +232,7 @@ impl Node {
     }
 
     fn wait_active(&self, serial: u64) {
-        wait_until("the bundle is active", || {
+        wait_until("bundle is active", || {
             self.admin(&json!({"op": "policy"}))
                 .is_some_and(|response| response.to_string().contains(&format!("node-1@{serial}\"")))
         });
@@ -227,9 +242,9 @@ impl Node {
         self.bundle_with_ttl(serial, rules, 3600)
     }
 
-    /// A bundle that is good for so many seconds.
+    /// Builds a signed bundle that expires in `expires_in` seconds.
     pub fn bundle_with_ttl(&self, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
-        publish::build_bundle(&self.compile(rules), &self.publish_options(serial, expires_in)).expect("a bundle")
+        publish::build_bundle(&self.compile(rules), &self.publish_options(serial, expires_in)).unwrap()
     }
 
     fn compile(&self, rules: &str) -> NodeData {
@@ -240,15 +255,15 @@ impl Node {
         };
         compile_texts(
             SourceText { file: "rules.yaml", text: &self.template(rules) },
-            SourceText { file: "endpoints.yaml", text: &self.endpoints.lock().expect("no panic") },
+            SourceText { file: "endpoints.yaml", text: &self.endpoints.lock().unwrap() },
             &CompileOptions { node: "node-1".to_owned(), lab: true },
             &load,
         )
-        .unwrap_or_else(|error| panic!("the rules of a test compile: {error}"))
+        .unwrap_or_else(|error| panic!("failed to compile test rules: {error}"))
     }
 
     fn publish_options(&self, serial: u64, expires_in: u64) -> PublishOptions<'_> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         PublishOptions { key: &self.key, key_id: "release", serial, now, expires_in }
     }
 
@@ -256,9 +271,9 @@ impl Node {
         self.write_file("bundle.tar.gz", bytes);
     }
 
-    /// Changes the row of an endpoint in endpoints.yaml, as [`rows::edit`] says.
+    /// Applies a merge patch (RFC 7396) to one endpoint in `endpoints.yaml`.
     pub fn edit_endpoint(&self, workload: &str, patch: Value) {
-        let mut text = self.endpoints.lock().expect("no panic");
+        let mut text = self.endpoints.lock().unwrap();
         *text = rows::edit_endpoint(&text, workload, patch);
         self.write_file("endpoints.yaml", text.as_bytes());
     }
@@ -271,19 +286,19 @@ impl Node {
         self.edit_endpoint(workload, Value::Null);
     }
 
-    /// What `ready` warns of.
+    /// Returns the warnings from the `ready` admin request.
     pub fn warnings(&self) -> String {
         self.admin(&json!({"op": "ready"})).map(|ready| ready["warnings"].to_string()).unwrap_or_default()
     }
 
-    /// Puts a file in the node's folder in one step.
+    /// Atomically writes a file in the node's directory.
     pub fn write_file(&self, name: &str, bytes: &[u8]) {
         let tmp_path = self.dir.path().join(format!("{name}.new"));
-        fs::write(&tmp_path, bytes).expect("written");
-        fs::rename(tmp_path, self.dir.path().join(name)).expect("renamed");
+        fs::write(&tmp_path, bytes).unwrap();
+        fs::rename(tmp_path, self.dir.path().join(name)).unwrap();
     }
 
-    /// One question to the operator's socket.
+    /// Sends one request to the admin socket and returns its result.
     pub fn admin(&self, request: &Value) -> Option<Value> {
         operators::send_request(&self.dir.path().join("admin.sock"), request)
     }
@@ -298,33 +313,33 @@ impl Node {
 
     pub fn wait_serving(&self, workloads: &[&str]) {
         for workload in workloads {
-            wait_until(&format!("{workload} serves"), || self.stage(workload).as_deref() == Some("serving"));
+            wait_until(&format!("{workload} is serving"), || self.stage(workload).as_deref() == Some("serving"));
         }
     }
 
-    /// Connections of an endpoint that count against its cap.
+    /// Returns the number of connections that count against the endpoint's limit.
     pub fn open_connections(&self, workload: &str) -> u64 {
-        self.endpoint(workload).and_then(|endpoint| endpoint["connections"].as_u64()).expect("an endpoint")
+        self.endpoint(workload).and_then(|endpoint| endpoint["connections"].as_u64()).unwrap()
     }
 
-    /// All listed connections.
+    /// Returns the connections listed by the admin socket.
     pub fn connections(&self) -> Vec<Value> {
-        self.admin(&json!({"op": "connections"})).and_then(|list| list.as_array().cloned()).expect("a list")
+        self.admin(&json!({"op": "connections"})).and_then(|list| list.as_array().cloned()).unwrap()
     }
 
-    /// The audit log as of now.
+    /// Returns all audit records written so far.
     pub fn audit_records(&self) -> Vec<Value> {
         self.audit_matching(|_| true)
     }
 
-    /// Lines of the audit log that fit.
+    /// Returns the audit records that match `filter`.
     pub fn audit_matching(&self, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
-        // A test whose `fits` panics has failed.
+        // Poisoning is harmless: if `filter` panicked, the test has already failed.
         let mut log = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
         log.read(&self.dir.path().join("audit.jsonl")).iter().filter(|record| filter(record)).cloned().collect()
     }
 
-    /// How many lines of the log have which verdict, reason, detail and end.
+    /// Counts audit records by direction, kind, verdict, reason, detail and close cause.
     fn audit_summary(&self) -> BTreeMap<String, usize> {
         let mut summary = BTreeMap::new();
         for record in self.audit_records() {
@@ -335,7 +350,8 @@ impl Node {
         summary
     }
 
-    /// Waits until `count` lines of the log fit, and says which; more than `count` fail the test.
+    /// Waits for `count` audit records that match `filter` and returns them. Panics if there are
+    /// more.
     pub fn wait_for_records(&self, count: usize, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
         let matching = || self.audit_matching(&filter);
         let deadline = Instant::now() + TIMEOUT;
@@ -343,32 +359,32 @@ impl Node {
             std::thread::sleep(Duration::from_millis(20));
         }
         let found = matching();
-        assert_eq!(found.len(), count, "lines that fit: {found:#?}\nof {:#?}", self.audit_records());
+        assert_eq!(found.len(), count, "matching audit records: {found:#?}\nall records: {:#?}", self.audit_records());
         found
     }
 
-    /// The only line that fits.
+    /// Waits for exactly one audit record that matches `filter`.
     pub fn wait_for_record(&self, filter: impl Fn(&Value) -> bool) -> Value {
         self.wait_for_records(1, filter).remove(0)
     }
 
     /// Counts the supervisor's open file descriptors. Needs root, because the supervisor is not dumpable.
     pub fn fd_count(&self) -> usize {
-        fs::read_dir(format!("/proc/{}/fd", self.pid)).expect("needs root and a running supervisor").count()
+        fs::read_dir(format!("/proc/{}/fd", self.pid)).expect("requires root and a running supervisor").count()
     }
 
     pub fn terminate(&self) {
         self.signal(nix::sys::signal::SIGTERM);
     }
 
-    /// Waits for the end, and says with which code.
+    /// Waits for the supervisor to exit and returns its exit code.
     pub fn wait_exit(&self) -> Option<i32> {
-        wait_until("the supervisor ends", || !self.is_running());
-        self.child.lock().expect("no panic").wait().expect("a child").code()
+        wait_until("supervisor exits", || !self.is_running());
+        self.child.lock().unwrap().wait().unwrap().code()
     }
 
     pub fn is_running(&self) -> bool {
-        self.child.lock().expect("no panic").try_wait().expect("a child").is_none()
+        self.child.lock().unwrap().try_wait().unwrap().is_none()
     }
 
     pub fn log(&self) -> String {
@@ -383,21 +399,21 @@ impl Drop for Node {
         let _ = child.wait();
         let log = self.log();
         if std::thread::panicking() {
-            eprintln!("--- supervisor's log\n{log}\n--- lines of the audit log\n{:#?}", self.audit_summary());
+            eprintln!("--- supervisor log\n{log}\n--- audit record summary\n{:#?}", self.audit_summary());
         } else {
             assert!(!log.contains("panicked"), "the supervisor panicked:\n{log}");
         }
     }
 }
 
-/// Starts the supervisor of a slot in its folder.
+/// Spawns the supervisor for `slot`, with its configuration and log in `dir`.
 fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca: &DevCa, slot: u8) -> (Child, u32) {
     let _guard = SPAWN_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).expect("a pipe");
-    File::from(write).write_all(ca.to_pem().expect("a CA").as_bytes()).expect("fits");
-    let inherited: OwnedFd = nix::unistd::dup(&read).expect("a descriptor");
+    let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).unwrap();
+    File::from(write).write_all(ca.to_pem().unwrap().as_bytes()).unwrap();
+    let inherited: OwnedFd = nix::unistd::dup(&read).unwrap();
     let config = dir.join("supervisor.toml");
-    fs::write(&config, render_config(net, options, inherited.as_raw_fd(), slot)).expect("written");
+    fs::write(&config, render_config(net, options, inherited.as_raw_fd(), slot)).unwrap();
     let program = supervisor_binary();
     let limits: String = [("n", options.max_fds), ("v", options.max_address_space.map(|bytes| bytes / 1024))]
         .iter()
@@ -415,15 +431,15 @@ fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca: &DevCa, sl
         .envs(options.env.iter().map(|(name, value)| (name, value.replace("DIR", &dir.display().to_string()))))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(File::create(dir.join("stderr")).expect("a file"))
+        .stderr(File::create(dir.join("stderr")).unwrap())
         .spawn()
-        .expect("the supervisor starts");
+        .expect("failed to spawn the supervisor");
     let pid = child.id();
     (child, pid)
 }
 
 pub fn issue_cert(ca: &DevCa, id: &str, dns: &str) -> IssuedCertificate {
-    ca.issue(&SpiffeId::new(id).expect("a SPIFFE ID"), dns, Duration::from_secs(3600)).expect("issued")
+    ca.issue(&SpiffeId::new(id).unwrap(), dns, Duration::from_secs(3600)).unwrap()
 }
 
 pub fn boot_token(pod: &str) -> [u8; 16] {
@@ -436,50 +452,52 @@ pub fn boot_token(pod: &str) -> [u8; 16] {
     token
 }
 
-/// Polls until `holds`, and fails the test after [`PATIENCE`].
+/// Polls until `condition` is true. Panics after [`TIMEOUT`].
 pub fn wait_until(description: &str, condition: impl FnMut() -> bool) {
     wait_until_within(TIMEOUT, description, condition);
 }
 
-/// The same for what other programs do in their own time.
+/// Like [`wait_until`], with a custom timeout for slow external programs.
 pub fn wait_until_within(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + timeout;
     while !condition() {
-        assert!(Instant::now() < deadline, "not in time: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Runs something that may hang and fails the test if it does.
+/// Runs `run` on another thread. Panics if it does not finish within [`TIMEOUT`].
 pub fn with_timeout<T: Send + 'static>(description: &str, run: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(run()));
-    receiver.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("not in time or failed: {description}"))
+    receiver.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("timed out or panicked: {description}"))
 }
 
-/// Descriptors after everything that was open has been noticed as closed.
+/// Waits until the supervisor has no connections and its descriptor count is back near `baseline`.
 pub fn wait_for_cleanup(node: &Node, baseline: usize) {
-    wait_until("descriptors come back", || node.fd_count() <= baseline + 8);
-    wait_until("nothing is listed", || node.connections().is_empty() && node.open_connections("x") == 0);
+    wait_until("descriptors are released", || node.fd_count() <= baseline + 8);
+    wait_until("connection list is empty", || node.connections().is_empty() && node.open_connections("x") == 0);
 }
 
-/// A thousand connections and who makes them need more descriptors than a shell gives.
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit, for tests that open thousands of connections.
 pub fn raise_fd_limit() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
-    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("up to the hard limit");
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
 }
 
 pub type Shared<T> = Arc<Mutex<T>>;
 
+/// Returns whether an audit record has all of these field values.
 pub fn has_fields(record: &Value, fields: &[(&str, &str)]) -> bool {
     fields.iter().all(|(name, value)| record[*name] == *value)
 }
 
-/// The whole input of the decision that a line is about.
+/// Reconstructs the policy input of the decision in an audit record.
 pub fn decision_input(record: &Value) -> Value {
-    let input = nova_engine::input::Input::from_audit_record(record).unwrap_or_else(|error| panic!("{error}: {record}"));
-    input.map_or(Value::Null, |input| serde_json::to_value(&input).expect("JSON"))
+    let input =
+        nova_engine::input::Input::from_audit_record(record).unwrap_or_else(|error| panic!("{error}: {record}"));
+    input.map_or(Value::Null, |input| serde_json::to_value(&input).unwrap())
 }
 
 pub fn guest_socket(dir: &tempfile::TempDir, pod: &str) -> PathBuf {

@@ -1,4 +1,5 @@
-//! A guest whose relay is the real one: a muxer on the socket that the supervisor dials, and nova-relay behind it.
+//! A guest with the real `nova-relay`, behind an emulated muxer on the socket that the supervisor
+//! dials.
 //!
 //! ```text
 //! supervisor --CONNECT 15080--> v.sock --muxer--> relay/guest_15080 --nova-relay--> 127.0.0.1:<target port>
@@ -15,24 +16,24 @@ use serde_json::{Value, json};
 use crate::relay::TestRelay;
 use crate::{POD_A, rows};
 
-/// Takes the place of the guest of pod A in the node's folder.
+/// Replaces the fake guest of pod A in the node's directory.
 pub fn replace_guest(dir: &Path) {
     let relay = TestRelay::start(dir, POD_A, &json!({"ingress": target_ports(dir)}));
     let socket = dir.join("guests").join(POD_A).join("v.sock");
-    std::fs::remove_file(&socket).expect("the emulated guest's");
-    let listener = UnixListener::bind(socket).expect("bound");
+    std::fs::remove_file(&socket).unwrap();
+    let listener = UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || {
         for outer in listener.incoming().flatten() {
             let inner = relay.inner_socket();
-            // An error is the end of that connection, as with any muxer.
+            // As with a real muxer, an error only ends that connection.
             std::thread::spawn(move || forward(outer, &inner));
         }
     });
 }
 
-/// What endpoints.yaml says is what the node's agent tells the relay.
+/// Returns the relay's ingress targets, derived from `endpoints.yaml` as the node agent would.
 pub fn target_ports(dir: &Path) -> Vec<Value> {
-    let text = std::fs::read_to_string(dir.join("endpoints.yaml")).expect("written");
+    let text = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
     let endpoints = rows::endpoints(&text);
     let ports = endpoints.iter().filter_map(|endpoint| endpoint["ports"].as_array()).flatten();
     let targets: BTreeSet<_> = ports.filter_map(|port| port["target_port"].as_u64()).collect();
@@ -52,12 +53,12 @@ fn forward(mut outer: UnixStream, inner: &Path) -> io::Result<()> {
     let (mut from, mut to) = (outer.try_clone()?, inner.try_clone()?);
     let upload = std::thread::spawn(move || copy_and_shutdown(&mut from, &mut to));
     copy_and_shutdown(&mut inner, &mut outer);
-    upload.join().map_err(|_| io::Error::other("the other way panicked"))
+    upload.join().map_err(|_| io::Error::other("copy thread panicked"))
 }
 
-/// Copies to the end, which it passes on.
+/// Copies until end of stream, then shuts down `to`.
 fn copy_and_shutdown(from: &mut UnixStream, to: &mut UnixStream) {
-    // Whatever ends it ends the connection.
+    // Errors and end of stream both close the connection.
     let _ = io::copy(from, to);
     let _ = to.shutdown(std::net::Shutdown::Both);
 }

@@ -1,4 +1,4 @@
-//! A novalet that says what the test wants.
+//! A scriptable node agent for tests of the control protocol.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -21,11 +21,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Streaming};
 
-/// Far longer than anything takes, also for thousands of endpoints on a machine that has much else to do; a test that waits so long has
-/// failed.
+/// Upper bound on any wait, generous enough for thousands of endpoints on a heavily loaded machine.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One stream, seen from novalet.
+/// The agent's end of one `SyncEndpoints` stream.
 pub struct Session {
     acks: Streaming<proto::SupervisorAck>,
     updates: mpsc::Sender<Result<proto::EndpointUpdate, tonic::Status>>,
@@ -34,11 +33,11 @@ pub struct Session {
 
 impl Session {
     pub async fn next(&mut self) -> Kind {
-        let next = tokio::time::timeout(SESSION_TIMEOUT, self.acks.message()).await.expect("an acknowledgement in time");
-        next.expect("the stream lives").expect("the stream goes on").kind.expect("a kind")
+        let next = tokio::time::timeout(SESSION_TIMEOUT, self.acks.message()).await.unwrap();
+        next.unwrap().unwrap().kind.unwrap()
     }
 
-    /// Sends the next revision.
+    /// Sends `op` with the next revision.
     pub async fn send(&mut self, op: Op) {
         self.revision += 1;
         self.send_with_revision(self.revision, 1, op).await;
@@ -49,22 +48,24 @@ impl Session {
         self.update(proto::EndpointUpdate { op: Some(op), revision, epoch, live_slots: 0 }).await;
     }
 
-    /// Sends the next revision, with how many instances serve.
+    /// Sends `op` with the next revision and the given number of live supervisors.
     pub async fn send_with_live_slots(&mut self, live_slots: u32, op: Op) {
         self.revision += 1;
         self.update(proto::EndpointUpdate { op: Some(op), revision: self.revision, epoch: 1, live_slots }).await;
     }
 
     async fn update(&self, update: proto::EndpointUpdate) {
-        self.updates.send(Ok(update)).await.expect("the stream lives");
+        self.updates.send(Ok(update)).await.unwrap();
     }
 
-    /// Waits for a phase of a generation and returns its status.
+    /// Waits until a pod generation reports `phase`, and returns that status.
     pub async fn phase(&mut self, pod: &str, generation: u64, phase: proto::Phase) -> proto::EndpointStatus {
         let mut received = Vec::new();
         loop {
             let next = tokio::time::timeout(SESSION_TIMEOUT, self.next());
-            let Ok(kind) = next.await else { panic!("no {phase:?} of {pod} {generation}, only {received:?}") };
+            let Ok(kind) = next.await else {
+                panic!("timed out waiting for {phase:?} of {pod} generation {generation}; received {received:?}")
+            };
             if let Kind::Status(status) = kind {
                 if status.pod_uid == pod && status.generation == generation && status.phase() == phase {
                     return status;
@@ -82,7 +83,7 @@ impl Session {
         }
     }
 
-    /// Whether the supervisor ended the stream.
+    /// Returns whether the supervisor closes the stream before the timeout.
     pub async fn wait_closed(mut self) -> bool {
         let end = async { while let Ok(Some(_)) = self.acks.message().await {} };
         tokio::time::timeout(SESSION_TIMEOUT, end).await.is_ok()
@@ -101,12 +102,12 @@ impl SupervisorControl for ControlService {
     ) -> Result<Response<Self::SyncEndpointsStream>, tonic::Status> {
         let (updates, outgoing) = mpsc::channel(16);
         let session = Session { acks: request.into_inner(), updates, revision: 0 };
-        self.0.send(session).await.map_err(|_| tonic::Status::unavailable("the test is over"))?;
+        self.0.send(session).await.map_err(|_| tonic::Status::unavailable("test has finished"))?;
         Ok(Response::new(ReceiverStream::new(outgoing)))
     }
 }
 
-/// A listening novalet; streams that arrive are taken with `session`.
+/// A listening fake node agent. [`Self::accept`] returns each incoming stream.
 pub struct FakeNodeAgent {
     pub socket: PathBuf,
     sessions: mpsc::Receiver<Session>,
@@ -116,7 +117,7 @@ pub struct FakeNodeAgent {
 
 impl FakeNodeAgent {
     pub fn start() -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let mut agent = Self::start_at(dir.path().join("novalet.sock"));
         agent._dir = Some(dir);
         agent
@@ -124,7 +125,7 @@ impl FakeNodeAgent {
 
     pub fn start_at(socket: PathBuf) -> Self {
         let _result = std::fs::remove_file(&socket);
-        let listener = UnixListener::bind(&socket).expect("the socket is free");
+        let listener = UnixListener::bind(&socket).unwrap();
         let (sender, sessions) = mpsc::channel(4);
         let service = SupervisorControlServer::new(ControlService(sender));
         let server = tokio::spawn(async move {
@@ -138,13 +139,13 @@ impl FakeNodeAgent {
         Self { socket, sessions, server, _dir: None }
     }
 
-    /// The next stream, and the hello it began with.
+    /// Returns the next stream and its `Hello` message.
     pub async fn accept(&mut self) -> (Session, proto::Hello) {
-        let session = tokio::time::timeout(SESSION_TIMEOUT, self.sessions.recv()).await.expect("a call in time");
-        let mut session = session.expect("the server lives");
+        let session = tokio::time::timeout(SESSION_TIMEOUT, self.sessions.recv()).await.unwrap();
+        let mut session = session.unwrap();
         match session.next().await {
             Kind::Hello(hello) => (session, hello),
-            other => panic!("the first acknowledgement is a hello, not {other:?}"),
+            other => panic!("expected a hello as the first message, got {other:?}"),
         }
     }
 
@@ -159,7 +160,7 @@ impl Drop for FakeNodeAgent {
     }
 }
 
-/// An endpoint as novalet describes it; `cid` also makes the address.
+/// Returns an endpoint message. `cid` is also the last octet of its IP address.
 pub fn endpoint(pod: &str, generation: u64, cid: u32, state: proto::State) -> proto::Endpoint {
     proto::Endpoint {
         workload_id: "x".into(),
@@ -190,9 +191,10 @@ pub fn remove(pod: &str, generation: u64) -> Op {
     Op::Remove(proto::EndpointKey { pod_uid: pod.into(), generation })
 }
 
-/// A message as a stream has it. The endpoints of its snapshot, and the message itself, end with a field that nobody knows.
+/// Encodes a snapshot update as a gRPC frame, with an unknown field appended to each endpoint and
+/// to the message.
 pub fn with_unknown_fields(endpoints: &[proto::Endpoint], revision: u64) -> Vec<u8> {
-    /// Field 900, a number.
+    /// Field 900, varint.
     const UNKNOWN: [u8; 3] = [0xa0, 0x38, 1];
     let field = |number: u8, bytes: Vec<u8>| {
         let mut field = vec![(number << 3) | 2];
@@ -204,11 +206,11 @@ pub fn with_unknown_fields(endpoints: &[proto::Endpoint], revision: u64) -> Vec<
     let snapshot = field(1, endpoints.iter().flat_map(endpoint).collect());
     let envelope = proto::EndpointUpdate { revision, epoch: 1, ..proto::EndpointUpdate::default() }.encode_to_vec();
     let message = [snapshot, envelope, UNKNOWN.to_vec()].concat();
-    let length = u32::try_from(message.len()).expect("small").to_be_bytes();
+    let length = u32::try_from(message.len()).unwrap().to_be_bytes();
     [&[0][..], &length, &message].concat()
 }
 
-/// A novalet that answers each call with the same bytes, and with the end of the stream.
+/// A fake node agent that responds to every call with the same bytes and then ends the stream.
 pub struct ReplayAgent {
     calls: Arc<AtomicUsize>,
     server: tokio::task::JoinHandle<()>,
@@ -217,27 +219,28 @@ pub struct ReplayAgent {
 impl ReplayAgent {
     pub fn start_at(socket: PathBuf, body: Vec<u8>) -> Self {
         let _result = std::fs::remove_file(&socket);
-        let listener = UnixListener::bind(&socket).expect("the socket is free");
+        let listener = UnixListener::bind(&socket).unwrap();
         let (calls, body) = (Arc::<AtomicUsize>::default(), Bytes::from(body));
         let counter = Arc::clone(&calls);
         let server = tokio::spawn(async move {
             loop {
-                let (stream, _) = listener.accept().await.expect("accepted");
+                let (stream, _) = listener.accept().await.unwrap();
                 let (body, calls) = (body.clone(), Arc::clone(&counter));
                 let service = hyper::service::service_fn(move |_: hyper::Request<hyper::body::Incoming>| {
                     calls.fetch_add(1, Ordering::Relaxed);
                     let response = hyper::Response::builder().header("content-type", "application/grpc");
-                    let response = response.body(Full::new(body.clone())).expect("a response");
+                    let response = response.body(Full::new(body.clone())).unwrap();
                     async move { Ok::<_, Infallible>(response) }
                 });
-                // One after the other: who calls ends the connection with its stream.
+                // Connections are served sequentially, since the client closes each one when its
+                // stream ends.
                 let _ = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
             }
         });
         Self { calls, server }
     }
 
-    /// How often it was called.
+    /// Returns the number of calls received.
     pub fn call_count(&self) -> usize {
         self.calls.load(Ordering::Relaxed)
     }

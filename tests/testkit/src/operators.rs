@@ -1,4 +1,4 @@
-//! A question to the operator's socket of a supervisor.
+//! Client for the supervisor's admin socket.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use crate::TIMEOUT;
 
-/// The result; none when nobody answers, or with an error.
+/// Sends `request` and returns the `result` field of the response, or `None` if there is no valid
+/// response.
 pub(crate) fn send_request(socket: &Path, request: &Value) -> Option<Value> {
     let mut stream = UnixStream::connect(socket).ok()?;
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;
@@ -18,7 +19,7 @@ pub(crate) fn send_request(socket: &Path, request: &Value) -> Option<Value> {
     Some(serde_json::from_str::<Value>(&line).ok()?["result"].take())
 }
 
-/// The row of a workload among the endpoints.
+/// Returns the entry for `workload` in the endpoint list.
 pub(crate) fn endpoint(socket: &Path, workload: &str) -> Option<Value> {
     let endpoints = send_request(socket, &serde_json::json!({"op": "endpoints"}))?;
     endpoints.as_array()?.iter().find(|entry| entry["workload"] == workload).cloned()

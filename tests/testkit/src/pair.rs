@@ -1,4 +1,4 @@
-//! Two supervisors of one node: they share addresses, guests, endpoints and bundle, and nothing else.
+//! Runs two supervisors on one node. They share only addresses, guests, endpoints and the bundle.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,42 +12,46 @@ use serde_json::Value;
 use crate::audit_log::AuditLog;
 use crate::{Node, operators, spawn_supervisor, wait_until};
 
-/// The second supervisor of a node, in slot 1. Its store, log and operator's socket are in a folder of its own.
+/// A node's second supervisor, in slot 1, with its own directory for the store, logs and admin
+/// socket.
 pub struct SecondSupervisor {
-    /// Below the node's.
+    /// A subdirectory of the node's directory.
     pub dir: PathBuf,
     child: Mutex<Child>,
     audit: Mutex<AuditLog>,
 }
 
 impl SecondSupervisor {
-    /// Starts beside the supervisor of `node`, and returns when it serves what that one serves.
+    /// Starts the second supervisor and waits until it serves the same workloads as the first.
     pub fn start_serving(node: &Node) -> Self {
         let second = Self::start(node);
         for workload in ["service-a", "b"].into_iter().filter(|workload| node.options.serves(workload)) {
             let is_serving = |entry: Value| entry["stage"] == "serving";
-            wait_until(&format!("the second serves {workload}"), || second.endpoint(workload).is_some_and(is_serving));
+            wait_until(&format!("second supervisor serves {workload}"), || {
+                second.endpoint(workload).is_some_and(is_serving)
+            });
         }
-        wait_until("x may call out through the second", || {
+        wait_until("x can make outbound calls through the second supervisor", || {
             !node.options.serves("x") || second.endpoint("x").is_some_and(|entry| entry["stage"] != "waiting")
         });
         second
     }
 
-    /// Starts, whatever it can serve. What the plan prepares is made in its folder `b` as well.
+    /// Starts the second supervisor without waiting for it. The `prepare` hook also runs on its
+    /// directory, `b`.
     pub fn start(node: &Node) -> Self {
         let dir = node.dir.path().join("b");
-        fs::create_dir(&dir).expect("a folder");
+        fs::create_dir(&dir).unwrap();
         (node.options.prepare)(&dir, &node.ca);
         let (child, _) = spawn_supervisor(&dir, &node.net, &node.options, &node.ca, 1);
         Self { dir, child: Mutex::new(child), audit: Mutex::default() }
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.lock().expect("no panic").id()
+        self.child.lock().unwrap().id()
     }
 
-    /// One question to its operator's socket.
+    /// Sends one request to the admin socket and returns its result.
     pub fn admin(&self, request: &Value) -> Option<Value> {
         operators::send_request(&self.admin_socket(), request)
     }
@@ -60,18 +64,18 @@ impl SecondSupervisor {
         operators::endpoint(&self.admin_socket(), workload)
     }
 
-    /// Connections of an endpoint that count against its cap.
+    /// Returns the number of connections that count against the endpoint's limit.
     pub fn open_connections(&self, workload: &str) -> u64 {
-        self.endpoint(workload).and_then(|entry| entry["connections"].as_u64()).expect("an endpoint")
+        self.endpoint(workload).and_then(|entry| entry["connections"].as_u64()).unwrap()
     }
 
-    /// Its audit log as of now.
+    /// Returns all audit records written so far.
     pub fn audit_records(&self) -> Vec<Value> {
         let mut log = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
         log.read(&self.dir.join("audit.jsonl")).to_vec()
     }
 
-    /// Kills it, as the kernel would, and returns when it has gone.
+    /// Kills the supervisor with `SIGKILL` and waits for it to exit.
     pub fn kill(&self) {
         kill_and_wait(&self.child);
     }
@@ -84,7 +88,7 @@ impl Drop for SecondSupervisor {
         let _ = child.wait();
         let log = fs::read_to_string(self.dir.join("stderr")).unwrap_or_default();
         if std::thread::panicking() {
-            eprintln!("--- log of the second supervisor\n{log}");
+            eprintln!("--- second supervisor log\n{log}");
         } else {
             assert!(!log.contains("panicked"), "the second supervisor panicked:\n{log}");
         }
@@ -92,20 +96,21 @@ impl Drop for SecondSupervisor {
 }
 
 impl Node {
-    /// Kills the supervisor, as the kernel would, and returns when it has gone.
+    /// Kills the supervisor with `SIGKILL` and waits for it to exit.
     pub fn kill(&self) {
         kill_and_wait(&self.child);
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(i32::try_from(self.pid).expect("a pid")), signal).expect("it runs");
+        kill(Pid::from_raw(i32::try_from(self.pid).unwrap()), signal).unwrap();
     }
 
-    /// Stops the supervisor without ending it: from now on the kernel connects callers, and nobody accepts them.
+    /// Pauses the supervisor with `SIGSTOP`. The kernel still completes new connections, but they
+    /// are not accepted.
     pub fn freeze(&self) {
         self.signal(Signal::SIGSTOP);
-        wait_until("every thread has stopped", || {
-            let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).expect("it runs").flatten();
+        wait_until("all threads have stopped", || {
+            let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).unwrap().flatten();
             let is_stopped = |status: String| status.contains("State:\tT");
             threads
                 .map(|thread| fs::read_to_string(thread.path().join("status")))
@@ -114,14 +119,15 @@ impl Node {
     }
 }
 
-/// The configuration of a supervisor that was started in this folder, without what only the start of a test hands over.
+/// Returns the configuration of the supervisor in `dir`, without `ca_fd`, which is valid only when
+/// the harness spawns it.
 pub fn read_config(dir: &Path) -> String {
-    let text = fs::read_to_string(dir.join("supervisor.toml")).expect("it was started");
+    let text = fs::read_to_string(dir.join("supervisor.toml")).unwrap();
     text.lines().filter(|line| !line.starts_with("ca_fd")).fold(String::new(), |text, line| text + line + "\n")
 }
 
 fn kill_and_wait(child: &Mutex<Child>) {
-    let mut child = child.lock().expect("no panic");
-    child.kill().expect("it runs");
-    child.wait().expect("it ends");
+    let mut child = child.lock().unwrap();
+    child.kill().unwrap();
+    child.wait().unwrap();
 }

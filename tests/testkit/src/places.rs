@@ -1,8 +1,8 @@
-//! Where the programs and files are that tests need.
+//! Paths of the binaries and files that tests use.
 
 use std::path::{Path, PathBuf};
 
-/// The supervisor, built with the test that runs.
+/// Returns the path of the supervisor binary built together with the running test.
 pub fn supervisor_binary() -> PathBuf {
     profile_dir().join("nova-supervisor")
 }
@@ -14,18 +14,19 @@ pub fn workspace_binary(name: &str) -> PathBuf {
     path
 }
 
-/// The sources of the clients that are ours.
+/// Returns the source directory of the test clients.
 pub fn clients_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("clients")
 }
 
-/// The configuration of SPIRE's programs.
+/// Returns the directory of the SPIRE configuration files.
 pub(crate) fn spire_config_dir() -> PathBuf {
     clients_dir().with_file_name("spire")
 }
 
-/// Where cargo puts programs: tests are in its folder `deps`.
+/// Returns Cargo's output directory for the current profile. Test binaries are in its `deps`
+/// subdirectory.
 fn profile_dir() -> PathBuf {
-    let test = std::env::current_exe().expect("the test binary");
-    test.parent().and_then(Path::parent).expect("target/<profile>/deps").to_owned()
+    let test = std::env::current_exe().unwrap();
+    test.parent().and_then(Path::parent).unwrap().to_owned()
 }

@@ -1,11 +1,12 @@
-//! What a node is made of: its endpoints, its rules and its configuration.
+//! Options for a test node: its endpoints, rules and supervisor configuration.
 
 use nova_supervisor::identity::DevCa;
 use serde_json::{Value, json};
 
 use crate::rows;
 
-/// `NET` stands for the first three octets of the node's addresses. The start adds `half_close`.
+/// Default endpoints. `NET` stands for the first three octets of the node's subnet, and
+/// `half_close` is added at startup.
 const ENDPOINTS: &str = "
 endpoints:
   - workload_id: x
@@ -44,7 +45,7 @@ endpoints:
     boot_token: 00000000000000000000000000000031
 ";
 
-/// What most tests decide on.
+/// Default rules, used by most tests.
 pub const RULES: &str = "
 external_cas:
   - {name: partner-ca, pem_file: partner-ca.pem}
@@ -100,50 +101,53 @@ rules:
     tls: none
 ";
 
-/// Who tells the supervisor of its endpoints.
+/// The supervisor's source of endpoints.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum EndpointSource {
-    /// The file, which it follows.
+    /// `endpoints.yaml`, which the supervisor watches.
     File,
-    /// A node agent that says what the file says, see [`Plan::with_agent`].
+    /// A fake node agent that serves `endpoints.yaml`. See [`NodeOptions::with_agent`].
     Agent,
-    /// The test, at `novalet.sock` in the node's folder.
+    /// The test itself, listening on the control socket in the node's directory.
     Test,
 }
 
-/// What a node is made of.
+/// Options for starting a test node.
 pub struct NodeOptions {
     pub rules: String,
     pub endpoints: String,
-    /// The workload that the supervisor is for; none: all that are not dedicated.
+    /// The workload of a dedicated supervisor. With `None`, the supervisor serves all shared
+    /// workloads.
     pub dedicated: Option<&'static str>,
-    /// Who tells the supervisor of its endpoints.
     pub source: EndpointSource,
-    /// The supervisor's data-plane threads.
+    /// Number of data-plane threads.
     pub workers: usize,
-    /// Extra names, beside those of the workloads and `*.test`; one without an address is taken out.
+    /// Static DNS entries in addition to the workload and `*.test` names. An empty address removes
+    /// the name.
     pub hosts: Vec<(String, String)>,
-    /// Whether the links carry half-close; if not, connections are framed.
+    /// Whether guest links support half-close. If not, connections are framed.
     pub half_close: bool,
     pub lab: bool,
-    /// The supervisor's limit of open files.
+    /// The supervisor's `RLIMIT_NOFILE`.
     pub max_fds: Option<u64>,
-    /// And of its address space, in bytes.
+    /// The supervisor's `RLIMIT_AS`, in bytes.
     pub max_address_space: Option<u64>,
-    /// Further lines of `[identity]`, or all of them, `source` first.
+    /// Extra lines for `[identity]`, or the whole section if it starts with `source`.
     pub identity: String,
-    /// Further sections of the configuration.
+    /// Extra configuration sections.
     pub sections: String,
-    /// Makes files of the node's folder before it starts.
+    /// Hook that creates files in the node's directory before the supervisor starts.
     pub prepare: fn(&std::path::Path, &DevCa),
-    /// What is logged.
+    /// The supervisor's `RUST_LOG` filter.
     pub log: &'static str,
-    /// Variables of the supervisor's environment; `DIR` is the node's folder.
+    /// Environment variables for the supervisor. `DIR` in a value is replaced with the node's
+    /// directory.
     pub env: Vec<(&'static str, &'static str)>,
-    /// More lines of `[policy]` and of `[audit]`.
+    /// Extra lines for `[policy]`.
     pub policy: &'static str,
+    /// Extra lines for `[audit]`.
     pub audit: &'static str,
-    /// And of `[resolver]`.
+    /// Extra lines for `[resolver]`.
     pub resolver: &'static str,
 }
 
@@ -173,32 +177,32 @@ impl Default for NodeOptions {
 }
 
 impl NodeOptions {
-    /// The same with a change of one rule, as [`rows::edit`] says.
+    /// Applies a merge patch (RFC 7396) to one rule.
     pub fn edit_rule(self, id: &str, patch: Value) -> Self {
         Self { rules: rows::edit_rule(&self.rules, id, patch), ..self }
     }
 
-    /// The same with a change of one endpoint.
+    /// Applies a merge patch (RFC 7396) to one endpoint.
     pub fn edit_endpoint(self, workload: &str, patch: Value) -> Self {
         Self { endpoints: rows::edit_endpoint(&self.endpoints, workload, patch), ..self }
     }
 
-    /// Whether the supervisor is to serve this workload.
+    /// Returns whether the supervisor should serve `workload`.
     pub(crate) fn serves(&self, workload: &str) -> bool {
         let endpoints = rows::endpoints(&self.endpoints);
         let Some(entry) = endpoints.iter().find(|entry| entry["workload_id"] == workload) else { return false };
         (entry["isolation"] == "dedicated").then_some(workload) == self.dedicated
     }
 
-    /// The same with one more port of service-a, as a row in YAML.
+    /// Adds a port, given as a YAML mapping, to `service-a`.
     pub fn with_port(self, port: &str) -> Self {
         let port = rows::parse(port);
-        let name = port["name"].as_str().expect("a name");
+        let name = port["name"].as_str().unwrap();
         self.edit_endpoint("service-a", json!({"ports": {name: port}}))
     }
 }
 
-/// The configuration of the node's supervisor in this slot. The folder of the second one is in that of the first.
+/// Renders the configuration of the supervisor in `slot`. Slot 1 runs in a subdirectory of slot 0.
 pub(crate) fn render_config(net: &str, options: &NodeOptions, ca_fd: i32, slot: u8) -> String {
     let text = render_base_config(net, options, ca_fd);
     if slot == 0 {
@@ -206,7 +210,11 @@ pub(crate) fn render_config(net: &str, options: &NodeOptions, ca_fd: i32, slot: 
     }
     let shared_files = ["endpoints.yaml", "novalet.sock", "bundle.tar.gz", "keys.json", "guests"];
     let in_parent_dir = |text: String, name: &str| text.replace(&format!("\"{name}\""), &format!("\"../{name}\""));
-    shared_files.into_iter().fold(text, in_parent_dir).replacen("[endpoints]", &format!("slot = {slot}\n[endpoints]"), 1)
+    shared_files.into_iter().fold(text, in_parent_dir).replacen(
+        "[endpoints]",
+        &format!("slot = {slot}\n[endpoints]"),
+        1,
+    )
 }
 
 fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {

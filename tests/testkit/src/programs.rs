@@ -1,4 +1,4 @@
-//! The programs that call: where they are, and running one to its end.
+//! Locates and runs external client programs.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 pub use crate::places::clients_dir as sources;
 
-/// Longer than any client takes, even one that is compiled first.
+/// Upper bound on a client's run time, including compilation.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 const REMEDY: &str = "run `cargo xtask test --ci`";
 
@@ -27,7 +27,7 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
     dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
-/// The system's Python, which sees the libraries of the system. Another one on the path would not.
+/// The system Python. Another interpreter on `PATH` might not see the system's packages.
 pub const PYTHON: &str = "/usr/bin/python3";
 
 /// Returns [`PYTHON`]. Panics if it cannot import `library`.
@@ -38,21 +38,21 @@ pub fn python_with(library: &str) -> PathBuf {
     python.to_owned()
 }
 
-/// A program of ours, from its source.
+/// Returns a command that runs one of the test client scripts with `interpreter`.
 pub fn script(interpreter: &Path, file: &str) -> Command {
     let mut command = Command::new(interpreter);
     command.arg(sources().join(file));
     command
 }
 
-/// The same in Java. It is small and short-lived: what a server wants of a Java VM would only take time.
+/// Returns a command that runs a Java test client from source, with the JVM tuned for fast startup.
 pub fn java_program(java: &Path, options: &[String], file: &str) -> Command {
     let mut command = Command::new(java);
     command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]).args(options).arg(sources().join(file));
     command
 }
 
-/// A server that ends with the thread that starts it, also when that is killed.
+/// Returns a command whose process is killed when the spawning thread exits (`PR_SET_PDEATHSIG`).
 pub(crate) fn server_command(program: &Path) -> Command {
     let mut command = Command::new(installed("setpriv"));
     command.args(["--pdeathsig", "KILL"]).arg(program);
@@ -64,7 +64,7 @@ pub fn go_clients() -> PathBuf {
     installed("nova-clients")
 }
 
-/// How a program ended.
+/// Exit status and output of a finished program.
 #[derive(Debug)]
 pub struct ProcessOutput {
     pub success: bool,
@@ -73,58 +73,59 @@ pub struct ProcessOutput {
 }
 
 impl ProcessOutput {
-    /// What it printed, a line of JSON each.
+    /// Asserts success and parses stdout as JSON Lines.
     pub fn json_lines(&self) -> Vec<Value> {
         assert!(self.success, "{self:#?}");
-        let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}\n{self:#?}"));
+        let parse =
+            |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("invalid JSON: {line}\n{self:#?}"));
         self.stdout.lines().map(parse).collect()
     }
 }
 
-/// Runs a program to its end.
+/// Runs a program to completion.
 pub fn run(dir: &Path, command: &mut Command) -> ProcessOutput {
     run_with_input(Stdio::null(), dir, command)
 }
 
-/// As [`run`], with an input. Its output goes through files in `dir`, so that no pipe can fill up.
+/// Like [`run`], with `input` as stdin. Output goes to files in `dir`, so that no pipe can fill up.
 pub fn run_with_input(input: Stdio, dir: &Path, command: &mut Command) -> ProcessOutput {
-    // No proxy of the machine stands between client and supervisor.
+    // Keep the host's proxy settings from redirecting the client.
     for name in ["http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"] {
         command.env_remove(name);
     }
     run_with_env(input, dir, command)
 }
 
-/// As [`run_on`], in whatever environment the command has.
+/// Like [`run_with_input`], but keeps the command's proxy environment variables.
 pub fn run_with_env(input: Stdio, dir: &Path, command: &mut Command) -> ProcessOutput {
     let (stdout_path, stderr_path) = (dir.join("client.out"), dir.join("client.err"));
-    command.stdout(File::create(&stdout_path).expect("a file")).stderr(File::create(&stderr_path).expect("a file"));
+    command.stdout(File::create(&stdout_path).unwrap()).stderr(File::create(&stderr_path).unwrap());
     let spawned = command.stdin(input).spawn();
     let mut child = KillOnDrop(spawned.unwrap_or_else(|error| panic!("{command:?}: {error}")));
     let deadline = Instant::now() + RUN_TIMEOUT;
     let status = loop {
-        if let Some(status) = child.0.try_wait().expect("a child") {
+        if let Some(status) = child.0.try_wait().unwrap() {
             break status;
         }
-        assert!(Instant::now() < deadline, "{command:?} does not end");
+        assert!(Instant::now() < deadline, "timed out waiting for {command:?}");
         std::thread::sleep(Duration::from_millis(10));
     };
-    let read = |path| String::from_utf8_lossy(&std::fs::read(path).expect("written")).into_owned();
+    let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned();
     ProcessOutput { success: status.success(), stdout: read(stdout_path), stderr: read(stderr_path) }
 }
 
-/// A process that ends with this value.
+/// A child process that is killed on drop.
 pub struct KillOnDrop(pub Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The gRPC project's test server, with reflection.
+/// The gRPC interop test server, with reflection enabled.
 pub struct GrpcApp {
     pub port: u16,
     records: tempfile::NamedTempFile,
@@ -132,23 +133,23 @@ pub struct GrpcApp {
 }
 
 impl GrpcApp {
-    /// Listens at `address`, on any port where that is 0.
+    /// Listens on `address`. Port 0 selects a free port.
     pub fn start(program: &Path, address: &str) -> Self {
-        let records = tempfile::NamedTempFile::new().expect("a file");
+        let records = tempfile::NamedTempFile::new().unwrap();
         let mut command = Command::new(program);
         command.args(["grpc-app", "--address", address, "--records"]).arg(records.path());
         command.stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut process = KillOnDrop(command.spawn().expect("the app starts"));
+        let mut process = KillOnDrop(command.spawn().unwrap());
         let mut line = String::new();
-        BufReader::new(process.0.stdout.take().expect("a pipe")).read_line(&mut line).expect("its port");
-        let port = line.trim().parse().unwrap_or_else(|_| panic!("the app says {line:?}"));
+        BufReader::new(process.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        let port = line.trim().parse().unwrap_or_else(|_| panic!("expected a port number from the app, got {line:?}"));
         Self { port, records, _process: process }
     }
 
-    /// Calls that have ended, as the app saw them.
+    /// Returns the app's record of each completed call.
     pub fn calls(&self) -> Vec<Value> {
-        let text = fs::read_to_string(self.records.path()).expect("written");
+        let text = fs::read_to_string(self.records.path()).unwrap();
         let complete = text.rfind('\n').map_or("", |end| &text[..end]);
-        complete.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+        complete.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! The real relay of a guest, as nova-init starts it, on a thread of the test.
+//! Runs the real guest relay on a test thread, configured as `nova-init` would.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,7 +13,7 @@ use nova_relay::init::trust::{self, TrustFiles};
 use nova_relay::relay::Relay as Serving;
 use serde_json::{Value, json};
 
-use crate::{free_port, boot_token};
+use crate::{boot_token, free_port};
 
 pub struct TestRelay {
     config: GuestConfig,
@@ -21,49 +21,52 @@ pub struct TestRelay {
 }
 
 impl TestRelay {
-    /// Takes the place of the relay of `pod` in the node's folder, with `more` in its `guest.json`. Returns when it listens and
-    /// the app could start; serves until the test's process ends.
+    /// Starts the relay for `pod` in the node's directory, with `overrides` merged into its
+    /// `guest.json`.
+    ///
+    /// Returns once the relay is listening. It runs until the test process exits.
     pub fn start(dir: &Path, pod: &str, overrides: &Value) -> Self {
         let config = build_config(dir, pod, overrides);
         let (ready_tx, ready_rx) = mpsc::channel();
         let guest_config = config.clone();
         std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                // This relay shares the test's network, which has neither the workload's nor the callers' address.
+                // This relay shares the test's network namespace, which has neither the workload's
+                // address nor the clients'.
                 let mut relay_config = guest_config.for_relay();
                 relay_config.workload_ip = None;
-                let relay = Serving::start(relay_config, RelayFds::default()).expect("the relay starts");
-                let (trust, _keeper) = trust::prepare(&guest_config).await.expect("the files are written");
-                ready_tx.send(trust).expect("somebody waits");
+                let relay = Serving::start(relay_config, RelayFds::default()).unwrap();
+                let (trust, _keeper) = trust::prepare(&guest_config).await.unwrap();
+                ready_tx.send(trust).unwrap();
                 relay.serve().await;
             });
         });
-        Self { config, trust: ready_rx.recv().expect("the relay is ready") }
+        Self { config, trust: ready_rx.recv().unwrap() }
     }
 
-    /// `127.0.0.1:port` of the HTTP proxy and SOCKS5.
+    /// Returns the `127.0.0.1:port` address of the HTTP and SOCKS5 proxy.
     pub fn proxy_addr(&self) -> String {
         format!("127.0.0.1:{}", self.config.proxy_port)
     }
 
-    /// Where the muxer finds the relay.
+    /// Returns the socket on which the relay accepts connections from the muxer.
     pub fn inner_socket(&self) -> PathBuf {
         self.config.socket_dir.join("guest_15080")
     }
 
-    /// The environment of the guest's app.
+    /// Returns the environment variables of the guest's app.
     pub fn environment(&self) -> BTreeMap<String, String> {
         with_host_env(environment(&self.config, self.trust.as_ref()))
     }
 
-    /// The same where nobody told the app of the CA of its pod.
+    /// Like [`Self::environment`], without the variables that point to the pod CA.
     pub fn environment_without_trust(&self) -> BTreeMap<String, String> {
         with_host_env(environment(&self.config, None))
     }
 }
 
-/// The machine is the image here.
+/// Adds the host's `PATH` and `HOME`, since the host stands in for the guest image.
 fn with_host_env(mut variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
     for name in ["PATH", "HOME"] {
         variables.insert(name.to_owned(), std::env::var(name).unwrap_or_default());
@@ -74,13 +77,13 @@ fn with_host_env(mut variables: BTreeMap<String, String>) -> BTreeMap<String, St
 fn build_config(dir: &Path, pod: &str, overrides: &Value) -> GuestConfig {
     let pod_dir = dir.join("guests").join(pod);
     let link = pod_dir.join("relay");
-    std::fs::create_dir(&link).expect("a folder");
-    // The second is there when the node has two supervisors.
+    std::fs::create_dir(&link).unwrap();
+    // Port 15002 is used when the node has a second supervisor.
     for port in [15001, 15002] {
-        symlink(pod_dir.join(format!("v.sock_{port}")), link.join(format!("host_{port}"))).expect("linked");
+        symlink(pod_dir.join(format!("v.sock_{port}")), link.join(format!("host_{port}"))).unwrap();
     }
     let hex = boot_token(pod).iter().fold(String::new(), |mut hex, byte| {
-        write!(hex, "{byte:02x}").expect("a string grows");
+        write!(hex, "{byte:02x}").unwrap();
         hex
     });
     let mut config = json!({
@@ -88,8 +91,8 @@ fn build_config(dir: &Path, pod: &str, overrides: &Value) -> GuestConfig {
         "host_ports": [15001], "guest_port": 15080, "framed": true, "proxy_port": free_port(), "socket_dir": link,
         "command": ["app"],
     });
-    for (key, value) in overrides.as_object().expect("keys of guest.json") {
+    for (key, value) in overrides.as_object().unwrap() {
         config[key] = value.clone();
     }
-    serde_json::from_value(config).expect("a configuration")
+    serde_json::from_value(config).unwrap()
 }

@@ -1,15 +1,19 @@
-//! Changes of rules.yaml and endpoints.yaml that name the row and the key. A row that is not there fails the test.
+//! Patches `rules.yaml` and `endpoints.yaml` by entry name and key. Patching a missing entry fails
+//! the test.
 
 use std::iter::from_fn;
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::{Value, json};
 
-/// What rows are told apart by.
+/// Keys that identify a list entry.
 const NAME_KEYS: [&str; 4] = ["id", "workload_id", "name", "host"];
 
-/// `text` with a merge patch (RFC 7396): objects merge, null removes, all else replaces. Rows of a list go by their
-/// names, as in `{"rules": {"x-to-a": {"http": null}}}`, and `*` is each of them. One that says its name may be new.
+/// Applies a JSON merge patch (RFC 7396) to `text`: objects merge, `null` removes, and other values
+/// replace.
+///
+/// List entries are addressed by name, as in `{"rules": {"x-to-a": {"http": null}}}`, and `*`
+/// matches all of them. A patch that contains its own name adds the entry if it is missing.
 pub fn edit(text: &str, patch: Value) -> String {
     let mut document = parse(text);
     merge(&mut document, &patch);
@@ -24,18 +28,19 @@ pub fn edit_endpoint(endpoints: &str, workload: &str, patch: Value) -> String {
     edit(endpoints, json!({"endpoints": {workload: patch}}))
 }
 
-/// The rows of endpoints.yaml.
+/// Returns the entries of `endpoints.yaml`.
 pub fn endpoints(text: &str) -> Vec<Value> {
-    parse(text)["endpoints"].as_array().expect("a list").clone()
+    parse(text)["endpoints"].as_array().unwrap().clone()
 }
 
-/// YAML as JSON. What JSON would write in the same way is a number, `true`, `false` or null, and all else is text.
+/// Parses YAML into a JSON value. A plain scalar that round-trips through JSON keeps its JSON type;
+/// any other is a string.
 pub fn parse(text: &str) -> Value {
     let mut events = Parser::new_from_str(text).map(|event| event.unwrap_or_else(|error| panic!("{error}: {text}")).0);
-    parse_value(&mut events).expect("a document")
+    parse_value(&mut events).unwrap()
 }
 
-/// The next value; none where a list or a map ends.
+/// Parses the next value. Returns `None` at the end of a sequence or mapping.
 fn parse_value<'a>(events: &mut impl Iterator<Item = Event<'a>>) -> Option<Value> {
     Some(match events.next()? {
         Event::StreamStart | Event::DocumentStart(_) => return parse_value(events),
@@ -54,12 +59,15 @@ fn parse_value<'a>(events: &mut impl Iterator<Item = Event<'a>>) -> Option<Value
     })
 }
 
-/// Each row on a line of its own, in JSON, which is YAML as well. `rules` or `endpoints` are last: more may follow.
+/// Serializes as YAML with one JSON list entry per line. `rules` and `endpoints` come last, so that
+/// entries can be appended.
 fn serialize(document: &Value) -> String {
-    let mut sections: Vec<_> = document.as_object().expect("a map").iter().collect();
+    let mut sections: Vec<_> = document.as_object().unwrap().iter().collect();
     sections.sort_by_key(|(key, _)| ["rules", "endpoints"].contains(&key.as_str()));
     let render = |(key, value): (&String, &Value)| match value.as_array() {
-        Some(entries) => format!("{key}:\n{}", entries.iter().map(|entry| format!("  - {entry}\n")).collect::<String>()),
+        Some(entries) => {
+            format!("{key}:\n{}", entries.iter().map(|entry| format!("  - {entry}\n")).collect::<String>())
+        }
         None => format!("{key}: {value}\n"),
     };
     sections.into_iter().map(render).collect()
@@ -73,7 +81,7 @@ fn merge(old: &mut Value, patch: &Value) {
         (Value::Object(old), Value::Object(patches)) => {
             for (key, patch) in patches {
                 if patch.is_null() {
-                    assert!(old.remove(key).is_some(), "there is no {key} to remove: {old:?}");
+                    assert!(old.remove(key).is_some(), "no key {key} to remove: {old:?}");
                 } else {
                     merge(old.entry(key).or_insert_with(|| json!({})), patch);
                 }
@@ -91,7 +99,7 @@ fn merge_entry(entries: &mut Vec<Value>, name: &str, patch: &Value) {
     } else if entries.iter().any(is_selected) {
         entries.iter_mut().filter(|entry| is_selected(entry)).for_each(|entry| merge(entry, patch));
     } else {
-        assert!(has_name(patch), "no row is called {name}: {entries:?}");
+        assert!(has_name(patch), "no entry named {name}: {entries:?}");
         entries.push(patch.clone());
     }
 }
@@ -119,7 +127,7 @@ cas: [{name: web}]
     }
 
     #[test]
-    #[should_panic(expected = "no row is called c")]
+    #[should_panic(expected = "no entry named c")]
     fn panics_on_missing_entry() {
         edit_rule(TEXT, "c", json!({"audit": true}));
     }

@@ -1,4 +1,4 @@
-//! A host outside that speaks TLS: what it agreed on, and what came on which connection.
+//! A TLS upstream that records each request, its connection and the negotiated protocol.
 
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,15 +14,15 @@ use crate::{Shared, Upstream, read_request};
 
 pub type TlsServer = StreamOwned<ServerConnection, TcpStream>;
 
-/// A request, and the connection that it came on.
+/// A request received by the upstream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordedRequest {
     pub connection: usize,
-    /// Who connected.
+    /// The client's IP address.
     pub peer_ip: String,
-    /// What the handshake agreed on.
+    /// The negotiated ALPN protocol.
     pub alpn: String,
-    /// The head: as it came, or the fields of HTTP/2, one a line.
+    /// The HTTP/1 request as received, or the HTTP/2 header fields, one per line.
     pub head: String,
 }
 
@@ -37,10 +37,10 @@ pub struct RequestLog(Shared<Vec<RecordedRequest>>);
 
 impl RequestLog {
     pub fn requests(&self) -> Vec<RecordedRequest> {
-        self.0.lock().expect("no panic").clone()
+        self.0.lock().unwrap().clone()
     }
 
-    /// The connections that requests came on.
+    /// Returns the IDs of the connections that carried requests.
     pub fn connections(&self) -> Vec<usize> {
         let mut ids: Vec<_> = self.requests().iter().map(|request| request.connection).collect();
         ids.sort_unstable();
@@ -49,7 +49,7 @@ impl RequestLog {
     }
 }
 
-/// What a server gets of each connection.
+/// Per-connection state passed to a handler.
 pub struct UpstreamConn {
     pub id: usize,
     pub peer_ip: String,
@@ -60,7 +60,7 @@ pub struct UpstreamConn {
 impl UpstreamConn {
     pub fn record(&self, head: String) {
         let (connection, peer_ip, alpn) = (self.id, self.peer_ip.clone(), self.alpn.clone());
-        self.log.0.lock().expect("no panic").push(RecordedRequest { connection, peer_ip, alpn, head });
+        self.log.0.lock().unwrap().push(RecordedRequest { connection, peer_ip, alpn, head });
     }
 
     pub fn record_fields(&self, fields: &[(String, String)]) {
@@ -72,12 +72,12 @@ pub struct TlsUpstream {
     pub upstream: Upstream,
     pub log: RequestLog,
     config: Shared<Arc<ServerConfig>>,
-    /// Payload that came on connections, whatever became of their handshake.
+    /// Bytes of application data received on connections whose handshake failed.
     pub payload_bytes: Arc<AtomicUsize>,
 }
 
 impl TlsUpstream {
-    /// Every connection whose handshake ends well goes to `serve`.
+    /// Starts the upstream. Each connection that completes its handshake is passed to `serve`.
     pub fn start(
         address: &str,
         config: Arc<ServerConfig>,
@@ -88,9 +88,9 @@ impl TlsUpstream {
         let next_id = AtomicUsize::new(0);
         let (shared_log, counter, current) = (log.clone(), Arc::clone(&payload_bytes), Arc::clone(&config));
         let upstream = Upstream::start(address, move |tcp| {
-            let config = Arc::clone(&current.lock().expect("no panic"));
+            let config = Arc::clone(&current.lock().unwrap());
             let peer_ip = tcp.peer_addr().map(|peer| peer.ip().to_string()).unwrap_or_default();
-            let mut tls = StreamOwned::new(ServerConnection::new(config).expect("a server"), tcp);
+            let mut tls = StreamOwned::new(ServerConnection::new(config).unwrap(), tcp);
             while tls.conn.is_handshaking() {
                 if tls.conn.complete_io(&mut tls.sock).is_err() {
                     let mut data = Vec::new();
@@ -106,7 +106,8 @@ impl TlsUpstream {
         Self { upstream, log, config, payload_bytes }
     }
 
-    /// Answers every request with 200 and the number of its connection, in the version that was agreed on.
+    /// Starts an upstream that responds to every request with 200 and the connection ID, over the
+    /// negotiated HTTP version.
     pub fn start_ok(address: &str, config: Arc<ServerConfig>) -> Self {
         Self::start(address, config, |connection, tls| {
             if connection.alpn == "h2" {
@@ -117,9 +118,9 @@ impl TlsUpstream {
         })
     }
 
-    /// Other certificates or protocols for connections that come from now on.
+    /// Replaces the TLS configuration for new connections.
     pub fn set_config(&self, config: Arc<ServerConfig>) {
-        *self.config.lock().expect("no panic") = config;
+        *self.config.lock().unwrap() = config;
     }
 }
 
@@ -134,7 +135,8 @@ pub fn serve_h1(connection: &UpstreamConn, mut tls: TlsServer) {
     }
 }
 
-/// Each whole request gets the head that `answer` makes of its stream and head, and the connection's number as body.
+/// Serves HTTP/2. Each complete request gets the headers that `respond` returns for its stream ID
+/// and head, with the connection ID as the body.
 pub fn serve_h2(
     connection: &UpstreamConn,
     tls: TlsServer,
@@ -156,12 +158,16 @@ pub fn serve_h2(
     }
 }
 
-/// A server with the certificate of `who` and these protocols.
+/// Returns a server configuration with this certificate and these ALPN protocols.
 pub fn server_tls_config(identity: &IssuedCertificate, alpn: &[&str]) -> Arc<ServerConfig> {
     server_tls_config_with_cert(identity.chain.clone(), identity.key_der(), alpn)
 }
 
-pub fn server_tls_config_with_cert(chain: Vec<CertificateDer<'static>>, key: &[u8], alpn: &[&str]) -> Arc<ServerConfig> {
+pub fn server_tls_config_with_cert(
+    chain: Vec<CertificateDer<'static>>,
+    key: &[u8],
+    alpn: &[&str],
+) -> Arc<ServerConfig> {
     server_tls_config_with_versions(chain, key, alpn, rustls::DEFAULT_VERSIONS)
 }
 
@@ -174,40 +180,40 @@ pub fn server_tls_config_with_versions(
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.to_vec()));
     let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_protocol_versions(versions)
-        .expect("versions")
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(chain, key)
-        .expect("a usable key");
+        .unwrap();
     config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
     Arc::new(config)
 }
 
-/// A certificate of which a test decides everything, with its key.
+/// A leaf certificate and key whose parameters the test controls.
 pub struct LeafCert {
     pub chain: Vec<CertificateDer<'static>>,
     key: KeyPair,
 }
 
 impl LeafCert {
-    /// One of `ca`, for no name unless `spoil` says so.
+    /// Issues a certificate from `ca`. It has no names unless `customize` adds them.
     pub fn issued_by(ca: &DevCa, customize: impl FnOnce(&mut CertificateParams)) -> Self {
-        let text = ca.to_pem().expect("a CA");
-        let key = text.find("-----BEGIN PRIVATE KEY").map(|start| &text[start..]).expect("a key");
-        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).expect("PEM");
-        let certificate = pem.parse_x509().expect("a certificate");
+        let text = ca.to_pem().unwrap();
+        let key = text.find("-----BEGIN PRIVATE KEY").map(|start| &text[start..]).unwrap();
+        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).unwrap();
+        let certificate = pem.parse_x509().unwrap();
         let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let mut ca_params = CertificateParams::default();
         ca_params.distinguished_name = DistinguishedName::new();
-        ca_params.distinguished_name.push(DnType::CommonName, name.expect("a name"));
-        let issuer = Issuer::new(ca_params, KeyPair::from_pem(key).expect("a key"));
+        ca_params.distinguished_name.push(DnType::CommonName, name.unwrap());
+        let issuer = Issuer::new(ca_params, KeyPair::from_pem(key).unwrap());
         let (params, key) = Self::base_params(customize);
-        Self { chain: vec![params.signed_by(&key, &issuer).expect("signed").into()], key }
+        Self { chain: vec![params.signed_by(&key, &issuer).unwrap().into()], key }
     }
 
-    /// One that vouches for itself.
+    /// Creates a self-signed certificate.
     pub fn self_signed(customize: impl FnOnce(&mut CertificateParams)) -> Self {
         let (params, key) = Self::base_params(customize);
-        Self { chain: vec![params.self_signed(&key).expect("signed").into()], key }
+        Self { chain: vec![params.self_signed(&key).unwrap().into()], key }
     }
 
     fn base_params(customize: impl FnOnce(&mut CertificateParams)) -> (CertificateParams, KeyPair) {
@@ -215,7 +221,7 @@ impl LeafCert {
         params.distinguished_name = DistinguishedName::new();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         customize(&mut params);
-        (params, KeyPair::generate().expect("a key"))
+        (params, KeyPair::generate().unwrap())
     }
 
     pub fn server_config(&self, alpn: &[&str]) -> Arc<ServerConfig> {
@@ -224,9 +230,9 @@ impl LeafCert {
 }
 
 pub fn dns(names: &[&str]) -> Vec<SanType> {
-    names.iter().map(|name| SanType::DnsName((*name).try_into().expect("ASCII"))).collect()
+    names.iter().map(|name| SanType::DnsName((*name).try_into().unwrap())).collect()
 }
 
 pub fn uri(id: &str) -> SanType {
-    SanType::URI(id.try_into().expect("ASCII"))
+    SanType::URI(id.try_into().unwrap())
 }

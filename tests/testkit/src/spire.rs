@@ -1,5 +1,6 @@
-//! A real SPIRE server, with an agent where one is wanted, in a folder of their own. They end with this value, and with the thread
-//! that started them.
+//! Runs a real SPIRE server, and optionally an agent, in a temporary directory.
+//!
+//! The processes are killed on drop, or when the thread that spawned them exits.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::net::UnixStream;
@@ -8,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nova_supervisor::identity::{RootSet, TrustBundles, TrustDomain, CertUsage, identify};
+use nova_supervisor::identity::{CertUsage, RootSet, TrustBundles, TrustDomain, identify};
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -19,47 +20,49 @@ use crate::client_config_with_cert;
 use crate::places::spire_config_dir;
 use crate::programs::{KillOnDrop, installed, server_command};
 
-/// Two programs of a hundred megabytes start, make a database and attest.
+/// Startup timeout. Two 100 MB binaries have to load, create a database and complete node
+/// attestation.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// What the agent's node is called in entries.
+/// SPIFFE ID path of the agent, used as the parent of registration entries.
 const NODE_PATH: &str = "/node";
-/// Who may ask for the SVIDs of others: tests/e2e/spire/agent.conf says so.
+/// SPIFFE ID path allowed to use the Delegated Identity API. Must match `agent.conf`.
 const DELEGATE_PATH: &str = "/nova/supervisor";
 
 pub struct Spire {
     pub trust_domain: String,
     dir: TempDir,
-    /// Of its own, so that two servers never want the same port.
+    /// A unique loopback address, so that concurrent servers never compete for a port.
     address: String,
     server: Option<KillOnDrop>,
     agent: Option<KillOnDrop>,
 }
 
 impl Spire {
-    /// A server and an agent that know the supervisor, and nobody else. Panics if SPIRE is not installed.
+    /// Starts a server and an agent with only the supervisor registered. Panics if SPIRE is not
+    /// installed.
     pub fn start(trust_domain: &str) -> Self {
         let mut spire = Self::start_server_only(trust_domain);
-        fs::write(spire.file("bundle.pem"), spire.bundle()).expect("written");
+        fs::write(spire.file("bundle.pem"), spire.bundle()).unwrap();
         spire.start_agent();
         let selector = format!("unix:uid:{}", nix::unistd::geteuid());
         spire.register("create", "delegate", (DELEGATE_PATH, &selector), 3600, &[]);
         spire
     }
 
-    /// A server alone: another trust domain.
+    /// Starts a server without an agent, for use as a foreign trust domain.
     pub fn start_server_only(trust_domain: &str) -> Self {
         let address = format!("{}.1", crate::free_net());
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let trust_domain = trust_domain.to_owned();
         let mut spire = Self { trust_domain, dir, address, server: None, agent: None };
         for dir in ["server", "agent", "minted"] {
-            fs::create_dir(spire.file(dir)).expect("made");
+            fs::create_dir(spire.file(dir)).unwrap();
         }
         spire.start_server();
         spire
     }
 
-    /// The section `[identity]` of a supervisor.
+    /// Returns the body of the supervisor's `[identity]` section.
     pub fn identity_config(&self) -> String {
         let (domain, socket) = (&self.trust_domain, self.file("private/admin.sock"));
         let uid = nix::unistd::geteuid();
@@ -69,31 +72,30 @@ impl Spire {
         )
     }
 
-    /// Starts the server, also again on what the last one left.
+    /// Starts the server, reusing the state of any previous run.
     pub fn start_server(&mut self) {
         self.server = Some(self.spawn("spire-server", &[]));
-        self.wait_ready("the server", |spire| spire.try_cli(&["healthcheck"]).is_ok());
+        self.wait_ready("server", |spire| spire.try_cli(&["healthcheck"]).is_ok());
     }
 
-    /// Kills the server.
     pub fn stop_server(&mut self) {
         self.server = None;
     }
 
-    /// Starts the agent. Only the first one needs a token: the next ones are the same agent.
+    /// Starts the agent. Only the first start needs a join token; later ones reuse the stored
+    /// identity.
     pub fn start_agent(&mut self) {
         let is_attested = self.file("agent/agent-data.json").exists();
         let token = if is_attested { Vec::new() } else { vec!["-joinToken".to_owned(), self.join_token()] };
         self.agent = Some(self.spawn("spire-agent", &token));
-        self.wait_ready("the agent", |spire| UnixStream::connect(spire.file("private/admin.sock")).is_ok());
+        self.wait_ready("agent", |spire| UnixStream::connect(spire.file("private/admin.sock")).is_ok());
     }
 
-    /// Kills the agent.
     pub fn kill_agent(&mut self) {
         self.agent = None;
     }
 
-    /// The entry of a workload of the plan, for SVIDs of `ttl` seconds.
+    /// Registers a workload, with an SVID lifetime of `ttl` seconds.
     pub fn workload(&self, workload: &str, pod: &str, ttl: u32) {
         self.register("create", workload, (&format!("/t/t/w/{workload}"), &format!("nova:pod_uid:{pod}")), ttl, &[]);
     }
@@ -102,46 +104,48 @@ impl Spire {
         self.cli(&["entry", "delete", "-entryID", entry]);
     }
 
-    /// Makes the CAs of another trust domain known, and lets the entry of a workload name it: an agent asks for no other domains.
+    /// Imports the bundle of `other` and federates the workload's entry with it. The agent only
+    /// fetches bundles that an entry references.
     pub fn federate(&self, other: &Self, workload: &str, pod: &str, ttl: u32) {
         let file = self.file("federated.pem");
-        fs::write(&file, other.bundle()).expect("written");
+        fs::write(&file, other.bundle()).unwrap();
         let id = other.id("");
         self.cli(&["bundle", "set", "-id", &id, "-path", &file.display().to_string()]);
         let entry = (format!("/t/t/w/{workload}"), format!("nova:pod_uid:{pod}"));
         self.register("update", workload, (&entry.0, &entry.1), ttl, &["-federatesWith", &id]);
     }
 
-    /// Forgets another trust domain, also in entries that name it.
+    /// Deletes the bundle of `other` and removes it from all entries that federate with it.
     pub fn unfederate(&self, other: &Self) {
         self.cli(&["bundle", "delete", "-id", &other.id(""), "-mode", "dissociate"]);
     }
 
-    /// The CAs of the trust domain, as PEM.
+    /// Returns the trust bundle as PEM.
     pub fn bundle(&self) -> String {
         self.cli(&["bundle", "show"])
     }
 
-    /// A caller with an SVID that outlives the test.
+    /// Returns a TLS client configuration with an SVID that outlives the test.
     pub fn client_config(&self, path: &str) -> Arc<ClientConfig> {
         let dir = self.file("minted");
         self.cli(&["x509", "mint", "-spiffeID", &self.id(path), "-ttl", "1h", "-write", &dir.display().to_string()]);
-        let chain = CertificateDer::pem_file_iter(dir.join("svid.pem")).expect("PEM").map(|der| der.expect("PEM"));
-        client_config_with_cert(chain.collect(), PrivateKeyDer::from_pem_file(dir.join("key.pem")).expect("a key"))
+        let chain = CertificateDer::pem_file_iter(dir.join("svid.pem")).unwrap().map(|der| der.unwrap());
+        client_config_with_cert(chain.collect(), PrivateKeyDer::from_pem_file(dir.join("key.pem")).unwrap())
     }
 
-    /// A JWT-SVID of a workload for `audience`.
+    /// Mints a JWT-SVID for `audience`.
     pub fn mint_jwt(&self, path: &str, audience: &str) -> String {
         self.cli(&["jwt", "mint", "-spiffeID", &self.id(path), "-audience", audience]).trim().to_owned()
     }
 
-    /// What a server's certificate is checked with.
+    /// Returns the trust bundles for verifying server certificates.
     pub fn trust_bundles(&self) -> TrustBundles {
-        let roots = RootSet::from_pem("SPIRE's bundle", self.bundle().as_bytes()).expect("CAs");
-        TrustBundles::new(TrustDomain::new(&self.trust_domain).expect("a trust domain"), Arc::new(roots))
+        let roots = RootSet::from_pem("SPIRE bundle", self.bundle().as_bytes()).unwrap();
+        TrustBundles::new(TrustDomain::new(&self.trust_domain).unwrap(), Arc::new(roots))
     }
 
-    /// Makes or changes the entry `name`: who has a selector gets SVIDs for a path.
+    /// Creates or updates the entry `name`, which issues SVIDs for `path` to workloads that match
+    /// `selector`.
     fn register(&self, verb: &str, name: &str, (path, selector): (&str, &str), ttl: u32, extra_args: &[&str]) {
         let (parent, id, ttl) = (self.id(NODE_PATH), self.id(path), ttl.to_string());
         let entry = ["entry", verb, "-entryID", name, "-parentID", &parent, "-spiffeID", &id];
@@ -150,8 +154,8 @@ impl Spire {
 
     fn join_token(&self) -> String {
         let output = self.cli(&["token", "generate", "-spiffeID", &self.id(NODE_PATH), "-output", "json"]);
-        let output: Value = serde_json::from_str(&output).expect("JSON");
-        output["value"].as_str().expect("a token").to_owned()
+        let output: Value = serde_json::from_str(&output).unwrap();
+        output["value"].as_str().unwrap().to_owned()
     }
 
     fn id(&self, path: &str) -> String {
@@ -162,15 +166,14 @@ impl Spire {
         self.dir.path().join(name)
     }
 
-    /// One command to the server, and its answer.
+    /// Runs a `spire-server` CLI command and returns its stdout.
     fn cli(&self, arguments: &[&str]) -> String {
         self.try_cli(arguments).unwrap_or_else(|error| panic!("spire-server {arguments:?}: {error}"))
     }
 
     fn try_cli(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = Command::new(installed("spire-server"));
-        let output =
-            command.args(arguments).arg("-socketPath").arg(self.file("server.sock")).output().expect("it is there");
+        let output = command.args(arguments).arg("-socketPath").arg(self.file("server.sock")).output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if output.status.success() {
             Ok(text(&output.stdout))
@@ -179,15 +182,15 @@ impl Spire {
         }
     }
 
-    /// Starts a program on its configuration in tests/e2e/spire.
+    /// Spawns a SPIRE binary with its checked-in test configuration.
     fn spawn(&self, program: &str, arguments: &[String]) -> KillOnDrop {
         let config = spire_config_dir().join(program.replace("spire-", "")).with_extension("conf");
-        let log = OpenOptions::new().create(true).append(true).open(self.log_path(program)).expect("a file");
+        let log = OpenOptions::new().create(true).append(true).open(self.log_path(program)).unwrap();
         let mut command = server_command(&installed(program));
         command.args(["run", "-expandEnv", "-config"]).arg(config).args(arguments).env("DIR", self.dir.path());
         command.env("ADDRESS", &self.address).env("TRUST_DOMAIN", &self.trust_domain);
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a descriptor")).stderr(log);
-        KillOnDrop(command.spawn().expect("setpriv of util-linux starts it"))
+        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        KillOnDrop(command.spawn().expect("failed to spawn setpriv (util-linux)"))
     }
 
     fn log_path(&self, program: &str) -> PathBuf {
@@ -197,12 +200,12 @@ impl Spire {
     fn wait_ready(&self, component: &str, is_ready: impl Fn(&Self) -> bool) {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         while !is_ready(self) {
-            assert!(Instant::now() < deadline, "{component} of SPIRE does not come up:\n{}", self.log_tails());
+            assert!(Instant::now() < deadline, "SPIRE {component} did not become ready:\n{}", self.log_tails());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// The end of both logs.
+    /// Returns the last lines of the server and agent logs.
     fn log_tails(&self) -> String {
         let tail = |program| {
             let text = fs::read_to_string(self.log_path(program)).unwrap_or_default();
@@ -221,8 +224,9 @@ impl Drop for Spire {
     }
 }
 
-/// The SPIFFE ID of a server that presents `certificate`, if `trust` vouches for it.
+/// Verifies a server certificate against `trust` and returns its SPIFFE ID.
 pub fn verify_server(trust: &TrustBundles, certificate: &CertificateDer<'_>) -> Result<String, String> {
-    let peer = identify(certificate, &[], trust, CertUsage::Server, UnixTime::now()).map_err(|error| error.to_string())?;
+    let peer =
+        identify(certificate, &[], trust, CertUsage::Server, UnixTime::now()).map_err(|error| error.to_string())?;
     Ok(peer.label())
 }

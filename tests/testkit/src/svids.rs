@@ -1,4 +1,4 @@
-//! SVIDs on disk, in the folder `svids` of a node.
+//! File-based SVIDs in a test node's `svids` directory.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,39 +10,41 @@ use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use crate::{NodeOptions, issue_cert};
 
 pub const HOUR: Duration = Duration::from_secs(3600);
-/// Lines of `[identity]`.
+/// Body of the `[identity]` section.
 pub const IDENTITY_CONFIG: &str = "source = \"files\"\ndir = \"svids\"\ntrust_domain = \"prod.test\"\n";
 
-/// A node whose SVIDs are files; its file of endpoints says nothing of the trust domain.
+/// Returns a node configuration with file-based SVIDs. Its endpoints file does not specify the
+/// trust domain.
 pub fn node_config() -> NodeOptions {
     NodeOptions { identity: IDENTITY_CONFIG.to_owned(), prepare: write_all, ..NodeOptions::default() }
 }
 
-/// The CA, and a pair for each workload of the default plan.
+/// Writes the CA bundle, and a certificate and key for each default workload.
 pub fn write_all(dir: &Path, ca: &DevCa) {
-    fs::create_dir(dir.join("svids")).expect("made");
-    fs::write(dir.join("svids/bundle.pem"), ca.certificate_pem()).expect("written");
+    fs::create_dir(dir.join("svids")).unwrap();
+    fs::write(dir.join("svids/bundle.pem"), ca.certificate_pem()).unwrap();
     ["x", "service-a", "b"].iter().for_each(|workload| write_pair(dir, workload, &issue_for(ca, workload)));
 }
 
-/// A fresh SVID of a workload.
+/// Issues a new SVID for `workload`.
 pub fn issue_for(ca: &DevCa, workload: &str) -> IssuedCertificate {
     issue_cert(ca, &format!("spiffe://prod.test/t/t/w/{workload}"), &format!("{workload}.t.nova"))
 }
 
-/// The pair of a workload. For a moment the two files do not match, and the pair of before stays in force.
+/// Writes a workload's key and certificate. The two files briefly mismatch, during which the
+/// previous pair stays in use.
 pub fn write_pair(dir: &Path, workload: &str, issued: &IssuedCertificate) {
     write_file(dir, &format!("{workload}.t.key"), issued.key_pem().as_bytes());
     write_file(dir, &format!("{workload}.t.crt"), issued.chain_pem().as_bytes());
 }
 
-/// One file in one step, in the place of whatever is there.
+/// Atomically replaces a file, or an empty directory of the same name.
 pub fn write_file(dir: &Path, name: &str, bytes: &[u8]) {
     let (file, temp) = (dir.join("svids").join(name), dir.join(format!("svids/{name}.new")));
-    fs::write(&temp, bytes).expect("written");
-    fs::set_permissions(&temp, fs::Permissions::from_mode(0o600)).expect("set");
+    fs::write(&temp, bytes).unwrap();
+    fs::set_permissions(&temp, fs::Permissions::from_mode(0o600)).unwrap();
     if file.is_dir() {
-        fs::remove_dir(&file).expect("an empty folder");
+        fs::remove_dir(&file).unwrap();
     }
-    fs::rename(temp, file).expect("renamed");
+    fs::rename(temp, file).unwrap();
 }

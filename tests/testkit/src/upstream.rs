@@ -1,4 +1,4 @@
-//! A destination outside, which counts who comes.
+//! A mock upstream server that counts accepted connections.
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
@@ -9,10 +9,9 @@ use nova_supervisor::identity::IssuedCertificate;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::{TIMEOUT, Shared, read_request};
+use crate::{Shared, TIMEOUT, read_request};
 
 pub struct Upstream {
-    /// Where it listens.
     pub address: String,
     accepted: Arc<AtomicUsize>,
     pub requests: Shared<Vec<String>>,
@@ -20,19 +19,19 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// Every connection goes to `serve`, on a thread of its own.
+    /// Listens on `address` and calls `serve` on a new thread for each connection.
     pub fn start(address: &str, serve: impl Fn(TcpStream) + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind(address).unwrap_or_else(|error| panic!("{address}: {error}"));
-        let address = listener.local_addr().expect("bound").to_string();
+        let address = listener.local_addr().unwrap().to_string();
         let accepted = Arc::<AtomicUsize>::default();
         let peers: Shared<Vec<String>> = Arc::default();
         let (count, peer_log, serve) = (Arc::clone(&accepted), Arc::clone(&peers), Arc::new(serve));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 if let Ok(peer) = stream.peer_addr() {
-                    peer_log.lock().expect("no panic").push(peer.ip().to_string());
+                    peer_log.lock().unwrap().push(peer.ip().to_string());
                 }
-                // Only now: who has waited for the count looks at the peers.
+                // Increment last: tests wait on the count and then read `peers`.
                 count.fetch_add(1, Ordering::SeqCst);
                 let _ = stream.set_read_timeout(Some(TIMEOUT * 3));
                 let serve = Arc::clone(&serve);
@@ -42,7 +41,7 @@ impl Upstream {
         Self { address, accepted, requests: Arc::default(), peers }
     }
 
-    /// An HTTP server that answers with 200 and the request's first line.
+    /// Starts an HTTP server that responds 200 with the request line as the body.
     pub fn http(address: &str) -> Self {
         let requests: Shared<Vec<String>> = Arc::default();
         let request_log = Arc::clone(&requests);
@@ -50,7 +49,7 @@ impl Upstream {
         Self { requests, ..upstream }
     }
 
-    /// The same over TLS.
+    /// Like [`Self::http`], but over TLS.
     pub fn https(address: &str, certificate: &IssuedCertificate) -> Self {
         let requests: Shared<Vec<String>> = Arc::default();
         let request_log = Arc::clone(&requests);
@@ -67,7 +66,7 @@ impl Upstream {
     }
 
     pub fn received(&self) -> Vec<String> {
-        self.requests.lock().expect("no panic").clone()
+        self.requests.lock().unwrap().clone()
     }
 }
 
@@ -75,18 +74,18 @@ pub fn server_config(certificate: &IssuedCertificate) -> Arc<ServerConfig> {
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(certificate.key_der().to_vec()));
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(certificate.chain.clone(), key)
-        .expect("a usable key");
+        .unwrap();
     Arc::new(config)
 }
 
 fn serve_requests(stream: &mut (impl std::io::Read + Write), request_log: &Mutex<Vec<String>>) {
     while let Ok(request) = read_request(stream) {
-        // Whoever says a credential back is cut off.
+        // Strip the credential: the supervisor aborts responses that echo it.
         let line = request.lines().next().and_then(|line| line.split("key=").next()).unwrap_or_default().to_owned();
-        request_log.lock().expect("no panic").push(request);
+        request_log.lock().unwrap().push(request);
         let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{line}", line.len());
         if stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).is_err() {
             return;

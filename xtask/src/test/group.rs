@@ -31,7 +31,7 @@ pub(super) struct Group {
 pub(super) enum HostRequirement {
     Root,
     UserNamespaces,
-    /// Not in a container with a network namespace of its own.
+    /// The initial network namespace, which rules out most containers.
     InitialNetwork,
     /// Minimum kernel version.
     Linux(u32, u32),

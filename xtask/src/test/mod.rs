@@ -26,7 +26,7 @@ const FUZZ_SECONDS: u64 = 10;
 /// Arguments of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Also lints, third-party software, stress and VMs
+    /// Also run lints and the third-party, stress and VM tests
     #[arg(long)]
     ci: bool,
     /// Everything, including mutations and fuzzing
@@ -85,7 +85,8 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
         if tier == Tier::All { summary.phase("other builds", |_| other_builds(&selected))? } else { Stage::default() };
     let mut runner = Runner { all: &all, cargo_args, env: stage.env()? };
     if tier < Tier::All && std::env::var_os("PROPTEST_RNG_SEED").is_none() {
-        // A change must not be blocked by a counterexample that has nothing to do with it. `--all` explores.
+        // Fix the seed so that an unrelated counterexample cannot block a change. `--all` uses
+        // random seeds.
         runner.env.push(("PROPTEST_RNG_SEED", "1".into()));
     }
     // The mutations share one build, so they run in one process.
@@ -134,7 +135,8 @@ fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Vec<&'a Te
         } else if let Err(reason) = check_host(group).and_then(|()| setup::check(group.tools)) {
             summary.group(group.name, count(group), format!("skipped: {reason}"));
             summary.skipped += count(group);
-            // CI must not turn green by losing a prerequisite. It cannot choose its host, though.
+            // A missing prerequisite must fail CI, except for host properties that CI cannot
+            // control.
             if tier == Tier::All || (tier == Tier::Ci && !["kernel", "host-net"].contains(&group.name)) {
                 summary.fail(&format!("prerequisites of group {}", group.name), &reason);
             }

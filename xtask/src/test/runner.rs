@@ -93,8 +93,10 @@ impl Runner<'_> {
     fn run_binary(&self, tests: &[&Test], threads: &str, summary: &Mutex<&mut Summary>) -> anyhow::Result<()> {
         let Some(Test { binary, package, .. }) = tests.first() else { return Ok(()) };
         // libtest-mimic accepts one filter but any number of skips.
-        let others =
-            self.all.iter().filter(|test| test.binary == *binary && tests.iter().all(|selected| selected.name != test.name));
+        let others = self
+            .all
+            .iter()
+            .filter(|test| test.binary == *binary && tests.iter().all(|selected| selected.name != test.name));
         let mut command = Command::new(binary);
         command.args(["--include-ignored", "--exact", "--test-threads", threads]);
         command.args(others.flat_map(|test| ["--skip", &test.name]));

@@ -1,4 +1,5 @@
-//! The commands that ask: one question to each instance of a daemon, and the answers for people or for programs.
+//! The admin command-line client: sends a request to every instance of a daemon and prints the
+//! responses as text or JSON.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,35 +12,39 @@ use super::question::{InstanceResponse, QueryResults};
 use crate::metrics::MetricsSnapshot;
 use crate::terminal::{self, CliError, cell};
 
-/// How to ask the running daemon: options of a command.
+/// Options for querying a running daemon.
 #[derive(Debug, clap::Args)]
-// By default the group is called as the type, and a command `ask` would have a group of that name as well.
-#[group(id = "operator_socket")]
+// clap names the group after the type by default, which could collide with the group of a
+// subcommand.
+#[group(id = "admin_socket")]
 pub struct AdminClient {
-    /// The [admin] socket of its configuration, once for each instance; `/**/` stands for one folder or none
+    /// Path of the admin socket; repeat for multiple instances
+    ///
+    /// `/**/` matches zero or one directory.
     #[arg(long, value_name = "PATH", default_value = "/run/nova/**/admin.sock")]
     pub socket: Vec<PathBuf>,
-    /// Print the raw JSON object; where several instances are asked, one a line for each, with its name
+    /// Print raw JSON, one line per instance
+    ///
+    /// With multiple instances, each line includes the instance name.
     #[arg(long)]
     pub json: bool,
 }
 
-/// Makes text for people out of an answer.
+/// A function that formats a response as human-readable text.
 pub type RenderFn = fn(&Value) -> Result<String, serde_json::Error>;
 
 impl AdminClient {
-    /// Asks all instances, and prints their answers. Exit code 0 says that all have answered.
+    /// Queries all instances and prints their responses. The exit code is 0 only if all of them
+    /// responded.
     ///
     /// # Errors
-    /// When no instance has an answer, or nobody reads it.
+    /// Fails if no instance responds successfully or stdout is closed.
     pub fn show(&self, request: &impl Serialize, render: RenderFn) -> Result<ExitCode, CliError> {
         self.check(request, render, |_| true)
     }
 
-    /// The same, where exit code 0 also says that each answer `holds`.
-    ///
-    /// # Errors
-    /// When no instance has an answer, or nobody reads it.
+    /// Like [`Self::show`], but the exit code is 0 only if every response also satisfies
+    /// `predicate`.
     pub fn check(
         &self,
         request: &impl Serialize,
@@ -52,10 +57,8 @@ impl AdminClient {
         Ok(if all_match { code } else { ExitCode::FAILURE })
     }
 
-    /// Asks for something that one of the instances has: the others may well not know it.
-    ///
-    /// # Errors
-    /// When no instance has it, or nobody reads it.
+    /// Like [`Self::show`], but ignores errors as long as one instance responds. Used to look up an
+    /// item that only one instance has.
     pub fn find(&self, request: &impl Serialize, render: RenderFn) -> Result<ExitCode, CliError> {
         let mut results = self.query(request)?;
         if !results.responses.is_empty() {
@@ -64,11 +67,14 @@ impl AdminClient {
         self.print(results, render)
     }
 
-    /// Asks for metrics, and prints those of all instances as one text: each number says whose it is in the label `supervisor`. That one
-    /// has no answer is a number as well: who collects them must get those of the others, and so exit code 0.
+    /// Queries all instances for metrics and prints them merged, with the instance name in the
+    /// `supervisor` label.
+    ///
+    /// An unresponsive instance is reported as a metric and the exit code stays 0, so that a
+    /// scraper still collects the others.
     ///
     /// # Errors
-    /// When no instance has an answer, or nobody reads it.
+    /// Fails if no instance responds successfully or stdout is closed.
     pub fn metrics(&self, request: &impl Serialize) -> Result<ExitCode, CliError> {
         let mut unresponsive = find::sockets(&self.socket);
         let mut results = QueryResults::collect(&unresponsive, request)?;
@@ -87,7 +93,12 @@ impl AdminClient {
             }
         }
         for socket in &unresponsive {
-            merged.gauge("nova_instance_silent", "Instances without an answer.", &[("supervisor", &socket.display())], 1);
+            merged.gauge(
+                "nova_instance_silent",
+                "Instances that did not respond.",
+                &[("supervisor", &socket.display())],
+                1,
+            );
         }
         finish(has_any.then(|| merged.to_string()), results.errors).map(|_| ExitCode::SUCCESS)
     }
@@ -121,11 +132,11 @@ impl AdminClient {
 }
 
 fn version_mismatch(response: &InstanceResponse, error: &serde_json::Error) -> CliError {
-    let message = "answered in a form this release does not know";
+    let message = "sent a response that this release cannot parse";
     CliError::Failure(format!("{} {message}: {error} (remedy: use --json)", response.socket.display()))
 }
 
-/// Prints what there is, and after it what is missing. With nothing to print, the errors are all there is to say.
+/// Prints the output, followed by any errors. If there is no output, returns the errors instead.
 fn finish(text: Option<String>, errors: Vec<CliError>) -> Result<ExitCode, CliError> {
     let Some(text) = text else { return Err(combine_errors(&errors)) };
     terminal::print(&text)?;

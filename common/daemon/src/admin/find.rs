@@ -1,14 +1,15 @@
-//! Where the sockets are that a command asks.
+//! Expands `--socket` arguments into admin socket paths.
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-/// In a path it stands for no folder, or for any one. Never for two: below a folder of folders there may be those of guests, who
-/// could put sockets of their own there.
+/// Wildcard for zero or one directory. It never matches deeper, where guests may own directories
+/// and could plant their own sockets.
 const ANY_DIR: &str = "/**/";
 
-/// The sockets that these paths lead to, each once. A path that leads to none stays, so that the command names it.
+/// Expands `paths` into a deduplicated list of sockets. A path that matches nothing is kept so that
+/// the error can name it.
 pub(super) fn sockets(paths: &[PathBuf]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for socket in paths.iter().flat_map(|path| expand(path)) {
@@ -45,17 +46,20 @@ mod tests {
 
     #[test]
     fn expands_wildcard_one_level_only() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path_of = |path: &str| dir.path().join(path);
         let pattern = [path_of("**/admin.sock")];
-        assert_eq!(sockets(&pattern), [path_of("admin.sock")], "which the command says it cannot reach");
+        assert_eq!(sockets(&pattern), [path_of("admin.sock")], "kept for the error message");
         for dir in ["b", "a", "guests/pod-x"] {
-            fs::create_dir_all(path_of(dir)).expect("a folder");
-            UnixListener::bind(path_of(dir).join("admin.sock")).expect("bound");
+            fs::create_dir_all(path_of(dir)).unwrap();
+            UnixListener::bind(path_of(dir).join("admin.sock")).unwrap();
         }
         assert_eq!(sockets(&pattern), [path_of("a/admin.sock"), path_of("b/admin.sock")]);
-        UnixListener::bind(path_of("admin.sock")).expect("bound");
+        UnixListener::bind(path_of("admin.sock")).unwrap();
         assert_eq!(sockets(&pattern), [path_of("admin.sock"), path_of("a/admin.sock"), path_of("b/admin.sock")]);
-        assert_eq!(sockets(&[path_of("b/admin.sock"), path_of("b/admin.sock"), path_of("none")]), [path_of("b/admin.sock"), path_of("none")]);
+        assert_eq!(
+            sockets(&[path_of("b/admin.sock"), path_of("b/admin.sock"), path_of("none")]),
+            [path_of("b/admin.sock"), path_of("none")]
+        );
     }
 }

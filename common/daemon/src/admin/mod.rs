@@ -1,8 +1,8 @@
-//! The operator's socket: one JSON question a line, one answer a line.
+//! The admin socket: a Unix socket that carries one JSON request or response per line.
 //!
-//! `socket` makes the Unix socket and says who may talk, `server` serves it within bounds. `client` is what a command does: `find` says
-//! where the instances of the daemon are, `question` asks them. What can be asked is for each program to say: a question is any type that
-//! serde reads, and the answer any JSON.
+//! This module provides socket setup with access control, a server with resource limits, and a
+//! command-line client that discovers and queries a daemon's instances. Each daemon defines its own
+//! requests as a serde type; a response may be any JSON value.
 
 mod client;
 mod find;
@@ -12,6 +12,6 @@ mod server;
 mod socket;
 
 pub use client::{AdminClient, RenderFn};
-pub use protocol::{ErrorCode, AdminError, AdminResponse};
-pub use server::{RequestHandler, REQUEST_TIMEOUT, MAX_CLIENTS, MAX_REQUEST_LEN, serve};
+pub use protocol::{AdminError, AdminResponse, ErrorCode};
+pub use server::{MAX_CLIENTS, MAX_REQUEST_LEN, REQUEST_TIMEOUT, RequestHandler, serve};
 pub use socket::{AdminSocket, AdminSocketError};

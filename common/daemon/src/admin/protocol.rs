@@ -1,52 +1,52 @@
-//! What every answer looks like.
+//! The response envelope of the admin protocol.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// An answer.
+/// A response on the admin socket.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdminResponse {
-    /// What was asked for.
+    /// The request succeeded with this value.
     Result(Value),
-    /// Why there is no answer.
+    /// The request failed.
     Error(AdminError),
 }
 
-/// Why there is no answer, and what to do.
+/// An error response, with a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdminError {
-    /// The kind of failure.
+    /// The machine-readable error category.
     pub code: ErrorCode,
-    /// What is wrong.
+    /// A human-readable description.
     pub message: String,
-    /// What to do.
+    /// A suggested fix for the operator.
     pub remedy: String,
 }
 
 impl AdminError {
-    /// A failure; it always has a remedy.
+    /// Creates an error. Every error must have a remedy.
     pub fn new(code: ErrorCode, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { code, message: message.into(), remedy: remedy.into() }
     }
 }
 
-/// Kinds of failures.
+/// The category of an [`AdminError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorCode {
-    /// The question is wrong.
+    /// The request is invalid.
     BadInput,
-    /// No audit line has this decision id.
+    /// No audit record has the given decision ID.
     NotFound,
-    /// The audit line holds no decision: policy was never asked.
+    /// The audit record holds no decision, because the policy was never evaluated.
     NoDecision,
-    /// There is no active policy to decide on.
+    /// There is no active policy to evaluate.
     NoPolicy,
-    /// The asker may not ask.
+    /// The client is not authorized.
     Forbidden,
-    /// Too many clients.
+    /// Too many clients are connected.
     Busy,
-    /// Something on this node failed.
+    /// An internal error occurred on the node.
     Failed,
 }

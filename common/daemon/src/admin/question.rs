@@ -1,4 +1,4 @@
-//! One question, asked of every instance at the same time.
+//! Sends one request to all instances of a daemon concurrently.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -9,44 +9,43 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::protocol::{ErrorCode, AdminError, AdminResponse};
+use super::protocol::{AdminError, AdminResponse, ErrorCode};
 use super::server::REQUEST_TIMEOUT;
 use crate::terminal::CliError;
 
-/// Largest answer that is read, in bytes. A node with thousands of endpoints answers a few MiB.
+/// Maximum response size, in bytes. A node with thousands of endpoints returns a few MiB.
 const MAX_RESPONSE_LEN: u64 = 256 * 1024 * 1024;
-/// Asks a daemon for the name of the instance. One that has no such question is called by its socket.
+/// The request for an instance's name. A daemon that does not support it is identified by its
+/// socket path.
 const INSTANCE_REQUEST: &[u8] = b"{\"op\":\"instance\"}\n";
 
-/// What the instances said.
+/// The outcome of querying every instance.
 pub(super) struct QueryResults {
     pub(super) responses: Vec<InstanceResponse>,
-    /// What those said that have no answer, or why they said nothing.
+    /// Error responses and connection failures.
     pub(super) errors: Vec<CliError>,
 }
 
-/// What one instance said.
+/// A successful response from one instance.
 pub(super) struct InstanceResponse {
-    /// Its name; none where only one was asked.
+    /// The instance name, or `None` if only one instance was queried.
     pub(super) instance: Option<String>,
     pub(super) socket: PathBuf,
     pub(super) value: Value,
 }
 
 impl QueryResults {
-    /// Asks at each of the sockets.
-    ///
-    /// # Errors
-    /// When the question cannot be written as JSON.
+    /// Sends `request` to every socket. Fails only if the request cannot be serialized.
     pub(super) fn collect(sockets: &[PathBuf], request: &impl Serialize) -> Result<Self, CliError> {
         let mut encoded = serde_json::to_vec(request).map_err(|error| CliError::BadInput(error.to_string()))?;
         encoded.push(b'\n');
         let (encoded, is_single) = (encoded.as_slice(), sockets.len() == 1);
         let outcomes: Vec<Result<InstanceResponse, CliError>> = thread::scope(|scope| {
-            // All of them first: one that hangs must not hold up the others.
+            // Spawn all threads before joining any, so that a hung instance does not delay the
+            // others.
             let threads: Vec<_> =
                 sockets.iter().map(|socket| scope.spawn(move || query_instance(socket, encoded, is_single))).collect();
-            let panicked = |_| Err(CliError::Failure("asking an instance failed; see above".to_owned()));
+            let panicked = |_| Err(CliError::Failure("failed to query an instance; see above".to_owned()));
             threads.into_iter().map(|handle| handle.join().unwrap_or_else(panicked)).collect()
         });
         let mut results = Self { responses: Vec::new(), errors: Vec::new() };
@@ -60,7 +59,7 @@ impl QueryResults {
         Ok(results)
     }
 
-    /// Instances that have the same name are called by their sockets.
+    /// Replaces duplicate instance names with socket paths.
     fn disambiguate_names(&mut self) {
         let names: Vec<_> = self.responses.iter().filter_map(|response| response.instance.clone()).collect();
         for response in &mut self.responses {
@@ -91,25 +90,30 @@ fn instance_name(socket: &Path) -> String {
     }
 }
 
-/// Asks and waits for the answer, somewhat longer than the daemon takes at most.
+/// Sends a request and waits for the response, slightly longer than the server's own timeout.
 fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, AdminError>, CliError> {
     let display_path = socket.display();
     let stream = UnixStream::connect(socket).map_err(|error| {
-        let remedy = "is it running, is --socket the socket of its [admin] section, and are you root or its user?";
+        let remedy = "check that the daemon is running, that --socket matches its [admin] section, and that you are \
+             root or its user";
         CliError::Failure(format!("cannot reach {display_path}: {error} ({remedy})"))
     })?;
     let timeout = REQUEST_TIMEOUT + Duration::from_secs(5);
     let to_cli_error = |error: std::io::Error| {
         let cause = match error.kind() {
             std::io::ErrorKind::WouldBlock => {
-                format!("nothing in {} s (remedy: kill the daemon if it hangs)", timeout.as_secs())
+                format!("timed out after {} s (remedy: kill the daemon if it hangs)", timeout.as_secs())
             }
             _ => format!("{error} (remedy: see the daemon's log)"),
         };
-        CliError::Failure(format!("{display_path} does not answer: {cause}"))
+        CliError::Failure(format!("{display_path} is not responding: {cause}"))
     };
-    stream.set_read_timeout(Some(timeout)).and_then(|()| stream.set_write_timeout(Some(timeout))).map_err(to_cli_error)?;
-    // A refusal may come before the question is read, and then the question cannot be written: read the answer anyway.
+    stream
+        .set_read_timeout(Some(timeout))
+        .and_then(|()| stream.set_write_timeout(Some(timeout)))
+        .map_err(to_cli_error)?;
+    // The server may reject the client before reading the request, which fails the write. Read the
+    // response anyway.
     let write_result = (&stream).write_all(encoded);
     let mut line = Vec::new();
     let read_result = BufReader::new((&stream).take(MAX_RESPONSE_LEN)).read_until(b'\n', &mut line);
@@ -121,7 +125,7 @@ fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, AdminErro
         Ok(AdminResponse::Result(value)) => Ok(Ok(value)),
         Ok(AdminResponse::Error(error)) => Ok(Err(error)),
         Err(error) => Err(CliError::Failure(format!(
-            "{display_path} did not answer as an operator's socket does: {error} (remedy: check --socket)"
+            "{display_path} sent an invalid admin socket response: {error} (remedy: check --socket)"
         ))),
     }
 }

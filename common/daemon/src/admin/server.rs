@@ -1,4 +1,4 @@
-//! Serving the socket within bounds: so many clients, so long a line, so much time.
+//! The admin socket server, with limits on client count, request size and time.
 
 use std::io;
 use std::sync::Arc;
@@ -12,26 +12,26 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::protocol::{ErrorCode, AdminError, AdminResponse};
+use super::protocol::{AdminError, AdminResponse, ErrorCode};
 use super::socket::{AdminSocket, is_authorized, own_uid};
 use crate::unix::UnixStream;
 
-/// Clients at once; one more is told to come again.
+/// Maximum number of concurrent clients. Further clients get a `Busy` error.
 pub const MAX_CLIENTS: usize = 16;
-/// Longest question. A decision input has a path of at most 8 KiB.
+/// Maximum request length, in bytes. A decision input contains a path of at most 8 KiB.
 pub const MAX_REQUEST_LEN: usize = 64 * 1024;
-/// Longest time for a question to arrive, again for its answer to be made, and again for the answer to be read.
+/// Timeout applied separately to reading a request, handling it, and writing the response.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What answers a question of the type `Q`. It may block.
+/// A handler for requests of type `Q`. It runs on the blocking thread pool.
 pub trait RequestHandler<Q>: Fn(Q) -> Result<Value, AdminError> + Send + Sync + 'static {}
 
 impl<Q, F: Fn(Q) -> Result<Value, AdminError> + Send + Sync + 'static> RequestHandler<Q> for F {}
 
-/// Serves until `stop` resolves; then clients are cut off.
+/// Serves requests until `stop` resolves, then aborts all client connections.
 ///
 /// # Errors
-/// When the socket cannot be used on this runtime.
+/// Fails if the socket cannot be registered with the current runtime.
 pub async fn serve<Q: DeserializeOwned + Send + 'static>(
     socket: &AdminSocket,
     handler: impl RequestHandler<Q>,
@@ -49,15 +49,17 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
             Some(_) = clients.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok(stream) => admit(stream, &handler, &mut clients),
-                // Out of descriptors, which is when an operator has questions: one client gets the one that was kept.
+                // Out of descriptors, which is when operators need this socket most. Use the spare
+                // for one client.
                 Err(error) => {
-                    tracing::warn!(%error, "the operator's socket cannot accept a client");
+                    tracing::warn!(%error, "failed to accept a client on the admin socket");
                     spare.release();
                     if let Some(Ok(stream)) = listener.accept().now_or_never() {
                         admit(stream, &handler, &mut clients);
                     }
-                    // The error stays until a descriptor is free, so wait instead of spinning. A client that goes leaves its
-                    // own behind, which is to be kept again before anybody else takes it.
+                    // The error persists until a descriptor is free, so wait instead of spinning.
+                    // Wake as soon as a client leaves, to reserve its descriptor before another
+                    // task takes it.
                     tokio::select! {
                         Some(_) = clients.join_next() => {}
                         () = tokio::time::sleep(Duration::from_millis(100)) => {}
@@ -68,7 +70,7 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
     }
 }
 
-/// A descriptor that is kept for the moment when there are no others.
+/// A descriptor held in reserve so that a client can be accepted at the descriptor limit.
 #[derive(Default)]
 struct SpareFd(Option<std::fs::File>);
 
@@ -96,12 +98,16 @@ fn admit<Q: DeserializeOwned + Send + 'static>(
         Some(uid) if is_authorized(uid, daemon_uid) => (clients.len() >= MAX_CLIENTS)
             .then(|| AdminError::new(ErrorCode::Busy, format!("{MAX_CLIENTS} clients are connected"), "try again")),
         _ => {
-            tracing::warn!(uid, "refused a client of the operator's socket");
-            Some(AdminError::new(ErrorCode::Forbidden, "this user may not ask", format!("run it as root or as uid {daemon_uid}")))
+            tracing::warn!(uid, "rejected unauthorized client on the admin socket");
+            Some(AdminError::new(
+                ErrorCode::Forbidden,
+                "this user may not use the admin socket",
+                format!("run it as root or as uid {daemon_uid}"),
+            ))
         }
     };
     match rejection {
-        // One small write into an empty socket buffer: it does not wait.
+        // A small write to an empty socket buffer does not block.
         Some(error) => {
             let _ = send(&stream, &encode_line(&AdminResponse::Error(error)), SendFlags::NOSIGNAL);
         }
@@ -112,7 +118,10 @@ fn admit<Q: DeserializeOwned + Send + 'static>(
     }
 }
 
-async fn serve_client<Q: DeserializeOwned + Send + 'static>(stream: UnixStream, handler: Arc<impl RequestHandler<Q>>) -> io::Result<()> {
+async fn serve_client<Q: DeserializeOwned + Send + 'static>(
+    stream: UnixStream,
+    handler: Arc<impl RequestHandler<Q>>,
+) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     let mut request_line = Vec::new();
     loop {
@@ -125,38 +134,47 @@ async fn serve_client<Q: DeserializeOwned + Send + 'static>(stream: UnixStream, 
         let is_complete = request_line.last() == Some(&b'\n');
         let response = if is_complete { respond(&request_line, &handler).await } else { too_long() };
         timeout(REQUEST_TIMEOUT, stream.write_all(&encode_line(&response))).await??;
-        // After half a question nobody knows where the next one starts.
+        // After a partial request, the start of the next one is unknown.
         if !is_complete {
             return Ok(());
         }
     }
 }
 
-async fn respond<Q: DeserializeOwned + Send + 'static>(request_line: &[u8], handler: &Arc<impl RequestHandler<Q>>) -> AdminResponse {
+async fn respond<Q: DeserializeOwned + Send + 'static>(
+    request_line: &[u8],
+    handler: &Arc<impl RequestHandler<Q>>,
+) -> AdminResponse {
     let request: Q = match serde_json::from_slice(request_line) {
         Ok(request) => request,
         Err(error) => {
-            let remedy = "send one JSON object a line, such as {\"op\":\"ready\"}";
-            return AdminResponse::Error(AdminError::new(ErrorCode::BadInput, format!("not a question: {error}"), remedy));
+            let remedy = "send one JSON object per line, such as {\"op\":\"ready\"}";
+            return AdminResponse::Error(AdminError::new(
+                ErrorCode::BadInput,
+                format!("invalid request: {error}"),
+                remedy,
+            ));
         }
     };
     let handler = Arc::clone(handler);
-    // An answer may take long, and must not hold up the connections of this thread.
+    // A slow handler must not block the other connections on this thread.
     let task = tokio::task::spawn_blocking(move || handler(request));
     match timeout(REQUEST_TIMEOUT, task).await {
         Ok(Ok(Ok(result))) => AdminResponse::Result(result),
         Ok(Ok(Err(error))) => AdminResponse::Error(error),
-        Ok(Err(_)) => AdminResponse::Error(AdminError::new(ErrorCode::Failed, "the answer panicked", "see the daemon's log")),
+        Ok(Err(_)) => {
+            AdminResponse::Error(AdminError::new(ErrorCode::Failed, "request handler panicked", "see the daemon's log"))
+        }
         Err(_) => AdminResponse::Error(AdminError::new(
             ErrorCode::Failed,
-            "the answer took too long",
+            "request handler timed out",
             "try again when the node is less busy",
         )),
     }
 }
 
 fn too_long() -> AdminResponse {
-    let message = format!("the question has no end within {MAX_REQUEST_LEN} bytes");
+    let message = format!("request is not terminated within {MAX_REQUEST_LEN} bytes");
     AdminResponse::Error(AdminError::new(ErrorCode::BadInput, message, "end it with a newline"))
 }
 

@@ -1,4 +1,4 @@
-//! The Unix socket itself: which paths are safe, who may ask on it, and its removal when the process ends.
+//! The admin socket's listener: path safety checks, client authorization, and cleanup on exit.
 
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -12,49 +12,50 @@ use crate::files;
 use crate::sys::Socket;
 use crate::unix::{self, UnixListener};
 
-/// Why the operator's socket cannot be opened.
+/// An error binding the admin socket.
 #[derive(Debug, Error)]
 pub enum AdminSocketError {
-    /// The folder is not there, or not for us to write to.
-    #[error("the folder of admin.socket, {path}, cannot be used; create it for this daemon's user with mode 0750", path = path.display())]
+    /// The directory does not exist or is not writable.
+    #[error("cannot use {path}, the directory of admin.socket; create it for this daemon's user with mode 0750", path = path.display())]
     Directory {
-        /// The folder.
+        /// The socket's parent directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Others could put a socket of their own in its place.
-    #[error("the folder of admin.socket, {path}, can be changed by others ({reason}); use one that belongs to root or this daemon's user, mode 0750", path = path.display())]
+    /// Other users could replace the socket with their own.
+    #[error("{path}, the directory of admin.socket, can be changed by others ({reason}); use one that belongs to \
+         root or this daemon's user, mode 0750", path = path.display())]
     UnsafeDir {
-        /// The folder.
+        /// The socket's parent directory.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The unsafe type, ownership or permission.
         reason: String,
     },
-    /// Something that we did not make is there.
-    #[error("{path} is there already and {reason}; remove it if it is not needed, or choose another admin.socket", path = path.display())]
+    /// The path exists and is not a socket owned by this user.
+    #[error("{path} already exists and {reason}; remove it if it is not needed, or choose another admin.socket", path = path.display())]
     Occupied {
-        /// The path.
+        /// The configured socket path.
         path: PathBuf,
-        /// What it is.
+        /// A description of the existing file.
         reason: String,
     },
-    /// Another daemon answers there.
-    #[error("another daemon already answers on {path}; stop it, or choose another admin.socket", path = .0.display())]
+    /// Another daemon is listening on the path.
+    #[error("another daemon is already listening on {path}; stop it, or choose another admin.socket", path = .0.display())]
     InUse(PathBuf),
-    /// The kernel refused.
+    /// A system call failed.
     #[error("cannot open the socket {path}", path = path.display())]
     Bind {
-        /// The path.
+        /// The configured socket path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// The bound socket. Dropping it removes the path, if what is there is still ours.
+/// A bound admin socket. Dropping it unlinks the path, unless the socket has been replaced.
 #[derive(Debug)]
 pub struct AdminSocket {
     listener: Socket,
@@ -63,16 +64,18 @@ pub struct AdminSocket {
 }
 
 impl AdminSocket {
-    /// Binds `path` with mode 0660.
+    /// Binds `path` with mode 0660, replacing a stale socket.
     ///
     /// # Errors
-    /// When the folder is not safe, or the path belongs to somebody else or to another running daemon.
+    /// Fails if the directory is unsafe, or if the path belongs to another user or a running
+    /// daemon.
     pub fn bind(path: &Path) -> Result<Self, AdminSocketError> {
         let dir = parent_dir(path);
         check_dir(dir)?;
         remove_stale(path)?;
         let to_error = |source| AdminSocketError::Bind { path: path.to_owned(), source };
-        // Bound under another name first: by the time clients find it, its mode is set and it listens.
+        // Bind under a temporary name and rename, so that clients only ever see a listening socket
+        // with the right mode.
         let temp_path = dir.join(format!(".{}", std::process::id()));
         let _ = fs::remove_file(&temp_path);
         let listener = unix::listen(&temp_path).map_err(to_error)?;
@@ -86,22 +89,24 @@ impl AdminSocket {
         Ok(Self { listener, path: path.to_owned(), inode })
     }
 
-    /// Whether [`OperatorSocket::bind`] could bind `path` if no other daemon had it; changes nothing.
+    /// Checks without side effects that [`Self::bind`] would succeed if no other daemon were using
+    /// `path`.
     ///
     /// # Errors
-    /// When the folder is not safe, or what is at the path is no socket of our user.
+    /// Fails if the directory is unsafe, or if the path exists and is not a socket owned by this
+    /// user.
     pub fn check(path: &Path) -> Result<(), AdminSocketError> {
         check_dir(parent_dir(path))?;
         own_socket_exists(path).map(drop)
     }
 
-    /// Where it is.
+    /// Returns the path that the socket is bound to.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The same socket, for a runtime.
+    /// Duplicates the socket and registers it with the current runtime.
     pub(super) fn listener(&self) -> io::Result<UnixListener> {
         UnixListener::new(self.listener.as_fd().try_clone_to_owned()?.into())
     }
@@ -116,7 +121,7 @@ impl Drop for AdminSocket {
     }
 }
 
-/// Whether a process with this uid may ask: root, and whoever runs the daemon.
+/// Returns `true` if `uid` is root or the daemon's own user.
 pub(super) fn is_authorized(uid: u32, daemon_uid: u32) -> bool {
     uid == 0 || uid == daemon_uid
 }
@@ -129,7 +134,7 @@ fn check_dir(dir: &Path) -> Result<(), AdminSocketError> {
     let to_error = |source| AdminSocketError::Directory { path: dir.to_owned(), source };
     let meta = fs::metadata(dir).map_err(to_error)?;
     let reason = if !meta.is_dir() {
-        Some("it is not a folder".to_owned())
+        Some("it is not a directory".to_owned())
     } else if meta.uid() != 0 && meta.uid() != own_uid() {
         Some(format!("it belongs to uid {}", meta.uid()))
     } else if meta.mode() & 0o002 != 0 {
@@ -149,7 +154,7 @@ fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Removes what a killed daemon left at the path, and nothing else.
+/// Removes a stale socket left by a killed daemon. Never removes anything else.
 fn remove_stale(path: &Path) -> Result<(), AdminSocketError> {
     if !own_socket_exists(path)? {
         return Ok(());
@@ -162,7 +167,8 @@ fn remove_stale(path: &Path) -> Result<(), AdminSocketError> {
     }
 }
 
-/// Whether there is a socket of a daemon of this user, which may have ended; `false`: nothing is there.
+/// Returns `true` if `path` is a socket owned by this user, `false` if it does not exist, and an
+/// error otherwise.
 fn own_socket_exists(path: &Path) -> Result<bool, AdminSocketError> {
     let occupied = |reason: &str| AdminSocketError::Occupied { path: path.to_owned(), reason: reason.to_owned() };
     let meta = match fs::symlink_metadata(path) {
@@ -186,7 +192,7 @@ mod tests {
     #[test]
     fn authorizes_only_root_and_owner() {
         assert!(!is_authorized(1000, 64_000));
-        assert!(!is_authorized(64_000, 0), "root's daemon does not answer other users");
+        assert!(!is_authorized(64_000, 0), "a daemon running as root must reject other users");
         assert!(is_authorized(0, 64_000) && is_authorized(64_000, 64_000));
     }
 }

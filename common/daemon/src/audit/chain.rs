@@ -22,17 +22,18 @@ use sha2::{Digest, Sha256};
 use super::search::MAX_LINE_LEN;
 use crate::files;
 
-/// The last field of a line: no text in a line has such quotes.
+/// The start of a line's last field. It cannot occur inside a JSON string, where quotes are
+/// escaped.
 const PREVIOUS_FIELD: &[u8] = b",\"previous\":\"";
 /// The length of that field with its value and the closing brace.
 const SUFFIX_LEN: usize = PREVIOUS_FIELD.len() + 2 * size_of::<Hash>() + 2;
 /// The start of the record that covers a gap.
 const TORN_PREFIX: &[u8] = b"{\"kind\":\"torn\",\"sha256\":\"";
-/// What the first line of a chain names.
+/// The `previous` hash of the first line of a chain.
 const GENESIS_HASH: Hash = [0; 32];
-/// Faults that are told one by one.
+/// Maximum number of faults or torn lines that are reported individually.
 const MAX_REPORTED: usize = 100;
-/// How many bytes at the end of a file are searched for a chained line.
+/// Number of bytes at the end of a file to search for a chained line.
 const TAIL_LEN: u64 = 4 * MAX_LINE_LEN as u64;
 /// The longest gap that a starting writer covers, in bytes. It bounds the startup time.
 const MAX_GAP: u64 = 64 << 20;
@@ -42,12 +43,12 @@ const WRITER_DELAY: Duration = Duration::from_millis(50);
 
 type Hash = [u8; 32];
 
-/// The end of the chain in a log.
+/// The hash of the most recent line in the chain.
 pub(super) struct Chain(Hash);
 
 impl Chain {
-    /// Continues the chain in the file at `path`, or in the file that it was renamed to. Appends a record to `held` for
-    /// each gap after the last chained line.
+    /// Continues the chain in the file at `path`, or in its most recent rotation. Appends a record
+    /// to `pending` for each gap after the last chained line.
     pub(super) fn resume(path: &Path, pending: &mut Vec<u8>) -> Self {
         let tail_of = |path: &Path| {
             let tail = ChainTail::read(path, TAIL_LEN).filter(|tail| tail.last.is_some());
@@ -63,7 +64,7 @@ impl Chain {
         chain
     }
 
-    /// Adds whole lines to `held`, each with the hash of the one before it.
+    /// Appends complete lines to `pending`, adding to each the hash of its predecessor.
     pub(super) fn link(&mut self, lines: &[u8], pending: &mut Vec<u8>) {
         for line in lines.split_inclusive(|byte| *byte == b'\n') {
             match strip_newline(line).strip_suffix(b"}") {
@@ -73,7 +74,8 @@ impl Chain {
         }
     }
 
-    /// Covers the first `written` bytes of `held`, which remain as a torn line in a file that was rotated away.
+    /// Covers the first `written` bytes of `pending`, which remain as a torn line in a file that
+    /// was rotated away.
     pub(super) fn cover_partial_write(&mut self, written: usize, pending: &mut Vec<u8>) {
         let unwritten = std::mem::take(pending);
         let lines = || unwritten.split(|byte| *byte == b'\n').filter_map(|line| Some((line, previous_hash(line)?)));
@@ -126,8 +128,10 @@ impl ChainTail {
     }
 }
 
-/// The file beside the log at `path` that it was renamed to last, whatever rotation calls it: the newest one whose name begins like the
-/// log's, and which has lines of a chain. What was compressed has none.
+/// Returns the most recent rotation of the log at `path`.
+///
+/// This is the newest sibling file whose name starts with the log's name and that contains chained
+/// lines, so it works with any suffix scheme and skips compressed files.
 #[must_use]
 pub fn latest_rotation(path: &Path) -> Option<PathBuf> {
     let name = path.file_name()?;
@@ -144,30 +148,33 @@ pub fn latest_rotation(path: &Path) -> Option<PathBuf> {
         .find(|path| ChainTail::read(path, TAIL_LEN).is_some_and(|tail| tail.last.is_some()))
 }
 
-/// What the chain in some files says.
+/// The result of verifying the hash chain across a sequence of files.
 #[derive(Debug, Default, Serialize)]
 pub struct VerifyReport {
-    /// Lines that follow on the one before them.
+    /// Number of chained lines.
     pub lines: u64,
-    /// Torn lines that the chain covers, as `file:line`: the first hundred.
+    /// The first 100 torn lines that the chain covers, as `file:line`.
     pub torn: Vec<String>,
-    /// The first line follows on one that is in none of the files.
+    /// Whether the first line refers to a predecessor outside the given files.
     pub begins_inside: bool,
-    /// What does not fit: the first hundred places.
+    /// Descriptions of the first 100 chain violations.
     pub faults: Vec<String>,
-    /// Hash of the last line. Kept elsewhere, it shows later that everything up to here is still as it was.
+    /// Hash of the last line. If stored elsewhere, it later proves that the log is unmodified up to
+    /// this point.
     pub last: String,
-    /// Whether the hash that was asked for is that of a line.
+    /// Whether a line with the `known` hash was found.
     pub has_known: bool,
 }
 
-/// Looks whether each line of `files`, the oldest first, follows on the one before it, and whether one has the hash `known`.
+/// Verifies the hash chain across `files` (oldest first) and checks whether any line has the hash
+/// `known`.
 ///
 /// # Errors
-/// The file that cannot be read, and why.
+/// Returns the path and I/O error of the first unreadable file.
 pub fn verify(files: &[PathBuf], known: Option<&str>) -> Result<VerifyReport, (PathBuf, io::Error)> {
-    let mut verifier = Verifier { report: VerifyReport::default(), known, last_line: None, gaps: Vec::new(), has_records: false };
-    // All before the first is read: whoever renames one meanwhile changes nothing.
+    let mut verifier =
+        Verifier { report: VerifyReport::default(), known, last_line: None, gaps: Vec::new(), has_records: false };
+    // Open all files up front so that a concurrent rotation cannot affect the result.
     let opened = files.iter().map(|path| snapshot(path).map_err(|error| (path.clone(), error)));
     for (path, file) in files.iter().zip(opened.collect::<Result<Vec<_>, _>>()?) {
         let visit = |number, segment: Segment<'_>| match segment {
@@ -200,7 +207,7 @@ fn snapshot(path: &Path) -> io::Result<io::Take<File>> {
 struct Verifier<'a> {
     report: VerifyReport,
     known: Option<&'a str>,
-    /// The last line of the chain: its hash, and where it is.
+    /// The hash, file and line number of the last chained line.
     last_line: Option<(Hash, &'a Path, u64)>,
     /// Gaps that no record has covered yet, and where they start.
     gaps: Vec<(Hash, String)>,
@@ -232,9 +239,12 @@ impl<'a> Verifier<'a> {
                 format!("{} starts a new chain; verify the files before it separately", location(path, number))
             }),
             Some((_, file, line_number)) => push_limited(&mut self.report.faults, || {
-                let order = if number == 1 { "; name all files, the oldest first" } else { "" };
+                let order = if number == 1 { "; list all files, oldest first" } else { "" };
                 let (here, before) = (location(path, number), location(file, line_number));
-                format!("{here} does not follow on {before}: one of them, or what was between them, was changed{order}")
+                format!(
+                    "{here} does not chain to {before}: one of these lines, or a line between them, was \
+                     changed{order}"
+                )
             }),
         }
         let hash = hash(text);
@@ -287,7 +297,7 @@ fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Segment<'_>)) -> io
     Ok(())
 }
 
-/// Adds to a list that has an end.
+/// Appends an entry unless `list` already holds `MAX_REPORTED` entries.
 fn push_limited(list: &mut Vec<String>, entry: impl FnOnce() -> String) {
     if list.len() < MAX_REPORTED {
         list.push(entry());
@@ -298,7 +308,7 @@ fn location(path: &Path, number: u64) -> String {
     format!("{}:{number}", path.display())
 }
 
-/// The hash that a line names.
+/// Parses the `previous` hash at the end of a line.
 fn previous_hash(text: &[u8]) -> Option<Hash> {
     let text = text.strip_suffix(b"\"}")?;
     let (start, digits) = text.split_at_checked(text.len().checked_sub(2 * size_of::<Hash>())?)?;
@@ -323,61 +333,64 @@ fn strip_newline(line: &[u8]) -> &[u8] {
 mod tests {
     use super::*;
 
-    /// Lines as the writers after each other leave them.
+    /// Appends `lines` as a newly started writer would.
     fn write(path: &Path, lines: &[u8]) {
         let mut text = fs::read(path).unwrap_or_default();
         if text.last().is_some_and(|last| *last != b'\n') {
             text.push(b'\n');
         }
         Chain::resume(path, &mut text).link(lines, &mut text);
-        fs::write(path, text).expect("written");
+        fs::write(path, text).unwrap();
     }
 
     fn verify_paths(files: &[&Path]) -> VerifyReport {
         let files: Vec<PathBuf> = files.iter().map(|path| path.to_path_buf()).collect();
-        verify(&files, None).expect("readable")
+        verify(&files, None).unwrap()
     }
 
     #[test]
     fn continues_across_restart_and_rotation() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         write(&path, b"{\"a\":1}\n{\"a\":2}\n");
         write(&path, b"{\"a\":3}\n");
-        // What is older, or no log, is not what it was renamed to.
-        fs::write(dir.path().join("audit.jsonl.9"), "{}\n").expect("written");
+        // An unchained sibling file must not be mistaken for the rotation.
+        fs::write(dir.path().join("audit.jsonl.9"), "{}\n").unwrap();
         let rotated = dir.path().join("audit.jsonl-20261224");
-        fs::rename(&path, &rotated).expect("moved");
+        fs::rename(&path, &rotated).unwrap();
         assert_eq!(super::latest_rotation(&path).as_ref(), Some(&rotated));
         write(&path, b"{\"a\":4}\n");
         let report = verify_paths(&[&rotated, &path]);
         assert_eq!(report.lines, 4, "{report:?}");
         assert!(report.faults.is_empty(), "{report:?}");
         let current_only = verify_paths(&[&path]);
-        assert!(current_only.lines == 1 && current_only.begins_inside && !report.begins_inside, "older files may be gone");
+        assert!(
+            current_only.lines == 1 && current_only.begins_inside && !report.begins_inside,
+            "a chain may start in a deleted file"
+        );
         let faults = verify_paths(&[&path, &rotated]).faults;
         assert!(faults.concat().contains("starts a new chain"), "in the wrong order: {faults:?}");
-        let line: serde_json::Value = serde_json::from_slice(&fs::read(&path).expect("a log")).expect("JSON");
+        let line: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         assert_eq!((&line["a"], line["previous"].as_str().map(str::len)), (&4.into(), Some(64)));
     }
 
     #[test]
     fn detects_tampered_lines() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         write(&path, b"{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n{\"a\":4}\n");
-        let text = fs::read_to_string(&path).expect("a log");
+        let text = fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         let faults_for = |lines: &[&str]| {
-            fs::write(&path, lines.join("\n") + "\n").expect("written");
+            fs::write(&path, lines.join("\n") + "\n").unwrap();
             verify_paths(&[&path]).faults
         };
         assert!(faults_for(&lines).is_empty());
         let changed = lines[1].replace(":2", ":9");
         let fault_on_line_3 = |fault: &str| vec![format!("{}:3 {fault}", path.display())];
         let broken_link = |number| {
-            let cause = "one of them, or what was between them, was changed";
-            fault_on_line_3(&format!("does not follow on {}:{number}: {cause}", path.display()))
+            let cause = "one of these lines, or a line between them, was changed";
+            fault_on_line_3(&format!("does not chain to {}:{number}: {cause}", path.display()))
         };
         assert_eq!(faults_for(&[lines[0], &changed, lines[2], lines[3]]), broken_link(2));
         assert_eq!(faults_for(&[lines[0], lines[1], lines[3]]), broken_link(2));
@@ -386,22 +399,22 @@ mod tests {
     }
 
     fn tear(path: &Path, bytes: &[u8]) {
-        fs::write(path, [&fs::read(path).unwrap_or_default(), bytes].concat()).expect("written");
+        fs::write(path, [&fs::read(path).unwrap_or_default(), bytes].concat()).unwrap();
     }
 
     #[test]
     fn rejects_uncovered_bytes_anywhere() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         write(&path, b"{\"a\":1}\n{\"a\":2}\n");
-        let text = fs::read_to_string(&path).expect("a log");
+        let text = fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         let padding = " ".repeat(MAX_LINE_LEN);
         let (before, after) = (format!("{padding}{}", lines[1]), format!("{}{padding}", lines[1]));
         for extra in ["", "{\"a\":", "{\"a\":9}", &format!("{} ", lines[0]), &before, &after, "\u{1f}\u{8b}"] {
             for index in 0..=lines.len() {
                 let changed = [&lines[..index], &[extra], &lines[index..]].concat();
-                fs::write(&path, changed.join("\n") + "\n").expect("written");
+                fs::write(&path, changed.join("\n") + "\n").unwrap();
                 let faults = verify_paths(&[&path]).faults.concat();
                 assert!(faults.contains(&format!(":{} is not covered", index + 1)), "{extra:.20} at {index}: {faults}");
             }
@@ -410,7 +423,7 @@ mod tests {
 
     #[test]
     fn restart_covers_torn_lines() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         // Records from before the chain existed, two crashes in a row, and the zeros that a power failure leaves.
         for gap in [&b"{\"a\":0}\n"[..], b"{\"a\":\n{\"kind\":\"to", &vec![0; 5 * MAX_LINE_LEN]] {
@@ -421,33 +434,33 @@ mod tests {
         }
         let report = verify_paths(&[&path]);
         assert_eq!((report.torn.len(), report.lines), (3, 6), "{report:?}");
-        let known = verify(std::slice::from_ref(&path), Some(&report.last.to_uppercase())).expect("readable");
+        let known = verify(std::slice::from_ref(&path), Some(&report.last.to_uppercase())).unwrap();
         assert!(known.has_known && !report.has_known);
 
-        let text = fs::read_to_string(&path).expect("a log");
+        let text = fs::read_to_string(&path).unwrap();
         for (old, new) in [("{\"a\":0}", "{\"a\":9}"), ("{\"a\":\n{\"kind\":\"to\n", "")] {
-            fs::write(&path, text.replace(old, new)).expect("written");
+            fs::write(&path, text.replace(old, new)).unwrap();
             assert!(!verify_paths(&[&path]).faults.is_empty(), "{old} became {new}");
         }
     }
 
     #[test]
     fn later_records_cannot_cover_bytes_before_known_line() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let (path, forged) = (dir.path().join("audit.jsonl"), b"{\"forged\":1}\n");
         let (mut chain, mut log) = (Chain([1; 32]), forged.to_vec());
         chain.cover(hash(b"a torn line that was removed\n"), &mut log);
         let known = hex::encode(chain.0);
         chain.cover(hash(forged), &mut log);
-        fs::write(&path, log).expect("written");
+        fs::write(&path, log).unwrap();
         assert_eq!(verify_paths(&[&path]).faults, [""; 0]);
-        let report = verify(&[path], Some(&known)).expect("readable");
+        let report = verify(&[path], Some(&known)).unwrap();
         assert!(report.has_known && report.faults.len() == 1, "{report:?}");
     }
 
     #[test]
     fn restart_covers_torn_lines_across_rotation() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let (path, rotated) = (dir.path().join("audit.jsonl"), dir.path().join("audit.jsonl.1"));
         write(&rotated, b"{\"a\":1}\n");
         tear(&rotated, b"{\"a\":2");

@@ -1,4 +1,4 @@
-//! Whether a log takes lines, as every thread may ask at any time.
+//! Lock-free health state of an audit log.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,30 +8,33 @@ use arc_swap::ArcSwapOption;
 
 use super::space::FreeSpace;
 
-/// A call to the kernel that takes longer is stuck: its disk or server is gone, or nobody reads its terminal. A disk that others keep busy
-/// can take seconds; until then lines wait in memory.
+/// A syscall that takes longer than this is considered stalled: the disk or file server is gone, or
+/// the terminal is not being read. A busy disk can take seconds, so records are held in memory
+/// until then.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What times are counted from.
+/// The epoch for [`now_ms`].
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Written by the writer, read by all.
+/// The health of an audit log, updated by its writer thread and readable from any thread.
 #[derive(Default)]
 pub struct LogHealth {
-    /// Lines are refused, or come faster than they can be written.
+    /// Writes are failing, or records arrive faster than they can be written.
     is_failing: AtomicBool,
-    /// What the kernel said.
+    /// The most recent I/O error.
     last_error: ArcSwapOption<String>,
-    /// When the call began that is in the kernel, in milliseconds since [`START`] and at least 1; 0: none is.
+    /// Start of the syscall in progress, in milliseconds since [`START`] (at least 1), or 0 if
+    /// there is none.
     syscall_started_ms: AtomicU64,
-    /// Whether it was reported that this call is stuck.
+    /// Whether the current stall has been reported.
     stall_reported: AtomicBool,
     /// Free space on the disk of the log.
     pub(super) space: FreeSpace,
 }
 
 impl LogHealth {
-    /// Bytes that are free on its disk; the most there could be for a device.
+    /// Returns the free space on the log's file system in bytes, or the maximum value if the log is
+    /// a device.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.space.free()
@@ -41,21 +44,28 @@ impl LogHealth {
         !self.is_failing.load(Ordering::Relaxed) && !self.is_stalled()
     }
 
-    /// What keeps lines from being written, for people.
+    /// Describes why records cannot be written, if that is the case.
     pub(super) fn problem(&self) -> Option<String> {
         if self.is_stalled() {
-            return Some("a write to it does not return".to_owned());
+            return Some("a write has stalled".to_owned());
         }
-        let describe = || self.last_error.load().as_deref().cloned().unwrap_or_else(|| "lines come too fast".to_owned());
+        let describe = || {
+            self.last_error
+                .load()
+                .as_deref()
+                .cloned()
+                .unwrap_or_else(|| "records are arriving faster than they can be written".to_owned())
+        };
         self.is_failing.load(Ordering::Relaxed).then(describe)
     }
 
-    /// Notes that too many lines wait, or that the writer is gone.
+    /// Marks the log as failing because the backlog is too large or the writer has exited.
     pub(super) fn mark_overrun(&self) {
         self.is_failing.store(true, Ordering::Relaxed);
     }
 
-    /// Notes how a write went; the problem, when it is a new one.
+    /// Records the outcome of a write. Returns the error message if it differs from the previous
+    /// one.
     pub(super) fn record_write(&self, outcome: std::io::Result<()>) -> Option<String> {
         let problem = outcome.err().map(|error| error.to_string());
         let is_new = problem.is_some() && *self.last_error.load() != problem.clone().map(Into::into);
@@ -64,16 +74,18 @@ impl LogHealth {
         problem.filter(|_| is_new)
     }
 
-    /// Notes that a call begins that may get stuck. It has returned when the value is dropped.
+    /// Marks the start of a syscall that may stall. Drop the guard when the syscall returns.
     pub(super) fn track_syscall(&self) -> SyscallTimer<'_> {
         self.syscall_started_ms.store(now_ms().max(1), Ordering::Relaxed);
         SyscallTimer(self)
     }
 
-    /// Whether a call is stuck, and that was not reported yet.
+    /// Returns `true` once for each stall.
     pub(super) fn is_newly_stalled(&self) -> bool {
         let is_stalled = self.is_stalled();
-        is_stalled != self.stall_reported.load(Ordering::Relaxed) && !self.stall_reported.swap(is_stalled, Ordering::Relaxed) && is_stalled
+        is_stalled != self.stall_reported.load(Ordering::Relaxed)
+            && !self.stall_reported.swap(is_stalled, Ordering::Relaxed)
+            && is_stalled
     }
 
     fn is_stalled(&self) -> bool {
@@ -82,7 +94,7 @@ impl LogHealth {
     }
 }
 
-/// A call to the kernel.
+/// Tracks a blocking syscall until dropped.
 pub(super) struct SyscallTimer<'a>(&'a LogHealth);
 
 impl Drop for SyscallTimer<'_> {

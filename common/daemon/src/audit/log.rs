@@ -1,4 +1,4 @@
-//! The way into a log, for every thread.
+//! The producer side of an audit log.
 
 use std::io;
 use std::path::Path;
@@ -11,25 +11,25 @@ use serde::Serialize;
 
 use super::health::LogHealth;
 use super::output::{LogFile, count_lines};
-use super::writer::{self, WriterMessage, LogDescription};
+use super::writer::{self, LogDescription, WriterMessage};
 
-/// A thread hands over its lines at least this often.
+/// Maximum time that a record stays in a thread's buffer.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
-/// A thread hands over its lines at this many bytes.
+/// Buffer size at which a thread submits its records, in bytes.
 pub const FLUSH_BYTES: usize = 64 * 1024;
-/// How long a flush may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two tries to hand a flush to the writer.
+/// Delay between attempts to enqueue a flush request.
 const FLUSH_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Buffers on the way to the writer; beyond it a thread keeps its lines until the writer has caught up.
+/// Capacity of the writer's queue, in batches. When it is full, threads keep their records until
+/// the writer catches up.
 const QUEUE_CAPACITY: usize = 1024;
-/// A thread that keeps more than this counts the log as not writable: a burst of one guest's lines is no reason to refuse
-/// everybody's requests, a writer that stands still is.
+/// Per-thread backlog, in bytes, above which the log is reported as not writable. Sized so that a
+/// stalled writer trips it, but a burst from one guest does not deny everyone's requests.
 const BACKLOG_THRESHOLD: usize = 1024 * 1024;
-/// What a thread keeps at most; after that further lines are counted.
+/// Maximum per-thread backlog, in bytes. Further records are dropped and counted as lost.
 const MAX_BACKLOG: usize = 16 * 1024 * 1024;
 
-/// A log that is open. Clones lead into the same one.
+/// A handle to an open audit log. Clones share the same writer.
 #[derive(Clone)]
 pub struct AuditLog {
     sender: SyncSender<WriterMessage>,
@@ -38,30 +38,28 @@ pub struct AuditLog {
     description: LogDescription,
 }
 
-/// Lines that a thread has yet to hand over.
+/// A per-thread buffer of records that have not been submitted to the writer yet.
 #[derive(Default)]
 pub struct RecordBuffer {
     bytes: Vec<u8>,
-    /// When the first of them came.
+    /// When the oldest buffered record was added.
     oldest: Option<Instant>,
-    /// Bytes of the last hand-over: room for as many is made at once.
+    /// Size of the previous batch, used to preallocate the next one.
     capacity_hint: usize,
 }
 
 impl AuditLog {
-    /// Opens a file for appending (0600) and starts its writer.
+    /// Opens `path` for appending (mode 0600) and starts the writer thread.
     ///
     /// # Errors
-    /// When the file cannot be opened, or is none.
+    /// Fails if the path cannot be opened or has an unsupported file type.
     pub fn open(path: &Path, description: LogDescription) -> io::Result<Self> {
         let lost = Arc::default();
         Self::start(LogFile::open(path, &lost)?, lost, description)
     }
 
-    /// As [`Self::open`]; each line, a JSON object, also says which one it follows on, see [`super::verify`].
-    ///
-    /// # Errors
-    /// When the file cannot be opened, or is none.
+    /// Like [`Self::open`], but adds the hash of the previous record to each record, which must be
+    /// a JSON object. See [`super::verify`].
     pub fn open_chained(path: &Path, description: LogDescription) -> io::Result<Self> {
         let lost = Arc::default();
         Self::start(LogFile::open(path, &lost)?.chained(), lost, description)
@@ -75,7 +73,8 @@ impl AuditLog {
         Ok(Self { sender, health, lost, description })
     }
 
-    /// Writes one line now. For programs that write seldom: whoever writes for every request has [`Lines`].
+    /// Submits one record immediately. Threads that log every request should batch with a
+    /// [`RecordBuffer`] instead.
     pub fn record(&self, record: &impl Serialize) {
         let mut buffer = RecordBuffer::default();
         self.append(&mut buffer, true, |out| {
@@ -86,13 +85,16 @@ impl AuditLog {
         self.finish(buffer);
     }
 
-    /// Hands over the last lines of somebody who writes no more. Those for which the writer has no room are counted as lost.
+    /// Submits the remaining records of a buffer that is being discarded. If the writer's queue is
+    /// full, they are counted as lost.
     pub fn finish(&self, mut buffer: RecordBuffer) {
         self.submit(&mut buffer);
         self.lost.fetch_add(count_lines(&buffer.bytes), Ordering::Relaxed);
     }
 
-    /// Adds what `write` writes, which is one line or none, and hands over if it is time or has to be at once. Returns its length.
+    /// Appends the output of `write` (one line or nothing) to `buffer` and returns its length.
+    ///
+    /// The buffer is submitted if `immediately` is set or a size or age threshold is reached.
     pub fn append<E>(
         &self,
         buffer: &mut RecordBuffer,
@@ -112,7 +114,8 @@ impl AuditLog {
         if immediately || buffer.bytes.len() >= FLUSH_BYTES || oldest.elapsed() >= FLUSH_INTERVAL {
             self.submit(buffer);
         }
-        // The writer stands still. What is kept already says how that began.
+        // The writer has stalled. Drop the newest record, since the older ones show how the stall
+        // began.
         if buffer.bytes.len() > MAX_BACKLOG {
             buffer.bytes.truncate(previous_len);
             self.lost.fetch_add(1, Ordering::Relaxed);
@@ -120,25 +123,28 @@ impl AuditLog {
         written
     }
 
-    /// Hands over this thread's lines if they are old enough. Each thread that writes calls it every [`FLUSH_EVERY`].
+    /// Submits `buffer` if it is due and reports a stalled writer. Each producer thread calls this
+    /// every [`FLUSH_INTERVAL`].
     pub fn tick(&self, buffer: &mut RecordBuffer) {
         if buffer.oldest.is_some_and(|oldest| oldest.elapsed() >= FLUSH_INTERVAL) {
             self.submit(buffer);
         }
         if self.health.is_newly_stalled() {
             let LogDescription { name, impact } = self.description;
-            tracing::error!("a write to {name} does not return: {impact}; look at its disk");
+            tracing::error!("a write to {name} has stalled: {impact}; check its disk");
         }
     }
 
-    /// Hands over this thread's lines and waits until everything handed over so far is in the file. Gives the number of lines
-    /// that could not be written and are held; `None`: the writer stands still.
+    /// Submits `buffer` and waits for the writer to process everything submitted so far.
+    ///
+    /// Returns the number of records that could not be written and remain in memory, or `None` if
+    /// the writer has stalled.
     pub fn flush(&self, buffer: &mut RecordBuffer) -> Option<u64> {
         self.submit(buffer);
         let (done_tx, done_rx) = sync_channel(1);
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let mut message = WriterMessage::Flush(done_tx);
-        // A writer that stands still leaves the queue full: then this must not wait for ever.
+        // A stalled writer leaves the queue full, so a blocking send could hang forever.
         while let Err(error) = self.sender.try_send(message) {
             match error {
                 TrySendError::Full(unsent) if Instant::now() < deadline => message = unsent,
@@ -149,31 +155,31 @@ impl AuditLog {
         done_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
     }
 
-    /// Whether it takes lines, and has room for those that are still to come.
+    /// Returns `true` if writes are succeeding and the disk has room for upcoming records.
     #[must_use]
     pub fn is_writable(&self) -> bool {
         self.health.is_healthy() && self.health.space.problem().is_none()
     }
 
-    /// What keeps it from being written, for people.
+    /// Describes why the log is not writable, if that is the case.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.health.problem().or_else(|| self.health.space.problem())
     }
 
-    /// What an operator should know before it can no longer be written.
+    /// Returns a warning if the log's disk is running out of space.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         self.health.space.warning()
     }
 
-    /// Lines that could not be written since the start.
+    /// Returns the number of records lost since the log was opened.
     #[must_use]
     pub fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
     }
 
-    /// The state of the log, which its writer keeps up to date.
+    /// Returns the health state that the writer thread maintains.
     #[must_use]
     pub fn health(&self) -> &Arc<LogHealth> {
         &self.health
@@ -196,7 +202,7 @@ impl AuditLog {
         }
     }
 
-    /// Keeps lines because the writer is behind.
+    /// Puts a batch back into `buffer` because the writer's queue is full.
     fn retain(&self, buffer: &mut RecordBuffer, bytes: Vec<u8>) {
         if bytes.len() > BACKLOG_THRESHOLD {
             self.health.mark_overrun();
@@ -214,7 +220,7 @@ mod tests {
 
     #[test]
     fn flush_counts_unwritten_records() {
-        let log = AuditLog::open(Path::new("/dev/full"), DESCRIPTION).expect("opened");
+        let log = AuditLog::open(Path::new("/dev/full"), DESCRIPTION).unwrap();
         log.record(&1);
         log.record(&2);
         assert_eq!(log.flush(&mut RecordBuffer::default()), Some(2));
@@ -235,14 +241,14 @@ mod tests {
         }
         assert_eq!((buffer.bytes.len(), buffer.bytes.first(), log.lost()), (MAX_BACKLOG, Some(&b'a'), 4));
         log.finish(buffer);
-        assert_eq!(log.lost(), 20, "nobody will write them any more");
+        assert_eq!(log.lost(), 20, "unsubmitted records count as lost");
     }
 
     #[test]
     fn discards_and_counts_partial_record() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let log = AuditLog::open(&path, DESCRIPTION).expect("opened");
+        let log = AuditLog::open(&path, DESCRIPTION).unwrap();
         let mut buffer = RecordBuffer::default();
         let partial_write = |out: &mut Vec<u8>| {
             out.extend_from_slice(b"{half");
@@ -251,6 +257,6 @@ mod tests {
         assert_eq!(log.append(&mut buffer, false, partial_write), 0);
         log.record(&3);
         assert_eq!((log.flush(&mut buffer), log.lost()), (Some(0), 1));
-        assert_eq!(std::fs::read(&path).expect("a log"), b"3\n");
+        assert_eq!(std::fs::read(&path).unwrap(), b"3\n");
     }
 }

@@ -1,9 +1,9 @@
-//! A log of which no line may be missing unnoticed: JSON objects, one a line, appended by one thread.
+//! An append-only JSON Lines audit log that never loses a record silently.
 //!
-//! A thread that writes much has [`Lines`] and hands them over in batches; others use [`Log::record`]. A full or frozen
-//! disk loses nothing at once: lines are held, and everybody may ask [`Log::is_writable`] before something that must be
-//! on record. `output` is the file, which is followed when it is moved; `health` and `space` are what all may know. `chain` shows whether
-//! somebody has changed a log.
+//! A dedicated thread writes the file and reopens it after rotation. Busy threads batch records in
+//! a [`RecordBuffer`]; others call [`AuditLog::record`]. If the disk is full or stalled, records
+//! are held in memory, and callers can check [`AuditLog::is_writable`] before performing an action
+//! that must be audited. A hash chain makes tampering detectable (see [`verify`]).
 
 mod chain;
 mod health;
@@ -15,7 +15,7 @@ mod writer;
 
 pub use chain::{VerifyReport, latest_rotation, verify};
 pub use health::LogHealth;
-pub use log::{FLUSH_BYTES, FLUSH_INTERVAL, RecordBuffer, AuditLog};
+pub use log::{AuditLog, FLUSH_BYTES, FLUSH_INTERVAL, RecordBuffer};
 pub use output::check_file_type;
 pub use search::{LogTail, find};
 pub use writer::LogDescription;

@@ -1,5 +1,5 @@
-//! Finding lines in a log again. It may be large: it is read from its end, where the lines are that people ask about, or from a place near
-//! its end.
+//! Searches an audit log. Logs can be large and most queries are for recent records, so reads start
+//! at or near the end.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -10,29 +10,30 @@ use memchr::memmem::Finder;
 use memchr::{memchr, memrchr};
 use serde_json::Value;
 
-use crate::admin::{ErrorCode, REQUEST_TIMEOUT, AdminError};
+use crate::admin::{AdminError, ErrorCode, REQUEST_TIMEOUT};
 use crate::files;
 
-/// A line has bounded fields; a longer one is not ours.
+/// Maximum record length, in bytes. All fields are bounded, so a longer line is not an audit
+/// record.
 pub(super) const MAX_LINE_LEN: usize = 256 * 1024;
-/// How much of a log is searched in one go.
+/// Number of bytes searched at a time.
 const BLOCK_SIZE: u64 = 8 * 1024 * 1024;
-/// How long a log is searched: whoever asks gets an answer, and a search never outlives its question.
+/// Half the admin request timeout, so that the client always gets a response and a search never
+/// outlives its request.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs() / 2);
 
-/// What came of a search.
 #[derive(Debug, PartialEq)]
 enum SearchOutcome {
     Found(Value),
     NotFound,
-    /// So many bytes were not looked at in time.
+    /// The search timed out with this many bytes remaining.
     TimedOut(u64),
 }
 
-/// The newest line of a log whose field `name` has the text `value`, for an operator who asks.
+/// Returns the newest record whose field `name` is the string `value`.
 ///
 /// # Errors
-/// When there is none, or the log cannot be read, or it is too large to be searched while somebody waits.
+/// Fails if there is no such record, the log is unreadable, or the search times out.
 pub fn find(path: &Path, name: &str, value: &str) -> Result<Value, AdminError> {
     let display_path = path.display();
     let file = files::open(path).map_err(io::Error::from);
@@ -40,26 +41,35 @@ pub fn find(path: &Path, name: &str, value: &str) -> Result<Value, AdminError> {
         Ok(SearchOutcome::Found(line)) => Ok(line),
         Ok(SearchOutcome::NotFound) => Err(AdminError::new(
             ErrorCode::NotFound,
-            format!("{display_path} has no line with the {name} {value:?}"),
-            "check the id and ask the node that decided; a line may come up to a second after its decision, and logs that were moved \
-             away are not searched",
+            format!("{display_path} has no record with {name} {value:?}"),
+            "check the id and query the node that made the decision; a record may lag its decision by up to \
+             a second, and rotated logs are not searched",
         )),
         Ok(SearchOutcome::TimedOut(remaining)) => Err(AdminError::new(
             ErrorCode::Failed,
-            format!("{display_path} is too large: the oldest {} MiB were not searched in time", remaining.div_ceil(1 << 20)),
-            "look for the line with grep, and rotate the log more often",
+            format!(
+                "{display_path} is too large: the oldest {} MiB were not searched in time",
+                remaining.div_ceil(1 << 20)
+            ),
+            "search for the record with grep, and rotate the log more often",
         )),
         Err(error) => Err(AdminError::new(
             ErrorCode::Failed,
-            format!("the audit log {display_path} cannot be read: {error}"),
-            "check [audit] file and its rights",
+            format!("failed to read audit log {display_path}: {error}"),
+            "check [audit] file and its permissions",
         )),
     }
 }
 
-/// Looks at one block after the other, from the end, until the time is over.
-fn find_newest(mut file: File, (name, value): (&str, &str), block_size: u64, deadline: Instant) -> io::Result<SearchOutcome> {
-    // A quick filter, since our writer leaves no space after the colon; the parse below decides.
+/// Searches backwards from the end of `file`, one block at a time, until `deadline`.
+fn find_newest(
+    mut file: File,
+    (name, value): (&str, &str),
+    block_size: u64,
+    deadline: Instant,
+) -> io::Result<SearchOutcome> {
+    // A fast prefilter that relies on the writer emitting no space after the colon. Matches are
+    // confirmed by parsing.
     let needle = format!("\"{name}\":\"{value}\"");
     let finder = Finder::new(&needle);
     let mut text = Vec::new();
@@ -71,7 +81,7 @@ fn find_newest(mut file: File, (name, value): (&str, &str), block_size: u64, dea
         let start = end.saturating_sub(block_size);
         file.seek(SeekFrom::Start(start))?;
         text.clear();
-        // A line that begins in this block may end in the one behind it.
+        // A line that starts in this block may end in the next one.
         file.by_ref().take(end - start + MAX_LINE_LEN as u64).read_to_end(&mut text)?;
         let lines = finder.find_iter(&text).filter_map(|offset| line_around(&text, offset, start == 0));
         let parsed = lines.filter_map(|line| serde_json::from_slice::<Value>(line).ok());
@@ -83,26 +93,25 @@ fn find_newest(mut file: File, (name, value): (&str, &str), block_size: u64, dea
     Ok(SearchOutcome::NotFound)
 }
 
-/// The line that `at` lies in; none when it begins before the text, unless that is the begin of the log.
+/// Returns the line containing `offset`, or `None` if that line starts before `text`.
 fn line_around(text: &[u8], offset: usize, is_file_start: bool) -> Option<&[u8]> {
     let line_start = memrchr(b'\n', &text[..offset]).map(|end| end + 1);
     let line = &text[line_start.or(is_file_start.then_some(0))?..];
     Some(&line[..memchr(b'\n', line).unwrap_or(line.len())])
 }
 
-/// The last lines of a log as they are now, whatever is added to it later.
+/// A snapshot of the last lines of a log. Lines appended later are excluded.
 pub struct LogTail {
     file: File,
     bytes: u64,
-    /// It begins in the middle of a line.
     starts_mid_line: bool,
 }
 
 impl LogTail {
-    /// At most the last `most` bytes of the log at `path`.
+    /// Opens the last `max_bytes` of the log at `path`.
     ///
     /// # Errors
-    /// When there is no regular file, or it cannot be read.
+    /// Fails if `path` is not a readable regular file.
     pub fn open(path: &Path, max_bytes: u64) -> io::Result<Self> {
         let mut file = files::open(path).map_err(io::Error::from)?;
         let size = file.metadata()?.len();
@@ -111,10 +120,7 @@ impl LogTail {
         Ok(Self { file, bytes: size - start, starts_mid_line: start > 0 })
     }
 
-    /// Shows `look` each whole line, the oldest first.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
+    /// Calls `visit` for each complete line, oldest first.
     pub fn for_each_line(self, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
         let mut reader = BufReader::with_capacity(1 << 20, self.file.take(self.bytes));
         if self.starts_mid_line {
@@ -128,7 +134,8 @@ impl LogTail {
     }
 }
 
-/// Reads a line into `line`; one that is too long is skipped and comes out empty. False at the end.
+/// Reads the next line into `line`, leaving it empty if the line is too long. Returns `false` at
+/// EOF.
 fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
     let len = reader.by_ref().take(MAX_LINE_LEN as u64).read_until(b'\n', line)?;
@@ -146,9 +153,9 @@ mod tests {
     use super::*;
 
     fn log(lines: &[&str]) -> tempfile::NamedTempFile {
-        let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let mut file = tempfile::NamedTempFile::new().unwrap();
         for line in lines {
-            writeln!(file, "{line}").expect("written");
+            writeln!(file, "{line}").unwrap();
         }
         file
     }
@@ -156,7 +163,7 @@ mod tests {
     #[test]
     fn ignores_id_in_other_fields() {
         let lines = [r#"{"path":"/\"id\":\"1-1\"","id":"1-2"}"#, r#"{"input":{"id":"1-1"}}"#, r#"not json "id":"1-1""#];
-        let error = find(log(&lines).path(), "id", "1-1").expect_err("no such line");
+        let error = find(log(&lines).path(), "id", "1-1").unwrap_err();
         assert_eq!(error.code, ErrorCode::NotFound);
     }
 
@@ -168,8 +175,10 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(600);
         for block_size in 1..100 {
             for (id, number) in [("1-1", 2), ("1-2", 1), ("1-3", 3)] {
-                let found = find_newest(file.reopen().expect("open"), ("id", id), block_size, deadline).expect("readable");
-                let SearchOutcome::Found(line) = found else { unreachable!("{id} is not found in blocks of {block_size}") };
+                let found = find_newest(file.reopen().unwrap(), ("id", id), block_size, deadline).unwrap();
+                let SearchOutcome::Found(line) = found else {
+                    unreachable!("{id} is not found in blocks of {block_size}")
+                };
                 assert_eq!(line["n"], number, "{id} in blocks of {block_size}");
             }
         }
@@ -178,8 +187,8 @@ mod tests {
     #[test]
     fn stops_at_deadline() {
         let file = log(&[r#"{"id":"1-1"}"#]);
-        let found = find_newest(file.reopen().expect("open"), ("id", "1-1"), BLOCK_SIZE, Instant::now());
-        assert_eq!(found.expect("readable"), SearchOutcome::TimedOut(13));
+        let found = find_newest(file.reopen().unwrap(), ("id", "1-1"), BLOCK_SIZE, Instant::now());
+        assert_eq!(found.unwrap(), SearchOutcome::TimedOut(13));
     }
 
     #[test]
@@ -187,23 +196,23 @@ mod tests {
         let file = log(&[&"x".repeat(MAX_LINE_LEN + 1), r#"{"id":"1-1"}"#]);
         assert!(find(file.path(), "id", "1-1").is_ok());
         let mut lengths = Vec::new();
-        let tail = LogTail::open(file.path(), u64::MAX).expect("a log");
-        tail.for_each_line(|line| lengths.push(line.len())).expect("readable");
+        let tail = LogTail::open(file.path(), u64::MAX).unwrap();
+        tail.for_each_line(|line| lengths.push(line.len())).unwrap();
         assert_eq!(lengths, [0, 13]);
     }
 
     #[test]
     fn tail_omits_partial_and_later_lines() {
-        let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
-        writeln!(file, "first\nsecond\nthird").expect("written");
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        writeln!(file, "first\nsecond\nthird").unwrap();
         let lines = |tail: LogTail| {
             let mut lines = Vec::new();
-            tail.for_each_line(|line| lines.push(String::from_utf8_lossy(line).into_owned())).expect("readable");
+            tail.for_each_line(|line| lines.push(String::from_utf8_lossy(line).into_owned())).unwrap();
             lines
         };
         let (whole, truncated) = (LogTail::open(file.path(), 1000), LogTail::open(file.path(), 10));
-        writeln!(file, "fourth").expect("written");
-        assert_eq!(lines(whole.expect("a log")), ["first\n", "second\n", "third\n"]);
-        assert_eq!(lines(truncated.expect("a log")), ["third\n"]);
+        writeln!(file, "fourth").unwrap();
+        assert_eq!(lines(whole.unwrap()), ["first\n", "second\n", "third\n"]);
+        assert_eq!(lines(truncated.unwrap()), ["third\n"]);
     }
 }

@@ -1,27 +1,29 @@
-//! What is free on the disk of a log.
+//! Free space tracking for the file system that holds an audit log.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nix::sys::statvfs::fstatvfs;
 
-/// With less than this free no new call is allowed: what is left is for the lines of what is open, and of what is refused.
+/// Below this many free bytes, new calls are denied. The reserve is for records of open connections
+/// and of denials.
 const RESERVED_BYTES: u64 = 64 * 1024 * 1024;
-/// With less than this free an operator is told.
+/// Below this many free bytes, operators are warned.
 const WARNING_THRESHOLD: u64 = 1024 * 1024 * 1024;
 
-/// Free bytes, as they were when the writer looked last.
+/// Free bytes as of the writer's last check.
 pub(super) struct FreeSpace(AtomicU64);
 
 impl Default for FreeSpace {
-    /// Unknown, as for a device: as much as there could be.
+    /// Treats unknown free space as unlimited.
     fn default() -> Self {
         Self(AtomicU64::new(u64::MAX))
     }
 }
 
 impl FreeSpace {
-    /// Looks again. Anything but a regular file, such as a device, counts as endless.
+    /// Queries the free space with `fstatvfs`. Anything other than a regular file counts as
+    /// unlimited.
     pub(super) fn refresh(&self, file: &File) {
         let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
         let free = fstatvfs(file).ok().filter(|_| is_file);
@@ -36,18 +38,19 @@ impl FreeSpace {
         self.0.store(free, Ordering::Relaxed);
     }
 
-    /// Why no new call is allowed, for people.
+    /// Returns an error message if free space has dropped below the reserve.
     pub(super) fn problem(&self) -> Option<String> {
         let free = self.free();
         (free < RESERVED_BYTES).then(|| format!("only {} MiB are free on its disk", free >> 20))
     }
 
-    /// Warns an operator before new calls are refused.
+    /// Returns a warning if free space is low, before new calls are denied.
     pub(super) fn warning(&self) -> Option<String> {
         let free = self.free();
         (free < WARNING_THRESHOLD).then(|| {
             format!(
-                "{} MiB are free on the disk of the audit log; below {} MiB new calls are refused: move old logs away",
+                "{} MiB are free on the audit log's disk; new calls are denied below {} MiB: archive or \
+                 remove old logs",
                 free >> 20,
                 RESERVED_BYTES >> 20
             )

@@ -1,33 +1,33 @@
-//! The one thread that writes.
+//! The audit log's writer thread.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
 use super::output::LogFile;
 
-/// The writer writes at once what waits for it, up to about this much.
+/// Approximate maximum number of queued bytes to coalesce into one write.
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
-/// Lines that the disk refuses are tried again this often.
+/// Interval between retries of a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a log is, for the messages about its troubles.
+/// Text that identifies a log in error messages.
 #[derive(Debug, Clone, Copy)]
 pub struct LogDescription {
-    /// `the audit log`
+    /// A noun phrase, such as `the audit log`.
     pub name: &'static str,
-    /// What happens while it cannot be written: `new requests are refused until it can`.
+    /// The consequence of the log not being writable, such as `new requests are denied`.
     pub impact: &'static str,
 }
 
-/// What threads hand over.
+/// A message from a producer thread to the writer.
 pub(super) enum WriterMessage {
-    /// Whole lines.
+    /// A batch of complete lines.
     Lines(Vec<u8>),
-    /// A thread waits until everything is written, and for the number of lines that could not be.
+    /// A flush request. The writer replies with the number of lines that it could not write.
     Flush(SyncSender<u64>),
 }
 
-/// Writes what threads hand over, until all of them are gone.
+/// Writes submitted records until every sender has been dropped.
 pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Receiver<WriterMessage>) {
     loop {
         let message = receiver.recv_timeout(RETRY_INTERVAL);
@@ -37,11 +37,12 @@ pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Rece
             let LogDescription { name, impact } = description;
             tracing::error!(
                 %problem,
-                "{name} cannot be written: {impact}; free space on its disk, or let this user write its folder"
+                "{name} cannot be written: {impact}; free up disk space or grant this user write access to \
+                 its directory"
             );
         }
         if let Some(reply) = flush_request {
-            // Fails when the thread waits no longer.
+            // Fails only if the requester has timed out.
             let _ = reply.send(log.pending_lines());
         }
         if is_closed {
@@ -50,7 +51,8 @@ pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Rece
     }
 }
 
-/// Takes what waits in the queue, so that a flood of short messages costs few writes. Stops at a flush.
+/// Coalesces queued batches so that a flood of small messages needs few writes. Stops at a flush
+/// request and returns its reply channel.
 fn coalesce(log: &mut LogFile, first: WriterMessage, receiver: &Receiver<WriterMessage>) -> Option<SyncSender<u64>> {
     let (mut message, mut batch_len) = (first, 0);
     loop {

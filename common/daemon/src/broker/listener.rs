@@ -1,4 +1,4 @@
-//! Accepts on a socket that the broker keeps for all instances of a supervisor alike.
+//! Accepts connections on a listener that the broker shares among supervisor instances.
 
 use std::io;
 use std::path::Path;
@@ -14,13 +14,15 @@ use crate::causes::format_error_chain;
 use crate::sys::Socket;
 use crate::unix::UnixListener;
 
-/// How often the broker is asked whether the socket is still the same. A new broker has another one, and so has an app that removed it.
+/// Interval between checks for a replaced listener. It changes when the broker restarts or the app
+/// removes the socket.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Has `accept` serve the listener that `question` asks for, and each one that takes its place. Ends when it is dropped, and every `accept`
-/// with it.
+/// Runs `accept` on the listener identified by `request`, and again whenever the broker replaces
+/// that listener.
 ///
-/// While there is no broker, callers find the socket that was given last.
+/// While the broker is unavailable, the last listener stays in use. Dropping the future aborts all
+/// `accept` tasks.
 pub async fn serve_brokered_listener<A>(broker: &Path, request: &BrokerRequest, accept: impl Fn(UnixListener) -> A)
 where
     A: Future<Output = ()> + Send + 'static,
@@ -29,13 +31,15 @@ where
     let (mut current, mut previous): (Option<(u64, AbortHandle)>, Option<AbortHandle>) = (None, None);
     let mut is_failing = false;
     loop {
-        // What waited in the queue of the former socket was taken up since.
+        // The previous listener has had one interval to drain its backlog.
         if let Some(previous) = previous.take() {
             previous.abort();
         }
         while tasks.try_join_next().is_some() {}
         match request_listener(broker, request).await {
-            Ok((inode, _)) if current.as_ref().is_some_and(|(current_inode, _)| *current_inode == inode) => is_failing = false,
+            Ok((inode, _)) if current.as_ref().is_some_and(|(current_inode, _)| *current_inode == inode) => {
+                is_failing = false
+            }
             Ok((inode, socket)) => {
                 let task = tasks.spawn(accept(socket));
                 previous = current.replace((inode, task)).map(|(_, task)| task);
@@ -44,7 +48,7 @@ where
             Err(error) if !is_failing => {
                 is_failing = true;
                 let (pod, file, error) = (request.pod.as_str(), request.file.as_str(), format_error_chain(&error));
-                tracing::warn!(pod, file, error, "the app cannot call out on its socket; the broker is asked again");
+                tracing::warn!(pod, file, error, "failed to get the app's egress socket from the broker; retrying");
             }
             Err(_) => {}
         }
@@ -52,7 +56,7 @@ where
     }
 }
 
-/// The listener, with what tells it from another one.
+/// Requests the listener and returns it with its inode number, which identifies it.
 async fn request_listener(broker: &Path, request: &BrokerRequest) -> Result<(u64, UnixListener), BrokerClientError> {
     let fd = request_socket(broker, request).await?;
     register(fd.into()).map_err(BrokerClientError::Unreachable)

@@ -1,5 +1,5 @@
-//! Asks the broker of the node for a socket in the folder of a pod. The broker owns those folders; a supervisor that is not root may not
-//! enter them.
+//! Client of the node's socket broker, which opens sockets in the pod directories that unprivileged
+//! supervisors cannot access.
 
 mod listener;
 
@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use nova_proto::broker::{RESPONSE_LEN, BrokerRequest, BrokerError, decode_response};
+use nova_proto::broker::{BrokerError, BrokerRequest, RESPONSE_LEN, decode_response};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags,
     SocketType, connect, recvmsg, send, socket_with,
@@ -21,26 +21,28 @@ pub use self::listener::serve_brokered_listener;
 use crate::peer;
 use crate::sys::Socket;
 
-/// How long an answer may take. A broker that is being replaced is back within it.
+/// Timeout for a request, including retries. Long enough to ride out a broker restart.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two tries.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Why there is no socket.
+/// An error requesting a socket from the broker.
 #[derive(Debug, thiserror::Error)]
 pub enum BrokerClientError {
-    /// The broker says no.
-    #[error("the broker refuses: {}", .0.as_str())]
+    /// The broker responded with an error.
+    #[error("broker rejected the request: {}", .0.as_str())]
     Rejected(BrokerError),
-    /// No broker has answered in time.
-    #[error("the broker does not answer")]
+    /// The broker could not be reached or did not respond in time.
+    #[error("broker is not responding")]
     Unreachable(#[source] io::Error),
 }
 
-/// Asks the broker that listens on `socket`. What it gives does not block: a connection, or a listener that other instances have as well.
+/// Requests a socket from the broker listening on `socket`.
+///
+/// The returned descriptor is non-blocking. It is either a connection or a listener shared with
+/// other instances.
 ///
 /// # Errors
-/// [`AskError`], after a second at most.
+/// Fails if the broker rejects the request or does not respond within one second.
 pub async fn request_socket(socket: &Path, request: &BrokerRequest) -> Result<OwnedFd, BrokerClientError> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut last_error = io::Error::from(io::ErrorKind::TimedOut);
@@ -59,9 +61,9 @@ pub async fn request_socket(socket: &Path, request: &BrokerRequest) -> Result<Ow
 
 async fn exchange(socket: &Path, request: &BrokerRequest) -> io::Result<Result<OwnedFd, BrokerError>> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    // The only socket of ours that has to accept a descriptor.
+    // This is our only socket that has to accept descriptors.
     let broker = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
-    // A Unix socket connects at once or not at all.
+    // A non-blocking Unix socket connects immediately or fails.
     connect(&broker, &SocketAddrUnix::new(socket)?)?;
     let broker = Socket::from(broker);
     let (server_uid, own_uid) = (peer::uid(&broker)?, nix::unistd::geteuid().as_raw());
@@ -72,14 +74,14 @@ async fn exchange(socket: &Path, request: &BrokerRequest) -> io::Result<Result<O
     send(&broker, &request.encode(), SendFlags::NOSIGNAL)?;
     let broker = broker.register()?;
     let response = broker.async_io(Interest::READABLE, receive).await?;
-    // The caller now holds the only descriptor in the queue as well, so closing cannot block.
+    // The caller now holds a duplicate of the only queued descriptor, so closing cannot block.
     drop(OwnedFd::from(broker.into_inner()));
     Ok(response)
 }
 
-/// Reads an answer and takes the descriptor that comes with it.
+/// Reads a response and its attached descriptor.
 fn receive(broker: &Socket) -> io::Result<Result<OwnedFd, BrokerError>> {
-    // One byte more than an answer has, so that a longer one is seen.
+    // One extra byte to detect oversized responses.
     let mut response = [0; RESPONSE_LEN + 1];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -97,7 +99,7 @@ fn receive(broker: &Socket) -> io::Result<Result<OwnedFd, BrokerError>> {
     match (outcome, fd) {
         (Err(error), _) => Ok(Err(error)),
         (Ok(()), Some(fd)) => Ok(Ok(fd)),
-        (Ok(()), None) => Err(io::Error::new(io::ErrorKind::InvalidData, "the answer came without its descriptor")),
+        (Ok(()), None) => Err(io::Error::new(io::ErrorKind::InvalidData, "broker response has no file descriptor")),
     }
 }
 
@@ -113,17 +115,19 @@ mod tests {
 
     #[tokio::test]
     async fn reports_missing_broker_as_unreachable() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let request = BrokerRequest {
             operation: BrokerOperation::Dial,
-            pod: PodUid::new("pod-a").expect("a uid"),
-            file: SocketFile::new("app.sock").expect("a name"),
+            pod: PodUid::new("pod-a").unwrap(),
+            file: SocketFile::new("app.sock").unwrap(),
         };
         let path = dir.path().join("broker.sock");
         let result = request_socket(&path, &request).await;
-        assert!(matches!(&result, Err(BrokerClientError::Unreachable(error)) if error.kind() == io::ErrorKind::NotFound));
-        // A socket of another kind is no broker either.
-        let _other = UnixListener::bind(&path).expect("bound");
+        assert!(
+            matches!(&result, Err(BrokerClientError::Unreachable(error)) if error.kind() == io::ErrorKind::NotFound)
+        );
+        // A socket of the wrong type also counts as unreachable.
+        let _other = UnixListener::bind(&path).unwrap();
         assert!(matches!(request_socket(&path, &request).await, Err(BrokerClientError::Unreachable(_))));
     }
 }

@@ -1,17 +1,17 @@
-//! Keys that the configuration of every daemon has.
+//! Configuration keys shared by all daemons.
 
 use std::path::PathBuf;
 
 use super::{Document, Section, value};
 
-/// The `[sandbox]` section. The default is that of production.
+/// The `[sandbox]` section. The defaults are suitable for production.
 #[derive(Debug, Clone, Default)]
 pub struct SandboxConfig {
     /// Whether the daemon may run as uid 0.
     pub allow_root: bool,
     /// Whether the daemon may run with seccomp alone on a kernel without Landlock.
     pub allow_no_landlock: bool,
-    /// Further files and directories that the daemon may read.
+    /// Additional files and directories that the daemon may read.
     pub read: Vec<PathBuf>,
 }
 
@@ -25,29 +25,34 @@ pub fn sandbox(document: &Document<'_>, is_dev: bool) -> SandboxConfig {
     SandboxConfig { allow_root, allow_no_landlock, read }
 }
 
-/// `uid` and `gid`: whom the daemon becomes after its start, which then needs root.
+/// Reads the `uid` and `gid` that the daemon switches to after startup. Setting them requires
+/// starting as root.
 pub fn run_as(section: &mut Section<'_>) -> Option<(u32, u32)> {
-    // u32::MAX means "unchanged" to the kernel, and 0 would keep every right.
+    // The kernel treats `u32::MAX` as "unchanged", and 0 would retain all privileges.
     let uid = section.optional("uid", value::id(1..=u32::MAX - 1));
     let gid = section.optional("gid", value::id(1..=u32::MAX - 1));
     match (section.has("uid"), section.has("gid")) {
-        (true, false) => section.reject("uid", "stands alone", "add gid, or remove uid to stay who started it"),
-        (false, true) => section.reject("gid", "stands alone", "add uid, or remove gid to stay who started it"),
+        (true, false) => {
+            section.reject("uid", "is set without gid", "add gid, or remove uid to keep running as the invoking user")
+        }
+        (false, true) => {
+            section.reject("gid", "is set without uid", "add uid, or remove gid to keep running as the invoking user")
+        }
         _ => {}
     }
     uid.zip(gid)
 }
 
-/// `[admin] socket`: where the operator asks.
+/// Reads `[admin] socket`, the path of the admin socket.
 pub fn admin_socket(document: &Document<'_>) -> Option<PathBuf> {
     let mut section = document.section("admin");
-    let path = section.file("socket", "write the path of the socket, such as \"/run/nova/admin.sock\"");
+    let path = section.file("socket", "set it to the path of the admin socket, such as \"/run/nova/admin.sock\"");
     let socket = path.and_then(|path| section.check_socket_path("socket", path));
     section.finish();
     socket
 }
 
-/// `file` of `[audit]`: the log.
+/// Reads `[audit] file`, the path of the audit log.
 pub fn audit_file(section: &mut Section<'_>) -> Option<PathBuf> {
-    section.file("file", "write the path of the audit log, such as \"audit.jsonl\"")
+    section.file("file", "set it to the path of the audit log, such as \"audit.jsonl\"")
 }

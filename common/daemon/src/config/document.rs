@@ -1,5 +1,7 @@
-//! Sections and keys of the file, with their places. Reading a value never stops at a mistake: it is noted, and a
-//! stand-in is used so that the rest of the file is looked at too. At the end, [`Document::finish`] gives all mistakes.
+//! Section and key lookup with source locations.
+//!
+//! An invalid value does not stop parsing: the error is recorded and the rest of the file is still
+//! checked. [`Document::finish`] returns all recorded errors.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -14,51 +16,57 @@ use crate::files;
 use crate::report::{self, Diagnostic, Report};
 use crate::spelling::nearest;
 
-/// A configuration is a page of text; anything larger is the wrong file.
+/// Configuration files are small, so anything larger is the wrong file.
 const MAX_FILE_SIZE: u64 = 1024 * 1024;
 
-/// The text of a configuration file.
+/// Reads a configuration file into a string.
 ///
 /// # Errors
-/// Why it cannot be read, as a mistake with a remedy.
+/// Fails if the file is unreadable, larger than 1 MiB, or not valid text.
 pub fn read(path: &Path) -> Result<String, Report> {
     let file = path.display().to_string();
     let bytes = files::read(path, MAX_FILE_SIZE).map_err(|error| {
         let message = format!("cannot be read: {error}");
-        let remedy = "give the path of a configuration that this user may read".to_owned();
+        let remedy = "specify a configuration file that this user can read".to_owned();
         let diagnostic = Diagnostic { file: file.clone(), line: 0, column: 0, subject: String::new(), message, remedy };
         Report { problems: vec![diagnostic] }
     })?;
     report::decode_utf8(&file, &bytes).map(str::to_owned)
 }
 
-/// The whole file, and the mistakes found in it so far.
+/// A parsed TOML file and the diagnostics collected for it so far.
 pub struct Document<'a> {
     file: &'a Path,
     text: &'a str,
     root: Spanned<DeTable<'a>>,
     diagnostics: RefCell<Vec<(usize, Diagnostic)>>,
-    /// Lines that are not TOML. What the parser made of them is a guess, so no further mistakes are reported there.
+    /// Lines with syntax errors. The parser's recovery is a guess, so further diagnostics on these
+    /// lines are suppressed.
     invalid_lines: BTreeSet<usize>,
 }
 
 impl<'a> Document<'a> {
-    /// Takes the text of `file` apart. Lines that are not TOML are mistakes, and the rest is read all the same.
+    /// Parses `text`, the contents of `file`. Syntax errors are recorded and parsing continues.
     #[must_use]
     pub fn new(text: &'a str, file: &'a Path) -> Self {
         let (root, errors) = DeTable::parse_recoverable(text);
         let mut document = Self { file, text, root, diagnostics: RefCell::default(), invalid_lines: BTreeSet::new() };
         for error in errors {
             let offset = error.span().map_or(0, |span| span.start);
-            let message = format!("this is not valid TOML: {}", error.message().replace('\n', ", "));
-            document.report(offset, "", InvalidValueError::new(message, "write key = value under a [section], texts in quotes"));
+            let message = format!("invalid TOML: {}", error.message().replace('\n', ", "));
+            document.report(
+                offset,
+                "",
+                InvalidValueError::new(message, "use key = value under a [section], with strings in quotes"),
+            );
             let (line, _) = document.line_and_column(offset);
             document.invalid_lines.insert(line);
         }
         document
     }
 
-    /// A section that must be there. Missing: its keys are missing too, so only the section is reported.
+    /// Returns a required section. If it is missing, only the section is reported, not each of its
+    /// keys.
     pub fn section<'d>(&'d self, name: &'static str) -> Section<'d> {
         let section = self.optional_section(name);
         if section.table.is_none() && !self.root.get_ref().contains_key(name) {
@@ -67,24 +75,28 @@ impl<'a> Document<'a> {
         section
     }
 
-    /// A section that may be left out.
+    /// Returns an optional section.
     pub fn optional_section<'d>(&'d self, name: &'static str) -> Section<'d> {
         let entry = self.root.get_ref().get_key_value(name);
         let span = entry.map_or(0..0, |(key, _)| key.span());
         let table = entry.and_then(|(_, value)| {
             let table = value.get_ref().as_table();
             if table.is_none() {
-                self.report(span.start, name, InvalidValueError::new("must be a section", format!("write [{name}] on its own line")));
+                self.report(
+                    span.start,
+                    name,
+                    InvalidValueError::new("must be a section", format!("write [{name}] on its own line")),
+                );
             }
             table
         });
         Section { document: self, name, span, table, known_keys: Vec::new() }
     }
 
-    /// The tables of a list, each like a section.
+    /// Returns each table of the array `[[name]]` as a section.
     pub fn tables<'d>(&'d self, name: &'static str) -> Vec<Section<'d>> {
         let Some((key, value)) = self.root.get_ref().get_key_value(name) else { return Vec::new() };
-        let remedy = || format!("write [[{name}]] on a line of its own, and below it the keys of one entry");
+        let remedy = || format!("write [[{name}]] on its own line, followed by the keys of one entry");
         let Some(list) = value.get_ref().as_array() else {
             self.report(key.span().start, name, InvalidValueError::new("must be a list of tables", remedy()));
             return Vec::new();
@@ -99,14 +111,14 @@ impl<'a> Document<'a> {
         list.iter().map(section).collect()
     }
 
-    /// Whether the file has a key, whatever its value.
+    /// Returns `true` if `section` contains `key`, whether or not its value is valid.
     #[must_use]
     pub fn section_has(&self, section: &str, key: &str) -> bool {
         let table = self.root.get_ref().get(section).and_then(|value| value.get_ref().as_table());
         table.is_some_and(|table| table.contains_key(key))
     }
 
-    /// Reports top-level names that are no section.
+    /// Reports every top-level name that is not in `known`.
     pub fn deny_unknown_sections(&self, known: &[&str]) {
         for (key, _) in self.root.get_ref() {
             if !known.contains(&key.get_ref().as_ref()) {
@@ -115,10 +127,10 @@ impl<'a> Document<'a> {
         }
     }
 
-    /// The mistakes, in the order of the file.
+    /// Completes validation.
     ///
     /// # Errors
-    /// All of them, if there is any.
+    /// Returns all recorded diagnostics in file order, if there are any.
     pub fn finish(self) -> Result<(), Report> {
         let mut diagnostics = self.diagnostics.into_inner();
         diagnostics.sort_by_key(|(offset, _)| *offset);
@@ -136,7 +148,7 @@ impl<'a> Document<'a> {
         self.diagnostics.borrow_mut().push((offset, diagnostic));
     }
 
-    /// In a file that is not valid TOML a missing key may only be hidden behind the broken line.
+    /// Reports a missing key, unless the file has syntax errors that might be hiding it.
     fn report_missing(&self, offset: usize, key: &str, remedy: &str) {
         if self.invalid_lines.is_empty() {
             self.report(offset, key, InvalidValueError::new("is missing", remedy));
@@ -146,9 +158,9 @@ impl<'a> Document<'a> {
     fn report_unknown(&self, offset: usize, key: &str, kind: &str, known: &[&str], unknown_name: &str) {
         let remedy = match nearest(unknown_name, known) {
             Some(suggestion) => format!("did you mean {suggestion}?"),
-            None => format!("remove it; known here: {}", known.join(", ")),
+            None => format!("remove it; expected one of: {}", known.join(", ")),
         };
-        self.report(offset, key, InvalidValueError::new(format!("there is no such {kind}"), remedy));
+        self.report(offset, key, InvalidValueError::new(format!("unknown {kind}"), remedy));
     }
 
     fn line_and_column(&self, offset: usize) -> (usize, usize) {
@@ -159,7 +171,8 @@ impl<'a> Document<'a> {
     }
 }
 
-/// One section. Every key that is asked for counts as known; [`Section::finish`] reports the others.
+/// A section of a [`Document`]. Every key that is looked up counts as known; [`Section::finish`]
+/// reports the rest.
 pub struct Section<'d> {
     document: &'d Document<'d>,
     name: &'static str,
@@ -169,13 +182,13 @@ pub struct Section<'d> {
 }
 
 impl<'d> Section<'d> {
-    /// Whether the file has it.
+    /// Returns `true` if the file contains this section.
     #[must_use]
     pub fn is_present(&self) -> bool {
         self.table.is_some()
     }
 
-    /// A value that must be there.
+    /// Parses a required key. If it is missing, reports that with `remedy`.
     pub fn required<T>(&mut self, key: &'static str, parse: impl Parse<T>, remedy: &str) -> Option<T> {
         if self.table.is_some() && self.find(key).is_none() {
             let name = format!("{}.{key}", self.name);
@@ -184,7 +197,7 @@ impl<'d> Section<'d> {
         self.optional(key, parse)
     }
 
-    /// A value that may be left out.
+    /// Parses an optional key. Returns `None` if it is absent or invalid.
     pub fn optional<T>(&mut self, key: &'static str, parse: impl Parse<T>) -> Option<T> {
         self.known_keys.push(key);
         let (_, value) = self.find(key)?;
@@ -197,7 +210,7 @@ impl<'d> Section<'d> {
         }
     }
 
-    /// A list whose items are parsed, and reported, one by one.
+    /// Parses a list, reporting each invalid item separately.
     pub fn list<T>(&mut self, key: &'static str, parse: impl Parse<T>) -> Vec<T> {
         self.known_keys.push(key);
         let Some((_, value)) = self.find(key) else { return Vec::new() };
@@ -205,13 +218,13 @@ impl<'d> Section<'d> {
         self.items(&name, value, &parse)
     }
 
-    /// A table of names, each with one value or a list of them.
+    /// Parses a table that maps each name to a single value or a list of values.
     pub fn table_of_lists<T>(&mut self, key: &'static str, parse: impl Parse<T>) -> Vec<(String, Vec<T>)> {
         self.known_keys.push(key);
         let Some((_, value)) = self.find(key) else { return Vec::new() };
         let name = format!("{}.{key}", self.name);
         let Some(table) = value.get_ref().as_table() else {
-            let remedy = format!("write [{name}] and a line for each name");
+            let remedy = format!("write [{name}] followed by one line per name");
             self.document.report(value.span().start, &name, InvalidValueError::new("must be a table", remedy));
             return Vec::new();
         };
@@ -222,51 +235,51 @@ impl<'d> Section<'d> {
         table.iter().map(entry).collect()
     }
 
-    /// Reports a mistake about a key of this section, or about the section when the key is not there.
+    /// Reports an error at `key`, or at the section header if the key is absent.
     pub fn reject(&self, key: &str, message: impl Into<String>, remedy: impl Into<String>) {
         let offset = self.find(key).map_or(self.span.start, |(key, _)| key.span().start);
         let name = if key.is_empty() { self.name.to_owned() } else { format!("{}.{key}", self.name) };
         self.document.report(offset, &name, InvalidValueError::new(message, remedy));
     }
 
-    /// Whether the section has a key, whatever its value.
+    /// Returns `true` if the section contains `key`, whether or not its value is valid.
     #[must_use]
     pub fn has(&self, key: &str) -> bool {
         self.find(key).is_some()
     }
 
-    /// Lets keys pass that only make sense once another mistake is corrected.
+    /// Marks `keys` as known without parsing them, for keys that depend on another invalid value.
     pub fn ignore(&mut self, keys: &[&'static str]) {
         self.known_keys.extend(keys);
     }
 
-    /// Refuses keys that mean nothing with the choice that was made.
+    /// Reports each of `keys` that is present as requiring the setting `choice`.
     pub fn reject_without(&mut self, keys: &[&'static str], choice: &str) {
         for key in keys {
             self.known_keys.push(key);
             if self.find(key).is_some() {
-                self.reject(key, format!("has no meaning without {choice}"), format!("remove it, or set {choice}"));
+                self.reject(key, format!("has no effect without {choice}"), format!("remove it, or set {choice}"));
             }
         }
     }
 
-    /// A path, relative to the file's folder.
+    /// Resolves `path` relative to the configuration file's directory.
     #[must_use]
     pub fn path(&self, path: PathBuf) -> PathBuf {
         self.document.file.parent().map_or(path.clone(), |dir| dir.join(path))
     }
 
-    /// The path of a file that must be named.
+    /// Parses a required path and resolves it like [`Self::path`].
     pub fn file(&mut self, key: &'static str, remedy: &str) -> Option<PathBuf> {
         self.required(key, value::path, remedy).map(|path| self.path(path))
     }
 
-    /// The path of a file that may be named.
+    /// Parses an optional path and resolves it like [`Self::path`].
     pub fn optional_file(&mut self, key: &'static str) -> Option<PathBuf> {
         self.optional(key, value::path).map(|path| self.path(path))
     }
 
-    /// `path`, if a Unix socket can have it.
+    /// Returns `path` if it is short enough for a Unix socket; otherwise reports an error at `key`.
     #[must_use]
     pub fn check_socket_path(&self, key: &str, path: PathBuf) -> Option<PathBuf> {
         match value::check_socket_path(&path) {
@@ -278,7 +291,7 @@ impl<'d> Section<'d> {
         }
     }
 
-    /// Reports the keys that nobody asked for.
+    /// Reports every key that was never looked up as unknown.
     pub fn finish(self) {
         for (key, _) in self.table.into_iter().flatten() {
             let key_name = key.get_ref().as_ref();
@@ -306,7 +319,7 @@ impl<'d> Section<'d> {
     }
 }
 
-/// How one value becomes a typed one.
+/// A function that converts a TOML value to a `T`.
 pub trait Parse<T>: Fn(&DeValue<'_>) -> Result<T, InvalidValueError> {}
 
 impl<T, F: Fn(&DeValue<'_>) -> Result<T, InvalidValueError>> Parse<T> for F {}
@@ -317,7 +330,7 @@ mod tests {
 
     #[test]
     fn reports_path_of_missing_file() {
-        let text = read(Path::new("/nonexistent/daemon.toml")).expect_err("no such file").to_string();
+        let text = read(Path::new("/nonexistent/daemon.toml")).unwrap_err().to_string();
         assert!(text.starts_with("/nonexistent/daemon.toml: cannot be read"), "{text}");
     }
 }

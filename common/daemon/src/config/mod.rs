@@ -1,8 +1,9 @@
-//! Reads a TOML file as typed values, and reports every mistake in it at once, each with its place and a remedy.
+//! Reads a TOML file into typed values, reporting all errors together, each with its location and a
+//! remedy.
 //!
-//! `document` finds sections and keys and knows where they stand, [`value`] turns one value into a typed one. What a section may hold
-//! is for each program to say; those that all have are in `common`.
-//! Relative paths are relative to the file.
+//! [`Document`] locates sections and keys, and [`value`] converts individual values. Each daemon
+//! defines its own sections; this module also parses the ones that all daemons share. Relative
+//! paths are resolved against the file's directory.
 
 mod common;
 mod document;

@@ -1,4 +1,5 @@
-//! One value at a time: from TOML to a typed one, or what is wrong with it and what to write instead.
+//! Parsers for individual TOML values. Each returns a typed value or an [`InvalidValueError`] with
+//! a remedy.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
@@ -8,37 +9,38 @@ use std::time::Duration;
 use ipnet::IpNet;
 use toml::de::DeValue;
 
-/// What is wrong with a value, without its place.
+/// An invalid configuration value. The caller attaches the source location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidValueError {
-    /// What is wrong.
+    /// A description of the error, phrased to follow the key's name.
     pub message: String,
-    /// What to write instead.
+    /// A suggested fix.
     pub remedy: String,
 }
 
 impl InvalidValueError {
-    /// Without a place: that is for the reader of the file to add.
+    /// Creates an error from a description and a suggested fix.
     pub fn new(message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { message: message.into(), remedy: remedy.into() }
     }
 }
 
-/// A typed value, or what is wrong with it.
+/// The result of parsing a value.
 pub type ParseResult<T> = Result<T, InvalidValueError>;
 
-/// Longest path that fits `sun_path` with its final zero.
+/// Maximum path length that fits in `sun_path` along with the terminating NUL.
 const MAX_SOCKET_PATH_LEN: usize = 107;
 
-/// A text of visible characters, where it stands.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses a non-empty string without control characters, borrowing from `value`.
 pub fn text<'v>(value: &'v DeValue<'_>) -> ParseResult<&'v str> {
-    let text =
-        value.as_str().ok_or_else(|| InvalidValueError::new(format!("{} is not a text", describe(value)), "put it in quotes"))?;
+    let text = value
+        .as_str()
+        .ok_or_else(|| InvalidValueError::new(format!("{} is not a string", describe(value)), "put it in quotes"))?;
     if text.is_empty() || text.chars().any(char::is_control) {
-        return Err(InvalidValueError::new("is empty or holds control characters", "write a text of visible characters"));
+        return Err(InvalidValueError::new(
+            "is empty or contains control characters",
+            "use a non-empty string of printable characters",
+        ));
     }
     Ok(text)
 }
@@ -51,19 +53,16 @@ fn describe(value: &DeValue<'_>) -> String {
     }
 }
 
-/// True or false.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses a boolean.
 pub fn flag(value: &DeValue<'_>) -> ParseResult<bool> {
     value.as_bool().ok_or_else(|| InvalidValueError::new("is not true or false", "write true or false, without quotes"))
 }
 
-/// A whole number in a range.
+/// Returns a parser for an integer within `range`.
 pub fn number(range: std::ops::RangeInclusive<u64>) -> impl Fn(&DeValue<'_>) -> ParseResult<u64> {
     move |value| {
-        let remedy = || format!("write a whole number from {} to {}, without quotes", range.start(), range.end());
-        let integer = value.as_integer().ok_or_else(|| InvalidValueError::new("is not a whole number", remedy()))?;
+        let remedy = || format!("use an integer from {} to {}, without quotes", range.start(), range.end());
+        let integer = value.as_integer().ok_or_else(|| InvalidValueError::new("is not an integer", remedy()))?;
         match u64::from_str_radix(integer.as_str(), integer.radix()) {
             Ok(number) if range.contains(&number) => Ok(number),
             _ => Err(InvalidValueError::new(format!("{} is out of range", integer.as_str()), remedy())),
@@ -71,81 +70,69 @@ pub fn number(range: std::ops::RangeInclusive<u64>) -> impl Fn(&DeValue<'_>) -> 
     }
 }
 
-/// A 32-bit number in a range: ids and ports.
+/// Returns a parser for a `u32` within `range`, such as a UID or a port.
 pub fn id(range: std::ops::RangeInclusive<u32>) -> impl Fn(&DeValue<'_>) -> ParseResult<u32> {
     let parse_u64 = number(u64::from(*range.start())..=u64::from(*range.end()));
     move |value| {
         let number = parse_u64(value)?;
-        u32::try_from(number).map_err(|_| InvalidValueError::new("is out of range", "write a smaller number"))
+        u32::try_from(number).map_err(|_| InvalidValueError::new("is out of range", "use a smaller number"))
     }
 }
 
-/// A name for scopes, labels and file names: what DNS names are made of.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses a DNS-style name that is safe to use in scopes, labels and file names.
 pub fn dns_name(value: &DeValue<'_>) -> ParseResult<String> {
     let text = text(value)?;
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
     let has_bad_edge = text.starts_with(['-', '.']) || text.ends_with(['-', '.']);
     if text.len() > 253 || !text.bytes().all(is_allowed) || has_bad_edge {
         return Err(InvalidValueError::new(
-            format!("{text:?} is not a name"),
+            format!("{text:?} is not a valid name"),
             "use 1 to 253 of a-z, 0-9, '-' and '.', with a letter or digit at both ends",
         ));
     }
     Ok(text.to_owned())
 }
 
-/// A text of visible characters, on its own.
-///
-/// # Errors
-/// What is wrong with it.
+/// Like [`text`], but returns an owned string.
 pub fn owned_text(value: &DeValue<'_>) -> ParseResult<String> {
     text(value).map(str::to_owned)
 }
 
-/// One of a few words.
+/// Returns a parser that accepts exactly the strings in `choices`.
 pub fn one_of(choices: &'static [&'static str]) -> impl Fn(&DeValue<'_>) -> ParseResult<&'static str> {
     move |value| {
         let text = text(value)?;
-        let remedy = || format!("write one of: {}", choices.join(", "));
+        let remedy = || format!("use one of: {}", choices.join(", "));
         choices
             .iter()
             .find(|choice| **choice == text)
             .copied()
-            .ok_or_else(|| InvalidValueError::new(format!("{text:?} is not known here"), remedy()))
+            .ok_or_else(|| InvalidValueError::new(format!("{text:?} is not a supported value"), remedy()))
     }
 }
 
-/// A path, as it is written.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses a path without resolving it.
 pub fn path(value: &DeValue<'_>) -> ParseResult<PathBuf> {
     text(value).map(PathBuf::from)
 }
 
-/// The length of a socket's path is checked after it was made absolute.
-///
-/// # Errors
-/// What is wrong with it.
+/// Checks that `path` fits in `sun_path`. Call this after resolving a relative path.
 pub fn check_socket_path(path: &std::path::Path) -> ParseResult<()> {
     let len = path.as_os_str().as_bytes().len();
     if len > MAX_SOCKET_PATH_LEN {
-        let message = format!("{} has {len} bytes, a socket's path may have {MAX_SOCKET_PATH_LEN}", path.display());
-        return Err(InvalidValueError::new(message, "choose a shorter folder, such as one under /run"));
+        let message =
+            format!("{} is {len} bytes long, but a socket path is limited to {MAX_SOCKET_PATH_LEN}", path.display());
+        return Err(InvalidValueError::new(message, "choose a shorter directory, such as one under /run"));
     }
     Ok(())
 }
 
-/// A number with a unit, between a millisecond and a year.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses a duration such as `"10s"`, from one millisecond to one year.
 pub fn duration(value: &DeValue<'_>) -> ParseResult<Duration> {
     let remedy = "write a number and a unit in quotes: \"500ms\", \"10s\", \"15m\", \"24h\" or \"7d\"";
-    let text = value.as_str().ok_or_else(|| InvalidValueError::new(format!("{} is not a duration", describe(value)), remedy))?;
+    let text = value
+        .as_str()
+        .ok_or_else(|| InvalidValueError::new(format!("{} is not a duration", describe(value)), remedy))?;
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
     let factor = match unit {
@@ -157,45 +144,44 @@ pub fn duration(value: &DeValue<'_>) -> ParseResult<Duration> {
         _ => None,
     };
     let millis = factor.and_then(|factor: u64| number.parse::<u64>().ok()?.checked_mul(factor));
-    // A year is more than any deadline here, and keeps every later sum of durations far from overflow.
+    // A year exceeds every timeout we need and keeps sums of durations far from overflow.
     match millis.filter(|millis| (1..=365 * 86_400_000).contains(millis)) {
         Some(millis) => Ok(Duration::from_millis(millis)),
         None => Err(InvalidValueError::new(format!("{text:?} is not a duration between 1ms and 365d"), remedy)),
     }
 }
 
-/// An IP address.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses an IPv4 or IPv6 address.
 pub fn ip(value: &DeValue<'_>) -> ParseResult<IpAddr> {
     let text = text(value)?;
-    text.parse().map_err(|_| InvalidValueError::new(format!("{text:?} is not an IP address"), "write one such as \"10.0.0.2\""))
-}
-
-/// A DNS server: an address, with port 53 unless it says otherwise.
-///
-/// # Errors
-/// What is wrong with it.
-pub fn dns_server(value: &DeValue<'_>) -> ParseResult<SocketAddr> {
-    let text = text(value)?;
-    let with_port = text.parse().or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, 53)));
-    // Nobody can be asked on port 0.
-    with_port.ok().filter(|server| server.port() > 0).ok_or_else(|| {
-        InvalidValueError::new(format!("{text:?} is not an address"), "write \"10.0.0.2\", \"10.0.0.2:53\" or \"[fd00::1]:53\"")
+    text.parse().map_err(|_| {
+        InvalidValueError::new(format!("{text:?} is not an IP address"), "use an address such as \"10.0.0.2\"")
     })
 }
 
-/// A network without host bits.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses the address of a DNS server. The port defaults to 53.
+pub fn dns_server(value: &DeValue<'_>) -> ParseResult<SocketAddr> {
+    let text = text(value)?;
+    let with_port = text.parse().or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, 53)));
+    // Port 0 is not a valid destination.
+    with_port.ok().filter(|server| server.port() > 0).ok_or_else(|| {
+        InvalidValueError::new(
+            format!("{text:?} is not an address"),
+            "write \"10.0.0.2\", \"10.0.0.2:53\" or \"[fd00::1]:53\"",
+        )
+    })
+}
+
+/// Parses a CIDR block, rejecting one that has host bits set.
 pub fn subnet(value: &DeValue<'_>) -> ParseResult<IpNet> {
     let text = text(value)?;
     let remedy = "write a network such as \"10.64.3.0/24\"";
     let net: IpNet = text.parse().map_err(|_| InvalidValueError::new(format!("{text:?} is not a network"), remedy))?;
     if net.trunc() != net {
-        return Err(InvalidValueError::new(format!("{text:?} has host bits set"), format!("write \"{}\"", net.trunc())));
+        return Err(InvalidValueError::new(
+            format!("{text:?} has host bits set"),
+            format!("write \"{}\"", net.trunc()),
+        ));
     }
     Ok(net)
 }
@@ -205,7 +191,7 @@ mod tests {
     use super::*;
 
     fn toml_value(text: &str) -> DeValue<'_> {
-        DeValue::parse(text).expect("a TOML value").into_inner()
+        DeValue::parse(text).unwrap().into_inner()
     }
 
     #[test]
@@ -221,7 +207,7 @@ mod tests {
 
     #[test]
     fn suggests_network_without_host_bits() {
-        let error = subnet(&toml_value("\"10.64.3.7/24\"")).expect_err("host bits");
+        let error = subnet(&toml_value("\"10.64.3.7/24\"")).unwrap_err();
         assert!(error.remedy.contains("10.64.3.0/24"), "{error:?}");
     }
 

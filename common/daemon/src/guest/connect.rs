@@ -1,4 +1,4 @@
-//! Opens a connection to something in a guest: transport, hello, status byte.
+//! Host-to-guest connections: connects the transport, sends the hello and reads the status byte.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -17,67 +17,75 @@ use super::{GuestStream, hybrid};
 use crate::sys;
 use crate::unix::UnixStream;
 
-/// How long it may take to reach the relay.
+/// Timeout for establishing the transport connection to the relay.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long the relay may take to answer. It gives the app 20 s to accept.
+/// Timeout for the relay's status byte. The relay itself waits up to 20 s for the app to accept.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Pause between two tries while the process has no descriptor or memory for a connection, or the muxer's queue is
-/// full. Either may be over in a moment, and the caller has its connection already.
+/// Delay between attempts while the process is out of descriptors or memory, or the muxer's backlog
+/// is full. These conditions are usually brief, and the client's connection has already been
+/// accepted.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Where a guest's relay is.
+/// The address of a guest's relay.
 #[derive(Debug, Clone)]
 pub struct GuestAddress {
-    /// How the guest is reached.
+    /// The transport that reaches the guest.
     pub transport: Transport,
-    /// Port of its relay.
+    /// The relay's vsock port.
     pub port: u32,
 }
 
-/// How a guest is reached.
+/// The transport that reaches a guest.
 #[derive(Debug, Clone)]
 pub enum Transport {
-    /// AF_VSOCK, by its CID.
+    /// `AF_VSOCK`, with the guest's CID.
     Vsock(u32),
-    /// The Unix socket of its muxer.
+    /// Hybrid vsock, through the Unix socket of the VMM's muxer.
     Hybrid {
-        /// Where it is.
+        /// Path of the muxer's socket.
         socket: PathBuf,
         /// The user that must serve the socket. `None` is safe only if the VMM cannot replace `socket` with a symlink.
         vmm_uid: Option<u32>,
-        /// Whether the muxer carries the end of one direction; without, both sides frame what they send.
+        /// Whether the muxer propagates half-close. If not, both sides use record framing.
         half_close: bool,
     },
 }
 
-/// Why a guest connection could not be opened.
+/// An error opening a connection to a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// The relay cannot be reached.
-    #[error("the guest's relay cannot be reached")]
+    /// The transport failed.
+    #[error("failed to connect to the guest's relay")]
     Transport(#[source] io::Error),
-    /// The relay answered that the app does not take the connection.
-    #[error("the relay answered {0:?}")]
+    /// The relay responded with a status other than `Ok`.
+    #[error("relay responded with {0:?}")]
     Status(HelloStatus),
-    /// No answer in time.
-    #[error("the guest did not answer in time")]
+    /// The connection or the status byte timed out.
+    #[error("timed out waiting for the guest")]
     Timeout,
 }
 
-/// Opens a connection to `target`, of this kind, in the guest that was booted with `token`.
+/// Opens a `kind` connection to `target` in the guest that was booted with `token`.
 ///
 /// # Errors
-/// [`DialError`], after at most 33 seconds.
-pub async fn open(address: &GuestAddress, token: BootToken, kind: HelloKind, target: String) -> Result<GuestStream, DialError> {
+/// Returns a [`DialError`] after at most 33 seconds.
+pub async fn open(
+    address: &GuestAddress,
+    token: BootToken,
+    kind: HelloKind,
+    target: String,
+) -> Result<GuestStream, DialError> {
     let stream = timeout(CONNECT_TIMEOUT, connect_with_retry(address)).await.unwrap_or(Err(DialError::Timeout))?;
     let framed = matches!(address.transport, Transport::Hybrid { half_close: false, .. });
     let hello = Hello { kind, framed, token: token.0, target };
     timeout(STATUS_TIMEOUT, handshake(stream, &hello)).await.unwrap_or(Err(DialError::Timeout))
 }
 
-/// Whether no guest is behind an address: the VMM's socket is not there or nobody listens on it, or no VM has the CID.
-/// A VM that does not answer is there.
+/// Returns `true` if no guest exists at `address`: the VMM's socket is missing or has no listener,
+/// or no VM has the CID.
+///
+/// An unresponsive VM still counts as present.
 pub async fn is_gone(address: &GuestAddress) -> bool {
     use nix::libc::{ECONNREFUSED, ENODEV, ENOENT};
     let gone_errnos: &[i32] = match address.transport {
@@ -107,10 +115,11 @@ async fn handshake(mut stream: UnixStream, hello: &Hello) -> Result<GuestStream,
     }
 }
 
-/// Connects to a port of a guest on which no relay listens, so nothing is said on it yet. The caller sets a deadline.
+/// Connects to a guest port without sending a hello. The caller should apply a timeout.
 ///
 /// # Errors
-/// When nobody is there, or the port belongs to the VM's own agents.
+/// Fails if the connection cannot be established, or if the port is reserved for the VM's own
+/// agents.
 pub async fn connect(address: &GuestAddress) -> io::Result<UnixStream> {
     if address.port < MIN_GUEST_PORT {
         let message = "guest ports below 15000 belong to the VM's own agents";

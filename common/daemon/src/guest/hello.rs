@@ -1,4 +1,4 @@
-//! Reads the hello of a connection that a guest opened.
+//! Reads and authenticates the hello of a guest-initiated connection.
 
 use std::time::Duration;
 
@@ -10,27 +10,27 @@ use tokio::io::AsyncReadExt;
 use super::GuestStream;
 use crate::unix::UnixStream;
 
-/// A guest that has not said hello after this long holds a descriptor for nothing.
+/// Limits how long a guest can hold a descriptor without sending a hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a guest connection is closed before it is served.
+/// The reason a guest connection was closed before being served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiveHelloError {
-    /// No whole, valid hello in time, or one that a guest may not send.
-    #[error("no valid hello in time")]
+    /// The hello was malformed, late, or of a kind that guests may not send.
+    #[error("hello is invalid or timed out")]
     Invalid,
-    /// The boot token is not that of the endpoint: an earlier boot, or somebody else.
-    #[error("the boot token is not the endpoint's")]
+    /// The boot token belongs to an earlier boot or another guest.
+    #[error("boot token does not match the endpoint")]
     TokenMismatch,
 }
 
-/// Reads a hello and checks its boot token. Nothing in it is an identity.
+/// Reads a hello and verifies its boot token. The hello does not identify the guest.
 ///
-/// # Errors
-/// [`HelloFailure`]; the caller closes the connection without an answer.
+/// On error, the caller should close the connection without responding.
 pub async fn receive(mut stream: UnixStream, token: BootToken) -> Result<(Hello, GuestStream), ReceiveHelloError> {
     let reading = tokio::time::timeout(HELLO_TIMEOUT, read_hello(&mut stream));
-    let hello = reading.await.ok().flatten().filter(|hello| hello.kind.is_from_guest()).ok_or(ReceiveHelloError::Invalid)?;
+    let hello =
+        reading.await.ok().flatten().filter(|hello| hello.kind.is_from_guest()).ok_or(ReceiveHelloError::Invalid)?;
     if !token.matches(&hello.token) {
         return Err(ReceiveHelloError::TokenMismatch);
     }

@@ -1,7 +1,9 @@
-//! Connects through the muxer of a VM: `CONNECT <port>`, and `OK` when the guest has answered.
+//! The hybrid vsock handshake: sends `CONNECT <port>` to the VM's muxer, which replies `OK` once
+//! the guest accepts.
 //!
-//! A connection must stay open until the guest has answered: vhost-device-vsock 0.3 stops serving a guest after an
-//! answer that nobody took. So a handshake whose caller has given up goes on by itself, and then closes the connection.
+//! The connection must stay open until that reply arrives, because vhost-device-vsock 0.3 stops
+//! serving a guest after a reply that it cannot deliver. A cancelled handshake is therefore
+//! detached: it completes in a background task and then closes the connection.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -18,20 +20,21 @@ use tokio::runtime::Handle;
 
 use crate::unix::UnixStream;
 
-/// A guest that owes so many answers is not asked again until one has come.
+/// New connections to a guest fail with `EAGAIN` while it has this many detached handshakes.
 const DETACHED_THRESHOLD: usize = 32;
-/// Most answers of a guest that are waited for although their callers have given up. Each costs a descriptor.
+/// Maximum number of detached handshakes per guest. Each holds a descriptor.
 const MAX_DETACHED: usize = 256;
 
-/// How many answers guests owe, by their sockets: of handshakes that nobody waits for any more.
+/// Number of detached handshakes, by muxer socket.
 static DETACHED: LazyLock<Mutex<HashMap<PathBuf, usize>>> = LazyLock::new(Mutex::default);
-/// Whether any guest owes an answer. Hardly ever one does, so most connections take no lock.
+/// Whether any handshake is detached. This is rare, so most connections skip the lock.
 static ANY_DETACHED: AtomicBool = AtomicBool::new(false);
 
-/// Opens a connection to `port` of the guest behind the muxer at `path`.
+/// Connects to `port` in the guest behind the muxer at `path`.
 ///
 /// # Errors
-/// EAGAIN while the guest owes many answers, `PermissionDenied` if `vmm_uid` does not serve the socket, else those of the handshake.
+/// Returns `EAGAIN` if the guest has too many detached handshakes, `PermissionDenied` if `vmm_uid`
+/// does not serve the socket, or the handshake's error.
 pub(super) async fn connect(path: &Path, vmm_uid: Option<u32>, port: u32) -> io::Result<UnixStream> {
     if ANY_DETACHED.load(Ordering::Relaxed) && lock().get(path).is_some_and(|count| *count >= DETACHED_THRESHOLD) {
         return Err(io::Error::from_raw_os_error(nix::libc::EAGAIN));
@@ -41,15 +44,16 @@ pub(super) async fn connect(path: &Path, vmm_uid: Option<u32>, port: u32) -> io:
 
 async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(path).await?;
-    // The VMM can replace its socket with a symlink to one that only we may open. Kata's sockets are symlinks, so those
-    // cannot be refused. Root gets no exception: its sockets are the most valuable targets.
+    // The VMM can replace its socket with a symlink to one that only we may open. Symlinks cannot
+    // be rejected, because Kata's sockets are symlinks. Root gets no exception: its sockets are the
+    // most valuable targets.
     let server_uid = stream.peer_cred()?.uid();
     if let Some(expected) = vmm_uid.filter(|uid| *uid != server_uid) {
         let message = format!("the VM's socket is served by uid {server_uid}, not by {expected}; check vmm_uid");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     stream.write_all(hybrid_connect(port).as_bytes()).await?;
-    // Byte by byte: what follows the line feed belongs to the guest.
+    // Read byte by byte, because data after the line feed comes from the guest.
     let mut line = Vec::with_capacity(MAX_HYBRID_LINE_LEN);
     loop {
         let byte = stream.read_u8().await?;
@@ -58,7 +62,7 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32) -> io::Result
         }
         line.push(byte);
         if line.len() > MAX_HYBRID_LINE_LEN {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the muxer's answer is too long"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "muxer response line is too long"));
         }
     }
     if parse_hybrid_ok(&line) {
@@ -70,7 +74,7 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32) -> io::Result
 
 type HandshakeFuture = Pin<Box<dyn Future<Output = io::Result<UnixStream>> + Send>>;
 
-/// A handshake that ends in good order, whether or not somebody waits for it.
+/// A handshake that runs to completion even if this future is dropped.
 struct Handshake {
     path: PathBuf,
     future: Option<HandshakeFuture>,
@@ -89,7 +93,7 @@ impl Future for Handshake {
 
 impl Drop for Handshake {
     fn drop(&mut self) {
-        // Without a runtime the process is about to end.
+        // Without a runtime, the process is exiting.
         let (Some(future), Ok(runtime)) = (self.future.take(), Handle::try_current()) else { return };
         if let Some(guard) = DetachedGuard::acquire(std::mem::take(&mut self.path)) {
             runtime.spawn(async move {
@@ -100,7 +104,7 @@ impl Drop for Handshake {
     }
 }
 
-/// An answer that a guest owes.
+/// Counts one detached handshake until dropped.
 struct DetachedGuard(PathBuf);
 
 impl DetachedGuard {
@@ -130,7 +134,7 @@ impl Drop for DetachedGuard {
 }
 
 fn lock() -> MutexGuard<'static, HashMap<PathBuf, usize>> {
-    // Every critical section leaves the map whole, also when it ends by a panic.
+    // The map stays consistent even if a critical section panics.
     DETACHED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -142,16 +146,16 @@ mod tests {
 
     #[tokio::test]
     async fn writes_only_to_the_vmm_user() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let (socket, link) = (dir.path().join("other.sock"), dir.path().join("v.sock"));
-        let listener = UnixListener::bind(&socket).expect("bound");
-        std::os::unix::fs::symlink(&socket, &link).expect("a symlink");
+        let listener = UnixListener::bind(&socket).unwrap();
+        std::os::unix::fs::symlink(&socket, &link).unwrap();
         let own_uid = nix::unistd::geteuid().as_raw();
         for (vmm_uid, expected) in [(own_uid + 1, ""), (own_uid, "CONNECT 15080\n")] {
             let serve = async {
-                let (mut stream, mut received) = (listener.accept().await.expect("a client").0, String::new());
-                stream.shutdown().await.expect("shut down");
-                stream.read_to_string(&mut received).await.expect("read");
+                let (mut stream, mut received) = (listener.accept().await.unwrap().0, String::new());
+                stream.shutdown().await.unwrap();
+                stream.read_to_string(&mut received).await.unwrap();
                 received
             };
             let (_, received) = tokio::join!(connect(&link, Some(vmm_uid), 15080), serve);

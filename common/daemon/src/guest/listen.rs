@@ -1,5 +1,8 @@
-//! Accepts the connections of guests. An acceptor waits only for the next one and, for moments, until others are taken
-//! up: a full backlog stalls every stream of a VM on hybrid links, so only a guest that floods its own may fill it.
+//! Listeners for guest-initiated connections.
+//!
+//! On hybrid vsock a full backlog stalls every stream of the VM. Accept loops therefore pause only
+//! briefly, while earlier connections are dispatched, so that a backlog fills only when its own
+//! guest floods it.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,29 +16,29 @@ use crate::peer;
 use crate::sys::unix_socket;
 use crate::unix::UnixListener;
 
-/// Deep enough that a burst of a whole VM's connections fits.
+/// Large enough to hold a burst of connections from an entire VM.
 const BACKLOG: i32 = 4096;
 
-/// The hybrid listener of one VM: `<socket>_<port>`. The path says which guest calls.
+/// The hybrid vsock listener of one VM, at `<socket>_<port>`. The path identifies the guest.
 pub struct HybridListener {
     socket: UnixListener,
     path: PathBuf,
     vmm_uid: u32,
 }
 
-/// What [`Listener::accept`] saw.
+/// The result of [`HybridListener::accept`].
 pub enum AcceptOutcome {
-    /// A connection of the VM.
+    /// A connection from the VM.
     Guest(GuestSocket),
-    /// Somebody other than the VM's own VMM connected; the connection is closed.
+    /// The peer was not the VM's VMM, and the connection was closed.
     WrongPeer,
 }
 
 impl HybridListener {
-    /// Binds `<vm socket>_<port>`, replacing a socket that a former process left.
+    /// Binds `<vm_socket>_<port>`, replacing a stale socket left by a previous process.
     ///
     /// # Errors
-    /// When the path cannot be bound, or holds something that is not a socket.
+    /// Fails if the path cannot be bound or is an existing file other than a socket.
     pub fn bind(vm_socket: &Path, port: u32, vmm_uid: u32) -> io::Result<Self> {
         let mut name = vm_socket.as_os_str().to_owned();
         name.push(format!("_{port}"));
@@ -50,16 +53,16 @@ impl HybridListener {
         Ok(Self { socket: UnixListener::new(OwnedFd::from(socket).into())?, path, vmm_uid })
     }
 
-    /// Where the socket is. Whoever owns the endpoint removes it.
+    /// Returns the socket's path. The endpoint's owner is responsible for removing it.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The next connection.
+    /// Accepts a connection and checks the peer's UID.
     ///
     /// # Errors
-    /// Those of `accept`; the caller backs off on a lack of descriptors.
+    /// Returns errors from accept(2). The caller should back off when out of descriptors.
     pub async fn accept(&self) -> io::Result<AcceptOutcome> {
         let stream = self.socket.accept_socket().await?;
         if peer::uid(&stream)? != self.vmm_uid {
@@ -69,17 +72,17 @@ impl HybridListener {
     }
 }
 
-/// The VMM has a user of its own, and no group with us. Who gets here is for the folder to say, and who connects is looked at. The VMM may
-/// write the folder, so the mode is set through a handle that cannot be a link of its making.
+/// Sets mode 0666, because the VMM runs as a separate user that shares no group with us.
+///
+/// Access is restricted by the directory's permissions and the peer UID check. The VMM can write to
+/// the directory, so the mode is set through an `O_PATH | O_NOFOLLOW` descriptor that cannot be
+/// redirected by a symlink.
 fn make_world_connectable(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
     let flags = nix::libc::O_PATH | nix::libc::O_NOFOLLOW;
     let file = std::fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     if !file.metadata()?.file_type().is_socket() {
-        return Err(io::Error::new(
-            io::ErrorKind::AlreadyExists,
-            "somebody has put another file in the socket's place",
-        ));
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "socket was replaced by another file"));
     }
     let proc_path = format!("/proc/self/fd/{}", file.as_raw_fd());
     std::fs::set_permissions(proc_path, std::fs::Permissions::from_mode(0o666))
@@ -89,22 +92,22 @@ fn remove_stale_socket(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::FileTypeExt;
     match std::fs::symlink_metadata(path) {
         Ok(meta) if meta.file_type().is_socket() => std::fs::remove_file(path),
-        Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path holds something that is not a socket")),
+        Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "path exists and is not a socket")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// The AF_VSOCK listener of all guests. The peer's CID says which guest calls.
+/// The `AF_VSOCK` listener shared by all guests. The peer CID identifies the guest.
 pub struct VsockListener {
     socket: AsyncFd<OwnedFd>,
 }
 
 impl VsockListener {
-    /// Listens on `port` for every CID.
+    /// Listens on `port` for connections from any CID.
     ///
     /// # Errors
-    /// When the kernel has no vsock or the port is taken.
+    /// Fails if the kernel lacks vsock support or the port is in use.
     pub fn bind(port: u32) -> io::Result<Self> {
         let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
         let socket = socket::socket(AddressFamily::Vsock, SockType::Stream, flags, None)?;
@@ -114,10 +117,7 @@ impl VsockListener {
         Ok(Self { socket: crate::sys::register(socket)? })
     }
 
-    /// The next connection and the CID that the host's kernel says it came from.
-    ///
-    /// # Errors
-    /// Those of `accept`.
+    /// Accepts a connection and returns it with the peer CID reported by the host kernel.
     pub async fn accept(&self) -> io::Result<(u32, GuestSocket)> {
         loop {
             let mut ready = self.socket.readable().await?;

@@ -1,8 +1,12 @@
-//! The only way between a guest and the programs of its node: a stream per connection, over AF_VSOCK or over the per-VM Unix sockets
-//! of hybrid vsock. Who is calling is the peer CID or the socket path, both set by the host, never anything the guest sends.
+//! Connections between a guest and the node, over `AF_VSOCK` or the per-VM Unix sockets of hybrid
+//! vsock.
 //!
-//! Both families end in one stream type: a connected AF_VSOCK socket is read, written and shut down with the same calls as
-//! an AF_UNIX one, so it is carried in a `UnixStream` and everything behind this module has one type to deal with.
+//! A guest is identified by its peer CID or socket path, both assigned by the host, and never by
+//! data that it sends.
+//!
+//! A connected `AF_VSOCK` socket is read, written and shut down with the same syscalls as an
+//! `AF_UNIX` one, so both transports are wrapped in a `UnixStream` and callers deal with a single
+//! type.
 
 mod connect;
 mod hello;
@@ -15,17 +19,18 @@ use nova_proto::framed::Channel;
 use crate::sys::Socket;
 use crate::unix::UnixStream;
 
-pub use connect::{GuestAddress, DialError, Transport, connect, is_gone, open};
+pub use connect::{DialError, GuestAddress, Transport, connect, is_gone, open};
 pub use hello::{ReceiveHelloError, receive};
 pub use listen::{AcceptOutcome, HybridListener, VsockListener};
 pub use strangers::UnknownGuests;
 
-/// Most bytes that the kernel keeps of an AF_VSOCK connection that nobody reads: one read of the copy. The kernel's own
-/// default is four times that, which ten thousand silent guests could make 2.5 GiB of.
+/// Kernel buffer size of an `AF_VSOCK` connection, in bytes, equal to one read of the copy loop.
+/// With the kernel's default of 256 KiB, 10,000 unread connections could pin 2.5 GiB.
 const VSOCK_BUFFER_SIZE: u64 = 64 * 1024;
 
-/// A guest connection as it is handed to a data-plane thread: connected, not registered with any runtime.
+/// A connected guest socket that is not yet registered with a runtime, so it can be passed to a
+/// data-plane thread.
 pub type GuestSocket = Socket;
 
-/// A guest connection after its hello.
+/// A guest connection that has completed its hello.
 pub type GuestStream = Channel<UnixStream>;

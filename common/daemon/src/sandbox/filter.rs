@@ -36,11 +36,11 @@ pub(super) const ALLOWED: [&str; 9] = [
      rt_sigaction rt_sigprocmask rt_sigreturn sigaltstack restart_syscall",
     // Clocks where there is no vDSO, sleeping, and the timer that interrupts a blocking `close`.
     "clock_gettime clock_getres gettimeofday time nanosleep clock_nanosleep timer_create timer_settime",
-    // Facts about this process and the machine.
+    // Process and system information.
     "getpid gettid getuid geteuid getgid getegid getgroups getcpu getrandom getrlimit sysinfo uname",
 ];
 
-/// Installs the filter on the calling thread and the threads that it starts.
+/// Installs the filter on the calling thread. Threads spawned later inherit it.
 pub(super) fn install() -> Result<(), seccompiler::Error> {
     let named = ALLOWED.iter().flat_map(|group| group.split(' ')).filter_map(|name| name.parse::<Sysno>().ok());
     let mut rules: BTreeMap<i64, _> = named.map(|call| (call.id().into(), Vec::new())).collect();
@@ -70,7 +70,7 @@ fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
     Ok([
         // Threads, but no processes.
         (Sysno::clone, vec![SeccompRule::new(vec![is_thread])?]),
-        // Netlink answers which addresses are local.
+        // Netlink is used to query the local addresses.
         (Sysno::socket, families),
         // abort(3) signals this process. Other processes of the same user cannot be signalled.
         (Sysno::tgkill, one_of(0, &[nix::unistd::getpid().as_raw()])?),
@@ -85,7 +85,8 @@ fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
     ])
 }
 
-/// Matches when each `int` argument, given by index, has its value. The kernel ignores the upper 32 bits, so this does too.
+/// Builds a rule that matches when each `(index, value)` argument is equal. Like the kernel, it
+/// ignores the upper 32 bits of an `int`.
 fn rule(arguments: &[(u8, i32)]) -> Result<SeccompRule, BackendError> {
     let equals = |&(index, value): &(u8, i32)| {
         SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value.cast_unsigned().into())

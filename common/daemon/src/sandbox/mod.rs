@@ -40,7 +40,7 @@ const SYSTEM_PATHS: [&str; 6] =
 /// Where getaddrinfo(3) finds its NSS modules.
 const LIBRARY_PATHS: [&str; 4] = ["/lib", "/lib64", "/usr/lib", "/usr/lib64"];
 
-/// Why a daemon must not start.
+/// An error that prevents a daemon from starting in its sandbox.
 #[derive(Debug, thiserror::Error)]
 pub enum SandboxError {
     /// The daemon would run as root.
@@ -142,9 +142,11 @@ impl Sandbox {
         self.allow_directory(directory, SOCKETS);
     }
 
-    /// Allows what the system resolver needs to look up `host`, which is nothing for an IP address.
+    /// Allows the files that the system resolver needs to resolve `host`. Does nothing for an IP
+    /// address.
     ///
-    /// This makes `/etc` readable, because network managers replace `resolv.conf` and `hosts` by rename.
+    /// This makes `/etc` readable, because network managers replace `resolv.conf` and `hosts` by
+    /// rename.
     pub fn resolve(&mut self, host: &str) {
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_err() {
             for file in ["/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf"] {
@@ -154,10 +156,10 @@ impl Sandbox {
         }
     }
 
-    /// Confines this process for good. Call it before any thread starts.
+    /// Permanently confines this process. Must be called before any thread is spawned.
     ///
     /// # Errors
-    /// [`SandboxError`]; the caller must end the program.
+    /// The caller must exit on any [`SandboxError`].
     pub fn enter(self) -> Result<Confinement, SandboxError> {
         privileges::require_single_thread()?;
         check(&self.config, nix::unistd::geteuid().as_raw())?;
@@ -169,8 +171,8 @@ impl Sandbox {
     }
 
     fn confine_thread(self) -> Result<Confinement, SandboxError> {
-        // Rights that an older kernel lacks are skipped. ABI 9 would restrict connect(2), but Kata's sockets are symlinks
-        // to places that are not known at startup.
+        // Rights that an older kernel lacks are skipped. ABI 9 would restrict connect(2), but
+        // Kata's sockets are symlinks to paths that are not known at startup.
         let mut ruleset =
             Ruleset::default().handle_access(AccessFs::from_all(ABI::V6))?.scope(Scope::Signal)?.create()?;
         for (path, rights) in &self.rules {
@@ -201,9 +203,11 @@ impl Sandbox {
     }
 }
 
-/// For a symlink such as `current -> releases/1` or `..data -> ..2024_01`, returns where its next target will be.
+/// For a symlink such as `current -> releases/1` or `..data -> ..2024_01`, returns the directory
+/// that will hold its next target.
 ///
-/// Links that leave their directory or stand in `/`, such as `/var/run` and `/lib`, are the system's and do not change.
+/// Symlinks that point outside their directory or are located in `/`, such as `/var/run` and
+/// `/lib`, belong to the system and do not change.
 fn release_directory(link: &Path) -> Option<PathBuf> {
     let link_dir = link.parent().filter(|_| link.is_symlink())?.canonicalize().ok()?;
     let releases = link.canonicalize().ok()?.parent()?.to_owned();
@@ -216,7 +220,8 @@ fn parent(path: &Path) -> &Path {
 
 const NO_LANDLOCK: &str = "Landlock is not available: file access is not confined";
 
-/// The sandbox in force, as a part that warns the operator.
+/// An active sandbox. As a [`Component`], it warns about missing Landlock support and unreachable
+/// paths.
 #[derive(Debug)]
 pub struct Confinement {
     has_landlock: bool,
@@ -238,7 +243,8 @@ impl Component for Confinement {
     }
 }
 
-/// Returns whether Landlock, and not the file's mode, denies reading. Landlock does not apply to access(2).
+/// Returns `true` if Landlock, rather than the file's mode, denies reading. Landlock does not apply
+/// to access(2).
 fn is_denied(path: &Path) -> bool {
     (path.is_file() || path.is_dir())
         && access(path, AccessFlags::R_OK).is_ok()

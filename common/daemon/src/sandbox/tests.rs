@@ -22,28 +22,28 @@ fn confined<T: Send>(sandbox: Sandbox, change: impl FnOnce(), work: impl FnOnce(
     let ((entered, has_entered), (changed, has_changed)) = (mpsc::channel(), mpsc::channel());
     thread::scope(|scope| {
         let inside = scope.spawn(move || {
-            let confinement = sandbox.confine_thread().expect("confined");
-            entered.send(()).expect("the test waits");
-            has_changed.recv().expect("the change is made");
+            let confinement = sandbox.confine_thread().unwrap();
+            entered.send(()).unwrap();
+            has_changed.recv().unwrap();
             work(confinement)
         });
         let changed = changed;
-        has_entered.recv().expect("confined");
+        has_entered.recv().unwrap();
         change();
-        changed.send(()).expect("the thread waits");
-        inside.join().expect("passes")
+        changed.send(()).unwrap();
+        inside.join().unwrap()
     })
 }
 
 fn write_atomically(file: &Path, text: &str) {
-    fs::create_dir_all(parent(file)).expect("created");
-    fs::write(file.with_extension("new"), text).expect("written");
-    fs::rename(file.with_extension("new"), file).expect("renamed");
+    fs::create_dir_all(parent(file)).unwrap();
+    fs::write(file.with_extension("new"), text).unwrap();
+    fs::rename(file.with_extension("new"), file).unwrap();
 }
 
 fn relink(link: &Path, target: &str) {
-    symlink(target, link.with_file_name("next")).expect("linked");
-    fs::rename(link.with_file_name("next"), link).expect("renamed");
+    symlink(target, link.with_file_name("next")).unwrap();
+    fs::rename(link.with_file_name("next"), link).unwrap();
 }
 
 fn is_permission_denied<T>(result: io::Result<T>) -> bool {
@@ -62,13 +62,13 @@ fn denies_exec_ptrace_and_signals() {
         assert_eq!(socket(AddressFamily::Packet, SockType::Raw, SockFlag::empty(), None).err(), Some(Errno::ENOSYS));
         assert_eq!(nix::sched::unshare(nix::sched::CloneFlags::CLONE_FS), Err(Errno::ENOSYS));
     };
-    confined(sandbox(), || (), |confinement| thread::spawn(move || attempts(confinement)).join().expect("denied"));
+    confined(sandbox(), || (), |confinement| thread::spawn(move || attempts(confinement)).join().unwrap());
 }
 
 #[test]
 #[ignore = "kernel: needs Landlock"]
 fn denies_unrelated_files() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let [keys, log, other] = ["etc/keys", "log/audit", "other/secret"].map(|name| dir.path().join(name));
     for file in [&keys, &log, &other] {
         write_atomically(file, "text");
@@ -78,7 +78,7 @@ fn denies_unrelated_files() {
     sandbox.log(&log);
     sandbox.resolve("[::1]");
     let attempts = |_| {
-        assert_eq!(fs::read(&keys).expect("readable"), b"text");
+        assert_eq!(fs::read(&keys).unwrap(), b"text");
         assert!(is_permission_denied(fs::read(&other)) && is_permission_denied(fs::read("/etc/passwd")));
         assert!(is_permission_denied(fs::write(&keys, "forged")));
         assert!(is_permission_denied(fs::remove_file(&log)));
@@ -88,7 +88,7 @@ fn denies_unrelated_files() {
 
 #[test]
 fn follows_replaced_files() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name);
     let publish = |version: &str| {
         write_atomically(&path_of("plain/key"), version);
@@ -100,10 +100,10 @@ fn follows_replaced_files() {
         relink(&path_of("live/key"), &format!("../archive/key{version}"));
     };
     for name in ["live", "late"] {
-        fs::create_dir(path_of(name)).expect("created");
+        fs::create_dir(path_of(name)).unwrap();
     }
     publish("1");
-    symlink("..data/key", path_of("secret/key")).expect("linked");
+    symlink("..data/key", path_of("secret/key")).unwrap();
     let files = ["plain/key", "secret/key", "app/current/key", "live/key", "late/new/key"].map(path_of);
     for (index, file) in files.iter().enumerate() {
         let mut sandbox = sandbox();
@@ -122,7 +122,7 @@ fn follows_replaced_files() {
 #[test]
 #[ignore = "kernel: needs Landlock"]
 fn warns_when_path_leaves_sandbox() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("etc/keys");
     write_atomically(&file, "old");
     let mut sandbox = sandbox();
@@ -141,7 +141,7 @@ fn resolves_names_and_unwinds() {
     let mut sandbox = sandbox();
     sandbox.resolve("localhost");
     let work = |_| {
-        assert!("localhost:80".to_socket_addrs().expect("resolved").all(|address| address.ip().is_loopback()));
+        assert!("localhost:80".to_socket_addrs().unwrap().all(|address| address.ip().is_loopback()));
         assert!(std::panic::catch_unwind(|| panic!("expected")).is_err());
     };
     confined(sandbox, || (), work);

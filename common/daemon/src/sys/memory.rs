@@ -1,5 +1,5 @@
-//! Memory for secrets: pages of their own, which are no part of a core file, stay out of swap where the limit of locked memory
-//! allows it, and are wiped before they go.
+//! Storage for secrets in dedicated pages that are excluded from core dumps, locked in RAM if
+//! `RLIMIT_MEMLOCK` allows, and zeroed on drop.
 
 use std::io;
 use std::ops::Deref;
@@ -8,7 +8,8 @@ use std::ptr::NonNull;
 use nix::libc;
 use zeroize::Zeroize;
 
-/// Secret bytes. There is no `Debug`, `Display`, `Clone` or comparison: nothing can show them by accident.
+/// A secret byte string. It deliberately implements no `Debug`, `Display`, `Clone` or comparison,
+/// to prevent accidental disclosure.
 pub struct SecretBytes {
     pages: NonNull<u8>,
     mapped_len: usize,
@@ -16,20 +17,22 @@ pub struct SecretBytes {
     locked: bool,
 }
 
-// SAFETY: the pages belong to this value alone and are written only in `new` and `drop`, where nobody else has it.
+// SAFETY: this value owns the pages exclusively, and writes them only in `new` and `drop`, where it
+// is not shared.
 unsafe impl Send for SecretBytes {}
-// SAFETY: as above; shared references only read.
+// SAFETY: shared references only read the pages.
 unsafe impl Sync for SecretBytes {}
 
 impl SecretBytes {
-    /// Takes a copy; wiping the original is the caller's part.
+    /// Copies `bytes` into protected pages. The caller is responsible for zeroing the original.
     ///
     /// # Errors
-    /// When the kernel has no memory.
+    /// Fails if mmap(2) does.
     pub fn new(bytes: &[u8]) -> io::Result<Self> {
-        // The kernel rounds up to whole pages, here and below.
+        // The kernel rounds this length up to whole pages in each call.
         let mapped_len = bytes.len().max(1);
-        // SAFETY: an anonymous private mapping at an address of the kernel's choice touches no other memory.
+        // SAFETY: an anonymous private mapping at a kernel-chosen address does not affect existing
+        // memory.
         let pages = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -44,8 +47,8 @@ impl SecretBytes {
             return Err(io::Error::last_os_error());
         }
         let pages = NonNull::new(pages.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
-        // SAFETY: both calls name exactly the mapping that was just made. The kernel may refuse either, which loses the
-        // protection and nothing else.
+        // SAFETY: both calls cover exactly the new mapping. If either fails, only that protection
+        // is lost.
         let locked = unsafe {
             libc::madvise(pages.as_ptr().cast(), mapped_len, libc::MADV_DONTDUMP);
             libc::mlock(pages.as_ptr().cast(), mapped_len) == 0
@@ -55,7 +58,7 @@ impl SecretBytes {
         Ok(Self { pages, mapped_len, len: bytes.len(), locked })
     }
 
-    /// Whether the pages stay out of swap.
+    /// Returns `true` if `mlock` succeeded, so the pages cannot be swapped out.
     #[must_use]
     pub fn is_locked(&self) -> bool {
         self.locked
@@ -73,8 +76,8 @@ impl Deref for SecretBytes {
 
 impl Drop for SecretBytes {
     fn drop(&mut self) {
-        // SAFETY: `&mut self` is the only reference, so nobody reads the mapping; it is `mapped` bytes long, and was made by
-        // `new` and given back nowhere else.
+        // SAFETY: `&mut self` guarantees exclusive access. The mapping was created by `new` with
+        // length `mapped_len` and is unmapped only here.
         unsafe {
             std::slice::from_raw_parts_mut(self.pages.as_ptr(), self.mapped_len).zeroize();
             libc::munmap(self.pages.as_ptr().cast(), self.mapped_len);
@@ -88,10 +91,11 @@ mod tests {
 
     #[test]
     fn excludes_pages_from_core_dumps() {
-        let secret = SecretBytes::new(b"hunter2").expect("memory");
+        let secret = SecretBytes::new(b"hunter2").unwrap();
         assert_eq!(&*secret, b"hunter2");
-        let maps = std::fs::read_to_string("/proc/self/smaps").expect("readable");
-        // Neighbours with the same flags are shown as one, so the range may start below.
+        let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        // Adjacent mappings with the same flags are merged, so the range may start at a lower
+        // address.
         let address = secret.pages.as_ptr() as usize;
         let contains_address = |line: &str| {
             let range = line.split(' ').next().and_then(|range| range.split_once('-'));
@@ -106,8 +110,8 @@ mod tests {
     #[test]
     fn stores_empty_and_multi_page_secrets() {
         for len in [0, 1, 4096, 4097, 20_000] {
-            let bytes: Vec<u8> = (0..len).map(|n| u8::try_from(n % 251).expect("small")).collect();
-            assert_eq!(&*SecretBytes::new(&bytes).expect("memory"), bytes.as_slice());
+            let bytes: Vec<u8> = (0..len).map(|n| u8::try_from(n % 251).unwrap()).collect();
+            assert_eq!(&*SecretBytes::new(&bytes).unwrap(), bytes.as_slice());
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The one home of `unsafe` in this crate. Each block says which invariant it needs and who keeps it.
-#![allow(unsafe_code, reason = "raw descriptors and pages need it; see each block")]
+//! All `unsafe` code in this crate. Each block documents the invariant that it relies on.
+#![allow(unsafe_code, reason = "required for raw descriptors and memory pages; see each SAFETY comment")]
 
 mod memory;
 mod socket;
@@ -11,57 +11,55 @@ pub use self::memory::SecretBytes;
 pub(crate) use self::socket::recv_without_descriptors;
 pub use self::socket::{Socket, unix_socket};
 
-/// Takes ownership of a descriptor that the parent process left open for us, named by number in the configuration.
+/// Takes ownership of a descriptor that was inherited from the parent process and is specified by
+/// number in the configuration.
 ///
 /// # Errors
-/// When the number is one of the standard streams or names no open descriptor.
+/// Fails if `fd` is a standard stream or is not open.
 pub fn take_inherited_fd(fd: RawFd) -> io::Result<OwnedFd> {
     if fd <= 2 {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "an inherited descriptor must be 3 or more"));
     }
     nix::fcntl::fcntl(
-        // SAFETY: borrowed only for this call, which fails with EBADF if nothing is open there.
+        // SAFETY: the descriptor is borrowed only for this call, which fails with EBADF if it is
+        // not open.
         unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) },
         nix::fcntl::FcntlArg::F_GETFD,
     )?;
-    // SAFETY: the descriptor is open (checked above) and nobody else in this process owns it: it was inherited, and the
-    // configuration names each inherited descriptor once, read at start before anything else is opened.
+    // SAFETY: the descriptor is open (checked above) and has no other owner in this process: it was
+    // inherited, and the configuration lists each inherited descriptor once and is read at startup,
+    // before anything else is opened.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Whether a connect failed because something is used up that may be free again in a moment: descriptors, memory, or
-/// room in the queue of a Unix socket. Such a failure says nothing about the other side.
+/// Returns `true` if a connect failed for lack of descriptors, memory or Unix socket backlog.
+///
+/// These errors are usually transient and do not indicate that the peer is down.
 #[must_use]
 pub fn is_resource_exhausted(error: &io::Error) -> bool {
     use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
     error.raw_os_error().is_some_and(|code| [EMFILE, ENFILE, ENOMEM, ENOBUFS, EAGAIN].contains(&code))
 }
 
-/// `accept4` with CLOEXEC and NONBLOCK.
-///
-/// # Errors
-/// Those of the call.
+/// Calls `accept4` with `SOCK_CLOEXEC` and `SOCK_NONBLOCK`.
 pub fn accept_nonblocking(listener: impl AsFd) -> io::Result<OwnedFd> {
     use std::os::fd::AsRawFd;
 
     use nix::sys::socket::{SockFlag, accept4};
     let fd = accept4(listener.as_fd().as_raw_fd(), SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC)?;
-    // SAFETY: the kernel just made this descriptor for us; nobody else knows its number.
+    // SAFETY: `accept4` just returned this descriptor, so it is open and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Bounds what the kernel may keep of data that came on an AF_VSOCK socket and was not read yet. A listener's bound is that of
-/// the connections it accepts.
-///
-/// # Errors
-/// Those of setsockopt(2).
+/// Limits the unread data that the kernel buffers for an `AF_VSOCK` socket. Accepted connections
+/// inherit the listener's limit.
 pub fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
     use std::os::fd::AsRawFd;
 
     use nix::libc;
-    /// Of `linux/vm_sockets.h`; its level is the address family.
+    /// From `linux/vm_sockets.h`. The option level is `AF_VSOCK`.
     const SO_VM_SOCKETS_BUFFER_SIZE: libc::c_int = 0;
-    // SAFETY: the kernel reads eight bytes from a local that lives until the call returns; the length says so.
+    // SAFETY: the pointer refers to a `u64` that outlives the call, and the length is its size.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -74,48 +72,50 @@ pub fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
     nix::errno::Errno::result(result).map(drop).map_err(io::Error::from)
 }
 
-/// How much of what was written to a TCP connection its other end has not acknowledged yet.
+/// Returns the number of bytes written to a TCP socket that the peer has not acknowledged
+/// (`TIOCOUTQ`).
 #[must_use]
 pub fn unacked_bytes(socket: std::os::fd::BorrowedFd<'_>) -> u32 {
     use std::os::fd::AsRawFd;
 
     use nix::libc;
     let mut bytes: libc::c_int = 0;
-    // SAFETY: the kernel writes one number into a local that lives until the call returns. A failure leaves it as it is.
+    // SAFETY: the kernel writes one `c_int` to a local that outlives the call. On failure it stays
+    // zero.
     let _ = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     bytes.unsigned_abs()
 }
 
-/// Registers a descriptor with the current runtime.
-///
-/// # Errors
-/// Those of epoll.
+/// Registers a descriptor with the current Tokio runtime.
 pub fn register(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` names one open descriptor for as long as it lives, and the `AsyncFd` owns it for all of its own
-    // life: it cannot be closed or replaced underneath the registration.
+    // SAFETY: an `OwnedFd` refers to one open descriptor for its whole lifetime, and the `AsyncFd`
+    // owns it, so it cannot be closed or replaced while it is registered.
     unsafe { tokio::io::unix::AsyncFd::register(fd) }.map_err(io::Error::from)
 }
 
-/// Lets the allocator give memory back to the kernel as soon as what needed it is gone. Left alone, glibc raises the size from which it
-/// does so with the first large buffer that is freed, to 64 MiB: what many slow readers once needed stays for good. Call it before
-/// threads start.
+/// Pins glibc's `M_TRIM_THRESHOLD` so that freed memory is returned to the kernel promptly. Call
+/// this before spawning threads.
+///
+/// By default glibc raises the threshold, up to 64 MiB, once a large buffer is freed, so memory
+/// from a burst of slow readers would never be released.
 pub fn pin_trim_threshold() {
     #[cfg(target_env = "gnu")]
     {
         use nix::libc;
-        /// glibc's own default. Setting it keeps glibc from raising it.
+        /// glibc's default. Setting it explicitly disables the dynamic adjustment.
         const TRIM_THRESHOLD: libc::c_int = 128 * 1024;
-        // SAFETY: sets a number of the allocator; no other thread is there to read it meanwhile. Its failure changes nothing.
+        // SAFETY: this only sets an allocator parameter, and no other thread exists yet to read it.
+        // A failure changes nothing.
         unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD) };
     }
 }
 
-/// Gives all free memory back to the kernel now, also what lies between blocks that are in use. Other threads may have to wait for
-/// their next block meanwhile, for some milliseconds.
+/// Returns all free pages to the kernel, including those between live blocks. May block allocations
+/// on other threads for a few milliseconds.
 pub fn trim_memory() {
     #[cfg(target_env = "gnu")]
     {
-        // SAFETY: gives back pages in which no block is, under the allocator's own locks.
+        // SAFETY: `malloc_trim` releases only unused pages and takes the allocator's own locks.
         unsafe { nix::libc::malloc_trim(0) };
     }
 }

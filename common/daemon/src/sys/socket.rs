@@ -1,11 +1,12 @@
 //! Sockets whose peer cannot block the owning thread by passing file descriptors.
 //!
-//! The thread that drops the last reference to a descriptor in flight runs its `close`, and the sender decides how long
-//! that takes, for example with `SO_LINGER`. A plain `read` drops such references, and so does closing a socket or a
-//! listener with unread data.
+//! The thread that drops the last reference to an in-flight descriptor runs its `close`, and the
+//! sender controls how long that takes, for example with `SO_LINGER`. A plain `read` drops such
+//! references, and so does closing a socket or listener with unread data.
 //!
-//! Linux 6.16 refuses descriptors with `SO_PASSRIGHTS`. A Unix socket without that option is *exposed*: every read peeks
-//! first and fails instead of consuming a descriptor, and the socket is closed on a background thread.
+//! Since Linux 6.16, clearing `SO_PASSRIGHTS` makes a socket reject descriptors. A Unix socket
+//! without that protection is *exposed*: every read peeks first and fails instead of consuming a
+//! descriptor, and the socket is closed on a background thread.
 
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -29,15 +30,14 @@ const CLOSER_THREADS: usize = 4;
 /// How long a `close` may block before it is interrupted. An ordinary one takes a few microseconds.
 const CLOSE_TIMEOUT_NS: libc::c_long = 100_000;
 
-/// The queue of the closer threads. They start on first use, so after privileges are dropped.
+/// The queue of the closer threads. They start on first use, which is after privileges have been
+/// dropped.
 static CLOSER: LazyLock<Sender<OwnedFd>> = LazyLock::new(start_closers);
 
-/// Creates a non-blocking Unix socket that refuses descriptors if the kernel can. Accepted connections inherit that.
+/// Creates a non-blocking Unix socket that rejects passed descriptors if the kernel supports that.
+/// Accepted connections inherit the setting.
 ///
 /// Convert it into a [`Socket`] before reading from it or closing it.
-///
-/// # Errors
-/// Those of socket(2).
 pub fn unix_socket(kind: SocketType) -> rustix::io::Result<OwnedFd> {
     let socket = socket_with(AddressFamily::UNIX, kind, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC, None)?;
     let off: libc::c_int = 0;
@@ -57,9 +57,6 @@ pub struct Socket {
 
 impl Socket {
     /// Registers the socket with the current runtime.
-    ///
-    /// # Errors
-    /// Those of epoll_ctl(2).
     pub fn register(self) -> io::Result<AsyncFd<Self>> {
         // SAFETY: a `Socket` keeps the same open descriptor until it is dropped, and the `AsyncFd` owns it.
         unsafe { AsyncFd::register(self) }.map_err(io::Error::from)
@@ -68,12 +65,13 @@ impl Socket {
     /// Receives data without blocking and returns its length.
     ///
     /// # Errors
-    /// Those of recvmsg(2), and [`io::ErrorKind::InvalidData`] if the peer attached a descriptor.
+    /// Returns errors from recvmsg(2), or [`io::ErrorKind::InvalidData`] if the peer attached a
+    /// descriptor.
     pub fn recv(&self, buffer: &mut [u8]) -> io::Result<usize> {
         recv_without_descriptors(self.as_fd(), buffer)
     }
 
-    /// Returns whether the peer can pass descriptors.
+    /// Returns `true` if the peer can pass descriptors.
     pub(crate) fn is_exposed(&self) -> bool {
         self.is_exposed
     }
@@ -84,7 +82,8 @@ pub(crate) fn recv_without_descriptors(socket: BorrowedFd<'_>, buffer: &mut [u8]
     let recv = |buffer: &mut [u8], flags| {
         recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut RecvAncillaryBuffer::default(), flags)
     };
-    // The queue keeps its references during a peek. Without a control buffer, descriptors show as `MSG_CTRUNC`.
+    // A peek leaves the references in the queue. Without a control buffer, descriptors are reported
+    // as `MSG_CTRUNC`.
     let peeked = recv(buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
     if peeked.flags.contains(ReturnFlags::CTRUNC) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer passed a file descriptor"));
@@ -99,7 +98,8 @@ pub(crate) fn recv_without_descriptors(socket: BorrowedFd<'_>, buffer: &mut [u8]
 fn accepts_descriptors(socket: BorrowedFd<'_>) -> bool {
     let mut value: libc::c_int = 1;
     let mut length = size_of_val(&value) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `length` bytes to a local. A failure leaves the value as it is.
+    // SAFETY: the kernel writes at most `length` bytes to a local. On failure the value is
+    // unchanged.
     unsafe {
         libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, SO_PASSRIGHTS, (&raw mut value).cast(), &raw mut length)
     };

@@ -1,11 +1,11 @@
-//! `host:port`, as requests name their destination.
+//! Strict parsing of `host:port` authorities.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use super::{Host, HostError};
 
-/// `host[:port]`, as in a request target, a Host header or CONNECT.
+/// A `host[:port]` authority from a request target, `Host` header or CONNECT request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Authority {
     host: Host,
@@ -16,7 +16,7 @@ impl Authority {
     /// Parses `host`, `host:port`, `[ipv6]` or `[ipv6]:port`.
     ///
     /// # Errors
-    /// When the host or the port is not in its strict form.
+    /// Fails if the host, port or brackets are invalid.
     pub fn parse(text: &str) -> Result<Self, HostError> {
         let (host, port) = if let Some(rest) = text.strip_prefix('[') {
             let (bracketed, after) = rest.split_once(']').ok_or(HostError::Brackets)?;
@@ -38,25 +38,25 @@ impl Authority {
         Ok(Self { host: Host::parse(host)?, port: port.map(parse_port).transpose()? })
     }
 
-    /// Of both.
+    /// Creates an authority with an explicit port.
     #[must_use]
     pub fn new(host: &Host, port: u16) -> Self {
         Self { host: host.clone(), port: Some(port) }
     }
 
-    /// The host.
+    /// Returns the canonical host.
     #[must_use]
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// The port, when one was written.
+    /// Returns the explicit port, if any.
     #[must_use]
     pub fn port(&self) -> Option<u16> {
         self.port
     }
 
-    /// The port, or the one its scheme implies.
+    /// Returns the explicit port, or else the scheme's `default`.
     #[must_use]
     pub fn port_or(&self, default: u16) -> u16 {
         self.port.unwrap_or(default)
@@ -73,10 +73,10 @@ impl fmt::Display for Authority {
     }
 }
 
-/// Parses a port: decimal, 1 to 65535, no sign and no leading zero.
+/// Parses a decimal port from 1 to 65535, without sign or leading zero.
 ///
 /// # Errors
-/// [`HostError::Port`] for everything else.
+/// Returns [`HostError::Port`] for any other input.
 pub fn parse_port(text: &str) -> Result<u16, HostError> {
     let is_numeric = (1..=5).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
     if !is_numeric || text.starts_with('0') {
@@ -117,9 +117,9 @@ mod tests {
         ] {
             assert!(Authority::parse(bad).is_err(), "{bad:?}");
         }
-        let parsed = Authority::parse("[FD00::1]:443").expect("valid");
+        let parsed = Authority::parse("[FD00::1]:443").unwrap();
         assert_eq!((parsed.to_string().as_str(), parsed.port()), ("[fd00::1]:443", Some(443)));
-        let parsed = Authority::parse("Example.COM.:8080").expect("valid");
+        let parsed = Authority::parse("Example.COM.:8080").unwrap();
         assert_eq!((parsed.host().as_str(), parsed.port_or(80)), ("example.com", 8080));
         assert_eq!(Authority::parse("example.com").map(|parsed| parsed.port_or(80)), Ok(80));
     }

@@ -1,9 +1,12 @@
-//! Destination names: one spelling for policy, log and dial.
+//! Canonical destination hosts, so that policy, audit log and dialer all use the same spelling.
 //!
-//! A host is a DNS name (lower case, no trailing dot) or an IP address. Letters, digits, `-` and `_` are allowed in
-//! labels; `_` because names in use have it (`_dmarc`, container names), and no resolver or dialler of ours gives it a
-//! meaning. A name whose last label looks like a number must be a full dotted quad: `127.1`, `0x7f.1` and `2130706433`
-//! are addresses for some libraries and names for others, so they are refused.
+//! A host is an IP address or a DNS name in lower case without a trailing dot. Labels may contain
+//! letters, digits, `-` and `_`. The underscore occurs in real names (`_dmarc`, container names)
+//! and has no special meaning to the resolver or dialer.
+//!
+//! If the last label looks numeric, the host must be a full dotted quad. Forms such as `127.1`,
+//! `0x7f.1` and `2130706433` are rejected because some parsers treat them as addresses and others
+//! as names.
 
 mod authority;
 
@@ -15,10 +18,10 @@ pub use authority::{Authority, parse_port};
 use serde::{Serialize, Serializer};
 use thiserror::Error;
 
-/// Longest DNS name in text form.
+/// Maximum length of a DNS name in text form.
 pub const MAX_HOST_LEN: usize = 253;
 
-/// Names that reach the machine itself or a cloud's metadata service. No rule may name them.
+/// Names of the local host and of cloud metadata services. Rules may not target them.
 const SPECIAL_NAMES: [&str; 8] = [
     "localhost",
     "ip6-localhost",
@@ -30,40 +33,40 @@ const SPECIAL_NAMES: [&str; 8] = [
     "instance-data.ec2.internal",
 ];
 
-/// Why a text is not a host or an authority.
+/// An error parsing a host or authority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum HostError {
-    /// Nothing there.
+    /// The input is empty.
     #[error("the host is empty")]
     Empty,
-    /// Longer than [`MAX_HOST`], or a label longer than 63.
+    /// The name exceeds [`MAX_HOST_LEN`] bytes, or a label exceeds 63.
     #[error("the host or one of its labels is too long")]
     TooLong,
-    /// A character that no host has: also `@`, `%`, brackets round a name, non-ASCII.
-    #[error("the host has a character that is not allowed in a host")]
+    /// The name contains an invalid character, such as `@`, `%` or non-ASCII.
+    #[error("the host contains a character that is not allowed in a host name")]
     ForbiddenCharacter,
-    /// Two dots in a row, or a dot at the start.
+    /// The name has a leading dot or consecutive dots.
     #[error("the host has an empty label")]
     EmptyLabel,
     /// A label starts or ends with `-`.
     #[error("a label of the host starts or ends with '-'")]
     Hyphen,
-    /// Looks like a number but is not a full dotted quad in decimal.
-    #[error("the host looks like a number: write an address as four decimal numbers")]
+    /// The name looks numeric but is not a decimal dotted quad.
+    #[error("the host looks like a number: an IPv4 address must have four decimal octets")]
     Number,
-    /// Not a valid IPv6 address, or with a zone.
+    /// The IPv6 address is invalid or has a zone ID.
     #[error("the host is not a valid IPv6 address (zones are not allowed)")]
     Ipv6,
-    /// An IPv6 address without brackets, or brackets round something else.
-    #[error("brackets belong round an IPv6 address and nothing else")]
+    /// An IPv6 address lacks brackets, or brackets enclose something else.
+    #[error("brackets are required around an IPv6 address and not allowed elsewhere")]
     Brackets,
-    /// Not a decimal number from 1 to 65535 without sign or leading zero.
+    /// The port is not a decimal number from 1 to 65535 without sign or leading zero.
     #[error("the port is not a number from 1 to 65535")]
     Port,
 }
 
 impl HostError {
-    /// The code for logs and metrics.
+    /// Returns the code used in logs and metrics.
     #[must_use]
     pub fn code(self) -> &'static str {
         match self {
@@ -80,7 +83,7 @@ impl HostError {
     }
 }
 
-/// A DNS name or an IP address in its one spelling.
+/// A DNS name or IP address in canonical form.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Host {
     text: Arc<str>,
@@ -88,10 +91,10 @@ pub struct Host {
 }
 
 impl Host {
-    /// Parses a host without port. IPv6 addresses have no brackets here.
+    /// Parses a host without a port. IPv6 addresses must not be bracketed.
     ///
     /// # Errors
-    /// When the text is neither a DNS name nor an address in the usual notation.
+    /// Fails unless `text` is a DNS name or an IP address in standard notation.
     pub fn parse(text: &str) -> Result<Self, HostError> {
         if text.is_empty() {
             return Err(HostError::Empty);
@@ -113,7 +116,7 @@ impl Host {
         Ok(Self { text: name.into(), address: None })
     }
 
-    /// The host in its one spelling, IPv6 without brackets.
+    /// Returns the canonical form, without brackets for IPv6.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
@@ -123,25 +126,25 @@ impl Host {
         &self.text
     }
 
-    /// The same, shared.
+    /// Returns the canonical form as a shared string.
     #[must_use]
     pub fn to_arc_str(&self) -> Arc<str> {
         Arc::clone(&self.text)
     }
 
-    /// The address, if this is an address literal.
+    /// Returns the address if this is an IP literal.
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         self.address
     }
 
-    /// Whether this names the machine itself or a metadata service.
+    /// Returns whether this names the local host or a cloud metadata service.
     #[must_use]
     pub fn is_special_name(&self) -> bool {
         SPECIAL_NAMES.contains(&&*self.text) || self.text.ends_with(".localhost")
     }
 
-    /// Whether a wildcard for this domain would cover such a name.
+    /// Returns whether a wildcard for this domain would cover a special name.
     #[must_use]
     pub fn is_parent_of_special_name(&self) -> bool {
         SPECIAL_NAMES.iter().any(|name| name.strip_suffix(&*self.text).is_some_and(|rest| rest.ends_with('.')))
@@ -149,7 +152,7 @@ impl Host {
 }
 
 impl From<IpAddr> for Host {
-    /// IPv4-mapped IPv6 addresses become the IPv4 address they mean.
+    /// Converts IPv4-mapped IPv6 addresses to IPv4.
     fn from(address: IpAddr) -> Self {
         let address = address.to_canonical();
         Self { text: address.to_string().into(), address: Some(address) }
@@ -196,7 +199,8 @@ fn check_name(name: &str) -> Result<(), HostError> {
     Ok(())
 }
 
-/// The WHATWG rule: a last label of digits, or of `0x` and hex digits, makes the whole name an IPv4 address.
+/// Implements the WHATWG URL "ends in a number" check: a last label of digits, or of `0x` and hex
+/// digits, marks an IPv4 address.
 fn ends_in_number(name: &str) -> bool {
     let last = name.rsplit('.').next().unwrap_or_default();
     last.bytes().all(|byte| byte.is_ascii_digit())

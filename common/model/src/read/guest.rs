@@ -1,4 +1,4 @@
-//! Reads how a guest is reached, and what the reference node agent starts.
+//! Parses an endpoint's `backend` and `guest` sections.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,28 +23,30 @@ pub(super) fn backend(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Backend>
         (None, None, Some(node)) => {
             let map = reader.map(node, "uds", &["file"])?;
             let file = reader.require(&map, "file", "app.sock")?;
-            let file = reader.parse_with(file, "file", "write the name of a socket file, without a path", SocketFile::new);
+            let file =
+                reader.parse_with(file, "file", "use the name of a socket file, without a path", SocketFile::new);
             Some(Backend::Uds { file: file? })
         }
         (None, Some(node), None) => {
             let map = reader.map(node, "hybrid", &["file", "half_close", "vmm_uid", "vmm_gid"])?;
             let file = reader.require(&map, "file", "v.sock").and_then(|node| {
-                reader.parse_with(node, "file", "write the name of a socket file, without a path", parse_socket_file)
+                reader.parse_with(node, "file", "use the name of a socket file, without a path", parse_socket_file)
             });
             let half_close = map.get("half_close").and_then(|node| reader.flag(node, "half_close")).unwrap_or(false);
             let vmm_uid = map.get("vmm_uid").and_then(|node| read_u32(reader, node, "vmm_uid"));
-            // The group is for whoever makes the directory; the supervisor checks the user.
+            // The group is only used by the agent that creates the directory. The supervisor checks
+            // the UID.
             let _vmm_gid = map.get("vmm_gid").and_then(|node| read_u32(reader, node, "vmm_gid"));
             Some(Backend::Hybrid { file: file?, vmm_uid, half_close })
         }
         _ => {
-            reader.fail(map.position, "backend must have exactly one kind", "write one of vsock_cid, hybrid, uds");
+            reader.fail(map.position, "backend must have exactly one kind", "specify one of vsock_cid, hybrid, uds");
             None
         }
     }
 }
 
-/// `credentials` are those that the pod may use, if they can be read.
+/// Reads the launch parameters. `credentials` lists the credentials that the pod may use, if known.
 pub(super) fn launch(reader: &mut Reader<'_>, map: &Map<'_>, credentials: Option<&BTreeSet<String>>) -> Option<Launch> {
     let node = map.get("guest")?;
     let keys = ["image", "command", "memory_mib", "env", "runtime_class", "identity_front"];
@@ -73,17 +75,19 @@ pub(super) fn launch(reader: &mut Reader<'_>, map: &Map<'_>, credentials: Option
     Some(Launch { image, command, memory_mib, env, is_container })
 }
 
-/// A spec that was written for several runtimes says which one it is for. What is for another one must not start here, and the other way
-/// round: a runtime that does not know this one would give the guest a network without any policy. Says whether it is a container, which
-/// starts nowhere but in the hands of whoever runs it already.
+/// Validates `runtime_class`, and returns whether the app is an externally managed container.
+///
+/// A spec format shared by several runtimes names the intended one. A spec for another runtime must
+/// not start here, and ours must not start elsewhere, where the guest would get a network without
+/// any policy.
 fn check_runtime(reader: &mut Reader<'_>, map: &Map<'_>) -> bool {
     let classes = [("nova-runtime", false), ("container", true)];
     let is_container = map.get("runtime_class").and_then(|node| reader.choice(node, "runtime_class", &classes));
     if let Some(node) = map.get("identity_front")
         && reader.flag(node, "identity_front") == Some(true)
     {
-        let remedy = "remove it: the supervisor terminates TLS for the workload and asks the policy";
-        reader.fail(node.position, "identity_front does not go with nova-runtime", remedy);
+        let remedy = "remove it: the supervisor terminates TLS for the workload and enforces the policy";
+        reader.fail(node.position, "identity_front is incompatible with nova-runtime", remedy);
     }
     is_container.unwrap_or(false)
 }

@@ -1,4 +1,4 @@
-//! Reads one row of a table.
+//! Parses one entry of an endpoints or placements file.
 
 mod guest;
 mod port;
@@ -13,14 +13,14 @@ use nova_proto::ids::{BootToken, ImageDigest, PodUid, SpiffeId, TenantId, Worklo
 use serde_json::Value as Scalar;
 
 use super::endpoint::{self, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, MAX_CREDENTIALS, MAX_DEPENDENCIES};
-use super::workload::{spiffe_id, parse_workload_id};
+use super::workload::{parse_workload_id, spiffe_id};
 use super::{Backend, Dependency, Endpoint, Limits, Placement, State, Workload};
 use crate::host::Host;
 use crate::yaml::{Map, Node, Reader};
 
 pub(super) use self::socket::socket_policies;
 
-/// Keys of an endpoint.
+/// Valid keys of an endpoint.
 const KEYS: [&str; 22] = [
     "workload_id",
     "tenant",
@@ -46,7 +46,7 @@ const KEYS: [&str; 22] = [
     "volumes",
 ];
 
-/// Reads a row; `None` when it cannot be used at all. All its mistakes are in the report either way.
+/// Reads one entry and reports all of its errors. Returns `None` if the entry is unusable.
 pub(super) fn placement(reader: &mut Reader<'_>, node: &Node, trust_domain: &str) -> Option<Placement> {
     let map = reader.map(node, "the endpoint", &KEYS)?;
     let backend = guest::backend(reader, &map);
@@ -56,17 +56,20 @@ pub(super) fn placement(reader: &mut Reader<'_>, node: &Node, trust_domain: &str
     let dedicated = map.get("isolation").and_then(|node| reader.choice(node, "isolation", &isolation));
     let launch = guest::launch(reader, &map, endpoint.as_ref().map(|endpoint| &endpoint.credentials));
     let is_container = launch.as_ref().is_some_and(|launch| launch.is_container);
-    // It looks at the ports as they are written, so it comes before they all lead to one socket.
+    // Must run before the ports are redirected to a single socket, because it needs their original
+    // targets.
     let socket = socket::read(reader, &map, endpoint.as_ref(), is_container);
     if let (Some(endpoint), Some(Backend::Uds { file })) = (&mut endpoint, &backend) {
         port::redirect_to_socket(reader, map.position, &mut endpoint.workload.ports, file);
     }
     let placement = Placement {
-        node: map.get("node").and_then(|node| reader.parse_with(node, "node", "use a name like node-1", parse_node_name)),
+        node: map
+            .get("node")
+            .and_then(|node| reader.parse_with(node, "node", "use a name like node-1", parse_node_name)),
         backend,
         boot_token: map
             .get("boot_token")
-            .and_then(|node| reader.parse_with(node, "boot_token", "write 32 hex digits", parse_hex_token)),
+            .and_then(|node| reader.parse_with(node, "boot_token", "use 32 hex digits", parse_hex_token)),
         dedicated: dedicated.unwrap_or(false),
         launch,
         socket,
@@ -107,7 +110,7 @@ fn read_endpoint(reader: &mut Reader<'_>, map: &Map<'_>, trust_domain: &str, has
     let credentials = read_credentials(reader, map);
     let limits = read_limits(reader, map);
     let image = map.get("image").and_then(|node| {
-        reader.parse_with(node, "image", "write the digest of the image that runs", |text| ImageDigest::new(text))
+        reader.parse_with(node, "image", "use the digest of the app's image", |text| ImageDigest::new(text))
     });
     let spiffe_id = read_spiffe_id(reader, map, trust_domain, tenant.as_ref(), workload.as_ref());
     Some(Endpoint {
@@ -130,9 +133,10 @@ fn read_endpoint(reader: &mut Reader<'_>, map: &Map<'_>, trust_domain: &str, has
 
 const ADDRESS_REMEDY: &str = "use an address of the delegated subnet, or a loopback address in a lab";
 
-/// A list, because that is what the message to the supervisor has; one address is all that a second family can need.
+/// Reads `additional_ips`. It is a list to match the control message, but holds at most one
+/// address.
 fn read_other_ip(reader: &mut Reader<'_>, node: &Node, first: Option<IpAddr>) -> Option<IpAddr> {
-    let remedy = "write an IPv6 address beside an IPv4 one, or the other way round";
+    let remedy = "pair an IPv4 address with an IPv6 address";
     let item = reader.list(node, "additional_ips", 1).first()?;
     reader.parse_with(item, "additional_ips", remedy, |text| endpoint::parse_other_pod_ip(first, text))
 }
@@ -145,7 +149,7 @@ fn read_spiffe_id(
     workload: Option<&WorkloadId>,
 ) -> Option<SpiffeId> {
     let Some(node) = map.get("spiffe_id") else { return spiffe_id(trust_domain, tenant?, workload?).ok() };
-    let id = reader.parse_with(node, "spiffe_id", "write spiffe://<trust domain>/t/<tenant>/w/<workload>", |text| {
+    let id = reader.parse_with(node, "spiffe_id", "use spiffe://<trust domain>/t/<tenant>/w/<workload>", |text| {
         SpiffeId::new(text)
     })?;
     let expected = spiffe_id(trust_domain, tenant?, workload?).ok()?;
@@ -153,12 +157,13 @@ fn read_spiffe_id(
         let message = format!("spiffe_id is not in the trust domain {trust_domain:?}");
         reader.fail(node.position, message, "change it or the trust_domain of the file");
     } else if id != expected {
-        reader.fail(node.position, "spiffe_id is not the one of this workload", format!("write {expected}, or leave it out"));
+        reader.fail(node.position, "spiffe_id does not match this workload", format!("use {expected}, or omit it"));
     }
     Some(id)
 }
 
-/// `None` when one of them cannot be read: a selector must never lose a label and become wider.
+/// Reads a label map. Returns `None` if any label is invalid, because a selector without that label
+/// would match more workloads.
 pub fn labels(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, String>> {
     let map = reader.any_map(node, "labels")?;
     let is_valid_text = |text: &str| {
@@ -176,7 +181,11 @@ pub fn labels(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, S
         }
         if text.is_some_and(|text| !is_valid_text(name) || !is_valid_text(text)) {
             let truncated: String = name.chars().take(64).collect();
-            reader.fail(position, format!("label {truncated:?} is not valid"), "use 1 to 63 of letters, digits, - . _ / in both");
+            reader.fail(
+                position,
+                format!("label {truncated:?} is not valid"),
+                "use 1 to 63 of letters, digits, - . _ / in both key and value",
+            );
         }
     }
     is_valid.then_some(labels)
@@ -199,19 +208,23 @@ fn read_dependency(reader: &mut Reader<'_>, node: &Node, has_guest: bool) -> Opt
     let map = reader.map(node, "the dependency", &["host", "port", "guest_ip"])?;
     let host = reader
         .require(&map, "host", "db.t.nova")
-        .and_then(|node| reader.parse_with(node, "host", "write a DNS name or an address", Host::parse));
+        .and_then(|node| reader.parse_with(node, "host", "use a DNS name or an IP address", Host::parse));
     let port = reader.require(&map, "port", "5432").and_then(|node| reader.port(node, "port"));
-    // An app of the node has a socket for each of them instead.
+    // An app on the node reaches each dependency through a socket, and needs no address.
     let node = if has_guest { reader.require(&map, "guest_ip", "127.0.1.1") } else { map.get("guest_ip") };
-    let guest_ip = node
-        .and_then(|node| reader.parse_with(node, "guest_ip", "write an address like 127.0.1.1", endpoint::parse_dependency_ip));
-    Some(Dependency { host: host?, port: port?, guest_ip }).filter(|dependency| dependency.guest_ip.is_some() || !has_guest)
+    let guest_ip = node.and_then(|node| {
+        reader.parse_with(node, "guest_ip", "use an address like 127.0.1.1", endpoint::parse_dependency_ip)
+    });
+    Some(Dependency { host: host?, port: port?, guest_ip })
+        .filter(|dependency| dependency.guest_ip.is_some() || !has_guest)
 }
 
 fn read_credentials(reader: &mut Reader<'_>, map: &Map<'_>) -> BTreeSet<String> {
     let Some(list) = map.get("credentials") else { return BTreeSet::new() };
     let names = reader.list(list, "credentials", MAX_CREDENTIALS).iter();
-    let mut read_name = |node| reader.parse_with(node, "credential", "write the name that rules use", endpoint::parse_credential_name);
+    let mut read_name = |node| {
+        reader.parse_with(node, "credential", "use the name that rules reference", endpoint::parse_credential_name)
+    };
     names.filter_map(&mut read_name).collect()
 }
 
@@ -226,7 +239,7 @@ fn read_limits(reader: &mut Reader<'_>, map: &Map<'_>) -> Limits {
     limits
 }
 
-/// Hands every setting that stands in `map` to `set`.
+/// Calls `set` for each of `keys` that is present in `map`, and reports its errors.
 fn read_settings(
     reader: &mut Reader<'_>,
     map: &Map<'_>,
@@ -245,7 +258,7 @@ fn read_settings(
 fn parse_node_name(text: &str) -> Result<String, &'static str> {
     let is_valid = (1..=253).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
-    if is_valid { Ok(text.to_owned()) } else { Err("1 to 253 of letters, digits, '-', '.' and '_'") }
+    if is_valid { Ok(text.to_owned()) } else { Err("expected 1 to 253 of letters, digits, '-', '.' and '_'") }
 }
 
 fn parse_hex_token(text: &str) -> Result<BootToken, String> {

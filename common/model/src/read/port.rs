@@ -1,4 +1,4 @@
-//! Reads ports.
+//! Parses an endpoint's `ports`.
 
 use nova_proto::ids::PortName;
 use nova_proto::uds::SocketFile;
@@ -10,7 +10,7 @@ use crate::proxies::{MAX_HEADERS, MAX_TRUSTED_PROXIES};
 use crate::yaml::{Map, Node, Position, Reader, Value};
 use crate::{HealthCheck, HealthPlan, Port, PortTarget, PortTls, TrustedProxy};
 
-/// Keys of a port.
+/// Valid keys of a port.
 const KEYS: [&str; 12] = [
     "name",
     "port",
@@ -26,7 +26,7 @@ const KEYS: [&str; 12] = [
     "health",
 ];
 
-/// The ports of an endpoint, and how often their apps are asked whether they are well.
+/// Returns an endpoint's ports and their combined health check plan.
 pub(super) fn ports(reader: &mut Reader<'_>, map: &Map<'_>) -> (Vec<Port>, HealthPlan) {
     let (mut ports, mut plans) = (Vec::new(), Vec::new());
     let nodes = map.get("ports").map(|list| reader.list(list, "ports", MAX_PORTS)).unwrap_or_default();
@@ -59,9 +59,9 @@ fn read_port(reader: &mut Reader<'_>, map: &Map<'_>, health: HealthCheck) -> Opt
         Some(node) => reader.choice(node, "protocol", &Protocol::NAMES),
         None => Some(Protocol::Tcp),
     };
-    let certificate = map
-        .get("certificate")
-        .and_then(|node| reader.parse_with(node, "certificate", "write a name of [[certificates]]", parse_certificate_name));
+    let certificate = map.get("certificate").and_then(|node| {
+        reader.parse_with(node, "certificate", "use the name of a [[certificates]] entry", parse_certificate_name)
+    });
     let mut flag = |key: &str| map.get(key).and_then(|node| reader.flag(node, key)).unwrap_or(false);
     let tls = PortTls { tls12: flag("tls12"), certificate, strip_token: flag("strip_token") };
     let proxy_v2 = flag("proxy_protocol_v2");
@@ -83,23 +83,24 @@ fn read_target(reader: &mut Reader<'_>, map: &Map<'_>, port: Option<u16>) -> Opt
     match (map.get("target_port"), map.get("target_unix")) {
         (Some(port), None) => reader.port(port, "target_port").map(PortTarget::Tcp),
         (None, Some(file)) => reader
-            .parse_with(file, "target_unix", "write the name of a socket file, without a path", parse_socket_file)
+            .parse_with(file, "target_unix", "use the name of a socket file, without a path", parse_socket_file)
             .map(PortTarget::Socket),
         (Some(_), Some(_)) => {
-            reader.fail(map.position, "both target_port and target_unix", "keep one");
+            reader.fail(map.position, "a port cannot have both target_port and target_unix", "keep one");
             None
         }
         (None, None) => port.map(PortTarget::Tcp),
     }
 }
 
-/// An app on the node has one socket for all of its ports. What it would listen on over TCP counts for nothing.
+/// Points every port at the single socket of an app that runs on the node. TCP target ports are
+/// ignored.
 pub(super) fn redirect_to_socket(reader: &mut Reader<'_>, position: Position, ports: &mut [Port], file: &SocketFile) {
     for port in ports {
         if let PortTarget::Socket(other) = &port.target
             && other != file.as_str()
         {
-            let message = format!("port {:?} leads to another socket than backend", port.name.as_str());
+            let message = format!("port {:?} targets a different socket than backend", port.name.as_str());
             reader.fail(position, message, "remove target_unix: the app has one socket for all ports");
         }
         port.target = PortTarget::Socket(file.as_str().to_owned());
@@ -127,7 +128,7 @@ fn read_trusted_proxies(reader: &mut Reader<'_>, map: &Map<'_>) -> Vec<TrustedPr
     nodes.filter_map(|node| read_trusted_proxy(reader, node)).collect()
 }
 
-/// `10.0.0.0/8`, or `{from: 10.0.0.0/8, headers: [x-forwarded-for]}`.
+/// Reads either `10.0.0.0/8` or `{from: 10.0.0.0/8, headers: [x-forwarded-for]}`.
 fn read_trusted_proxy(reader: &mut Reader<'_>, node: &Node) -> Option<TrustedProxy> {
     let (from, headers) = match &node.value {
         Value::Map(_) => {
@@ -140,7 +141,7 @@ fn read_trusted_proxy(reader: &mut Reader<'_>, node: &Node) -> Option<TrustedPro
     };
     let headers: Option<Vec<&str>> = headers.map(|node| reader.text(node, "the header", 64)).collect();
     let headers = headers?;
-    reader.parse_with(from, "trusted_proxies", "write a range like 10.0.0.0/8, or a SPIFFE ID", |text| {
+    reader.parse_with(from, "trusted_proxies", "use a range like 10.0.0.0/8, or a SPIFFE ID", |text| {
         TrustedProxy::new(text, headers)
     })
 }
@@ -159,7 +160,7 @@ mod tests {
     }
 
     fn health(protocol: &str, health: &str) -> (HealthCheck, HealthPlan) {
-        let mut table = parse("endpoints.yaml", &file(protocol, health)).expect("in good order");
+        let mut table = parse("endpoints.yaml", &file(protocol, health)).unwrap();
         let endpoint = table.endpoints.remove(0).endpoint;
         (endpoint.workload.ports[0].health.clone(), endpoint.health)
     }
@@ -183,8 +184,8 @@ mod tests {
             ("tcp", "trusted_proxies: [10.0.0.0/8]"),
         ] {
             let text = file(protocol, &format!("{{}}, {key}"));
-            let (name, value) = key.split_once(": ").expect("a key and its value");
-            let column = text.lines().last().and_then(|line| line.find(value)).expect("it is there") + 1;
+            let (name, value) = key.split_once(": ").unwrap();
+            let column = text.lines().last().and_then(|line| line.find(value)).unwrap() + 1;
             let expected =
                 format!("e.yaml:7:{column}: endpoint a: {name} has no meaning on this port (remedy: remove it");
             let report = parse("e.yaml", &text).expect_err(key).to_string();

@@ -1,4 +1,5 @@
-//! Reads which socket on the node a container serves on. A mistake is told where its author stands, and not when somebody calls.
+//! Parses the Unix socket settings of container endpoints, so that errors surface when the file is
+//! written rather than on the first call.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,14 +11,13 @@ use crate::workload::parse_workload_id;
 use crate::yaml::{Map, Node, Reader};
 use crate::{Endpoint, PortTarget, SocketSelection};
 
-/// Most volumes of a pod.
+/// Maximum number of volumes per pod.
 const MAX_VOLUMES: usize = 256;
-/// Most policies of a table.
+/// Maximum number of socket policies per table.
 const MAX_POLICIES: usize = 10_000;
-/// What a request must be.
-const REQUEST_REMEDY: &str = "write <volume>/<file>: a volume of the pod, and the name of a socket in it, of at most 54 bytes";
+const REQUEST_REMEDY: &str = "use <volume>/<file>: a volume of the pod and a socket file name of at most 54 bytes";
 
-/// The policies of a table.
+/// The `socket_policies` of a table.
 #[derive(Debug, Default)]
 pub(crate) struct SocketPolicies(Vec<SocketPolicy>);
 
@@ -29,7 +29,7 @@ struct SocketPolicy {
 }
 
 impl SocketPolicies {
-    /// The one that counts for a workload: its name, and what it asks for.
+    /// Returns the name and the requested socket of the policy that applies to `workload`.
     pub(crate) fn select(&self, workload: &WorkloadId) -> Option<(String, String)> {
         let matching = self.0.iter().filter(|policy| policy.workload == *workload);
         match uds::select_request(None, matching.map(|policy| (policy.name.as_str(), policy.request.as_str())))? {
@@ -39,7 +39,7 @@ impl SocketPolicies {
     }
 }
 
-/// Those that stand above the endpoints.
+/// Reads the top-level `socket_policies` list.
 pub(crate) fn socket_policies(reader: &mut Reader<'_>, map: &Map<'_>) -> SocketPolicies {
     let Some(list) = map.get("socket_policies") else { return SocketPolicies::default() };
     let nodes = reader.list(list, "socket_policies", MAX_POLICIES).iter();
@@ -49,18 +49,20 @@ pub(crate) fn socket_policies(reader: &mut Reader<'_>, map: &Map<'_>) -> SocketP
 fn read_policy(reader: &mut Reader<'_>, node: &Node) -> Option<SocketPolicy> {
     let map = reader.map(node, "the policy", &["name", "workload_id", "uds_socket"])?;
     let name = reader.require(&map, "name", "via-socket").and_then(|node| reader.text(node, "name", 253));
-    let workload = reader
-        .require(&map, "workload_id", "service-a")
-        .and_then(|node| reader.parse_with(node, "workload_id", "write that of an endpoint", parse_workload_id));
+    let workload = reader.require(&map, "workload_id", "service-a").and_then(|node| {
+        reader.parse_with(node, "workload_id", "use the workload_id of an endpoint", parse_workload_id)
+    });
     let request = reader.require(&map, "uds_socket", "uds/app.sock").and_then(|node| read_request(reader, node));
     Some(SocketPolicy { name: name?.to_owned(), workload: workload?, request: request? })
 }
 
 fn read_request(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
-    reader.parse_with(node, "uds_socket", REQUEST_REMEDY, |text| uds::check_request(text).map(|request| request.to_string()))
+    reader.parse_with(node, "uds_socket", REQUEST_REMEDY, |text| {
+        uds::check_request(text).map(|request| request.to_string())
+    })
 }
 
-/// `endpoint` is missing when it has mistakes of its own.
+/// Reads an endpoint's socket settings. `endpoint` is `None` if the endpoint itself is invalid.
 pub(super) fn read(
     reader: &mut Reader<'_>,
     map: &Map<'_>,
@@ -81,7 +83,8 @@ pub(super) fn read(
     SocketSelection { requested, volumes, policy: None }
 }
 
-/// What is certain before the pod is on its node. Where no volumes are named, nobody knows them yet.
+/// Returns a rejection reason and a remedy for errors that can be detected before the pod is
+/// scheduled. An empty `volumes` means that the volumes are not known yet.
 fn check_request(
     request: &str,
     volumes: &[Volume],
@@ -89,8 +92,9 @@ fn check_request(
     is_container: bool,
 ) -> Option<(UdsRejectReason, &'static str)> {
     if !is_container {
-        let remedy = "the sockets of a virtual machine are in its own kernel: remove uds_socket, and name the socket in the guest with \
-                      target_unix on each port; or write runtime_class: container under guest, if it is one";
+        let remedy = "a virtual machine's sockets are in its own kernel: remove uds_socket and name the guest's \
+             socket with target_unix on each port, or set runtime_class: container under guest if it is a \
+             container";
         return Some((UdsRejectReason::RuntimeMismatch, remedy));
     }
     let pod = endpoint.filter(|_| !volumes.is_empty()).map(|endpoint| &endpoint.pod_uid)?;
@@ -98,14 +102,14 @@ fn check_request(
     let remedy = match reason {
         UdsRejectReason::MultipleVolumes => "keep one volume with csi: true",
         UdsRejectReason::VolumeNotDeclared => "name a volume of the pod, or add it under volumes",
-        UdsRejectReason::NotCsi => "let the CSI driver for sockets make the volume, and write csi: true there",
-        // The node has its own root: it says there whether the path fits.
+        UdsRejectReason::NotCsi => "provision the volume with the socket CSI driver, and set csi: true on it",
+        // The path length depends on the node's root directory, so the node checks it.
         _ => return None,
     };
     Some((reason, remedy))
 }
 
-/// A container has one socket, for all of its ports.
+/// Checks that all ports of a container target the same socket.
 fn check_ports(reader: &mut Reader<'_>, map: &Map<'_>, endpoint: &Endpoint<()>, is_requested: bool) {
     let targets: BTreeSet<Option<&str>> = endpoint
         .workload
@@ -119,7 +123,7 @@ fn check_ports(reader: &mut Reader<'_>, map: &Map<'_>, endpoint: &Endpoint<()>, 
     let has_socket = targets.iter().any(Option::is_some);
     if has_socket && (is_requested || targets.len() > 1) {
         let position = map.get("ports").map_or(map.position, |node| node.position);
-        let remedy = "write the same target_unix on each port, or uds_socket and a target_port on each";
+        let remedy = "set the same target_unix on each port, or set uds_socket and a target_port on each";
         reader.fail(position, "a container serves on one socket, and its ports name several targets", remedy);
     }
 }
@@ -154,7 +158,7 @@ endpoints:
 ";
 
     fn parse_placement(text: &str) -> Placement {
-        parse("e.yaml", text).expect("in good order").endpoints.remove(0)
+        parse("e.yaml", text).unwrap().endpoints.remove(0)
     }
 
     #[test]
@@ -176,9 +180,10 @@ endpoints:
             assert!(report.starts_with(&expected), "{to}: {report}");
         }
         let virtual_machine = CONTAINER.replace("class: container", "class: nova-runtime");
-        let report = parse("e.yaml", &virtual_machine).expect_err("refused").to_string();
-        assert!(report.contains("target_unix"), "what to do: {report}");
-        // As an older record of a pod has it: whoever delivers says that the volume is not declared.
+        let report = parse("e.yaml", &virtual_machine).unwrap_err().to_string();
+        assert!(report.contains("target_unix"), "the remedy is missing: {report}");
+        // Older pod records list no volumes. The undeclared volume is then reported at delivery
+        // time.
         let without_volumes = CONTAINER.replace("    volumes: [{name: uds, csi: true}, {name: tmp}]\n", "");
         assert!(parse_placement(&without_volumes).socket.volumes.is_empty());
     }
@@ -189,22 +194,29 @@ endpoints:
             CONTAINER.replace("    uds_socket: uds/app.sock\n", "").replace("target_port: 8080", "target_unix: a");
         assert_eq!(parse_placement(&with_target_unix).socket.requested, None);
         let other = "ports: [{name: q, port: 80, target_unix: b, mode: tcp}, ";
-        for invalid in [with_target_unix.replace("ports: [", other), format!("{with_target_unix}    uds_socket: uds/a\n")] {
-            let report = parse("e.yaml", &invalid).expect_err("refused").to_string();
+        for invalid in
+            [with_target_unix.replace("ports: [", other), format!("{with_target_unix}    uds_socket: uds/a\n")]
+        {
+            let report = parse("e.yaml", &invalid).unwrap_err().to_string();
             assert!(report.starts_with("e.yaml:6:12: endpoint a: a container serves on one socket"), "{report}");
         }
         // A virtual machine may have several.
-        parse_placement(&with_target_unix.replace("ports: [", other).replace("class: container", "class: nova-runtime"));
+        parse_placement(
+            &with_target_unix.replace("ports: [", other).replace("class: container", "class: nova-runtime"),
+        );
     }
 
     #[test]
     fn selects_policy_with_smallest_name() {
         let policies = "socket_policies:\n  - {name: b, workload_id: a, uds_socket: uds/b}\n  - {name: a, workload_id: a, uds_socket: \
                         uds/c}\n  - {name: '0', workload_id: other, uds_socket: uds/d}\n";
-        assert_eq!(parse_placement(&format!("{policies}{CONTAINER}")).socket.policy, Some(("a".into(), "uds/c".into())));
+        assert_eq!(
+            parse_placement(&format!("{policies}{CONTAINER}")).socket.policy,
+            Some(("a".into(), "uds/c".into()))
+        );
         assert_eq!(parse_placement(CONTAINER).socket.policy, None);
         let invalid = format!("{policies}{CONTAINER}").replace("uds/c", "/c");
-        let report = parse("e.yaml", &invalid).expect_err("refused").to_string();
+        let report = parse("e.yaml", &invalid).unwrap_err().to_string();
         assert!(report.starts_with("e.yaml:3:43: uds_socket: bad_request (remedy: "), "{report}");
     }
 }

@@ -1,5 +1,7 @@
-//! YAML as data only: maps, lists and scalars with their positions. No anchors, aliases, tags, duplicate or complex
-//! keys, one document, and limits on size, depth and count, so that a hostile file costs no more than its length.
+//! A restricted YAML parser that yields maps, lists and scalars with their positions.
+//!
+//! Anchors, aliases, tags, and duplicate or complex keys are rejected. Size, depth and node count
+//! are limited, so that the cost of a hostile file is linear in its length.
 
 mod reader;
 
@@ -7,23 +9,21 @@ use nova_daemon::report::{Diagnostic, Report};
 pub use reader::{Map, Reader};
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 
-/// Largest file read, in bytes.
+/// Maximum file size in bytes.
 pub const MAX_FILE_BYTES: usize = 32 * 1024 * 1024;
-/// Deepest nesting.
 const MAX_DEPTH: usize = 16;
-/// Most nodes of a file.
 const MAX_NODES: usize = 4_000_000;
-/// Most values of one list: no list anybody reads has more, and whoever sends more need not be read to the end.
+/// Maximum length of a list. No valid list is longer, so parsing can stop there.
 const MAX_ITEMS: usize = 100_000;
-/// Most keys of one map; looking for one that is there twice takes time for each.
+/// Maximum number of keys in a map, which bounds the quadratic duplicate check.
 const MAX_KEYS: usize = 1_024;
 
-/// Where something stands, both from 1.
+/// A position in a source file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Position {
-    /// Line.
+    /// Line number, starting at 1.
     pub line: usize,
-    /// Column.
+    /// Column number, starting at 1.
     pub column: usize,
 }
 
@@ -41,31 +41,33 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether a key has it without having a value.
+    /// Returns whether this is a YAML null, such as the value of a bare `key:`.
     pub fn is_null(&self) -> bool {
         let Value::Scalar { text, plain: true } = &self.value else { return false };
         matches!(text.as_str(), "" | "~" | "null" | "Null" | "NULL")
     }
 }
 
-/// What a node is.
 #[derive(Debug)]
 pub enum Value {
-    /// Text; `plain` when it was not quoted.
-    Scalar { text: String, plain: bool },
-    /// A list.
+    /// A scalar. `plain` is true if it was not quoted.
+    Scalar {
+        text: String,
+        plain: bool,
+    },
     List(Vec<Node>),
-    /// Members in the order of the file.
+    /// Members in file order.
     Map(Vec<(String, Position, Node)>),
 }
 
 impl Value {
-    /// A list that is there and has nothing in it: what is no list, or too long a one, has been refused for that.
+    /// Returns whether this is an empty list. Unlike an empty result of `Reader::list`, this
+    /// excludes non-lists and oversized lists, which were already reported.
     pub fn is_empty_list(&self) -> bool {
         matches!(self, Self::List(items) if items.is_empty())
     }
 
-    /// What to call it in a message.
+    /// Describes the kind of value, for diagnostics.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Scalar { .. } => "a value",
@@ -75,13 +77,14 @@ impl Value {
     }
 }
 
-/// A collection that is being read.
+/// A collection whose end event has not been seen yet.
 enum OpenCollection {
     List { position: Position, items: Vec<Node> },
     Map { position: Position, members: Vec<(String, Position, Node)>, key: Option<(String, Position)> },
 }
 
-/// Reads one document. Mistakes go into `report`; `None` when the text cannot be read on.
+/// Parses a single document and adds diagnostics to `report`. Returns `None` if parsing had to
+/// stop.
 pub fn parse(file: &str, text: &str, report: &mut Report) -> Option<Node> {
     parse_stream(file, text, false, report)?.pop()
 }
@@ -104,7 +107,7 @@ fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) 
             Err(error) => {
                 let marker = error.marker();
                 let position = Position { line: marker.line(), column: marker.col() + 1 };
-                builder.fail(position, &format!("not YAML: {}", error.info()), "correct the syntax there");
+                builder.fail(position, &format!("not YAML: {}", error.info()), "fix the syntax");
                 return None;
             }
         }
@@ -136,7 +139,7 @@ impl Builder<'_> {
         });
     }
 
-    /// Takes one event; `None` stops reading.
+    /// Handles one parser event. Returns `None` to stop parsing.
     fn event(&mut self, event: Event<'_>, position: Position) -> Option<()> {
         self.count += 1;
         if self.count > MAX_NODES || self.stack.len() > MAX_DEPTH {
@@ -145,7 +148,7 @@ impl Builder<'_> {
         }
         match event {
             Event::Alias(_) => {
-                self.fail(position, "aliases are not allowed", "write the value out");
+                self.fail(position, "aliases are not allowed", "repeat the value instead");
                 return None;
             }
             Event::Scalar(text, style, anchor, tag) => {
@@ -169,7 +172,7 @@ impl Builder<'_> {
                 self.add(node)?;
             }
             Event::DocumentStart(_) if !self.allows_many && !self.documents.is_empty() => {
-                self.fail(position, "a second document", "keep one document per file");
+                self.fail(position, "unexpected second document", "keep one document per file");
                 return None;
             }
             _ => {}
@@ -202,7 +205,7 @@ impl Builder<'_> {
             Some(OpenCollection::Map { members, key, .. }) => match key.take() {
                 Some((name, position)) => {
                     if members.iter().any(|(other, ..)| *other == name) {
-                        self.fail(position, &format!("key {name:?} is there twice"), "keep one of them");
+                        self.fail(position, &format!("duplicate key {name:?}"), "keep one of them");
                     } else {
                         members.push((name, position, node));
                     }
@@ -210,7 +213,7 @@ impl Builder<'_> {
                 None => match node.value {
                     Value::Scalar { text, .. } => *key = Some((text, node.position)),
                     _ => {
-                        self.fail(node.position, "a key must be a plain word", "write `key: value`");
+                        self.fail(node.position, "a key must be a scalar", "write `key: value`");
                         return None;
                     }
                 },
@@ -236,9 +239,9 @@ mod tests {
         for (text, expected) in [
             ("a: &x 1\nb: *x\n", "f.yaml:1:4: anchors"),
             ("a: !!int 1\n", "f.yaml:1:"),
-            ("a: 1\nb: 2\na: 3\n", "f.yaml:3:1: key \"a\" is there twice"),
-            ("? [a]\n: 1\n", "f.yaml:1:3: a key must be a plain word"),
-            ("a: 1\n---\nb: 1\n", "f.yaml:2:1: a second document"),
+            ("a: 1\nb: 2\na: 3\n", "f.yaml:3:1: duplicate key \"a\""),
+            ("? [a]\n: 1\n", "f.yaml:1:3: a key must be a scalar"),
+            ("a: 1\n---\nb: 1\n", "f.yaml:2:1: unexpected second document"),
             ("a: [1\n", "f.yaml:"),
             ("", "f.yaml:1:1: the file is empty"),
             (bomb.as_str(), "f.yaml:1:20: the file has too many"),

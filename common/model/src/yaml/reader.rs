@@ -1,4 +1,5 @@
-//! Typed access to YAML nodes. Every mistake is noted and reading goes on, so that one run reports all of them.
+//! Typed access to YAML nodes. Errors are recorded and reading continues, so that one run reports
+//! all of them.
 
 use ipnet::IpNet;
 use nova_daemon::report::{Diagnostic, Report};
@@ -6,27 +7,27 @@ use serde_json::Value as Scalar;
 
 use super::{Node, Position, Value};
 
-/// Reads one file and collects what is wrong with it.
+/// A reader for one file that collects its diagnostics.
 pub struct Reader<'a> {
     pub file: &'a str,
     pub subject: String,
     pub report: &'a mut Report,
 }
 
-/// A map whose keys are known.
+/// A view of a YAML map.
 pub struct Map<'n> {
     pub position: Position,
     members: &'n [(String, Position, Node)],
 }
 
 impl<'n> Map<'n> {
-    /// The value of a key, if it has one.
+    /// Returns the value of a key, or `None` if it is absent or null.
     pub fn get(&self, name: &str) -> Option<&'n Node> {
         let (_, _, node) = self.members.iter().find(|(key, ..)| key == name)?;
         (!node.is_null()).then_some(node)
     }
 
-    /// Every key with its value.
+    /// Iterates over all members, including those with a null value.
     pub fn iter(&self) -> impl Iterator<Item = (&'n str, Position, &'n Node)> {
         self.members.iter().map(|(name, position, node)| (name.as_str(), *position, node))
     }
@@ -44,21 +45,27 @@ impl Reader<'_> {
         });
     }
 
-    /// A map with only these keys. A key without a value is a mistake: what it was to say must not be lost, since a
-    /// rule without its `http` or `cidr` allows more.
+    /// Reads a map that may contain only `keys`.
+    ///
+    /// A key with a null value is an error rather than ignored, because a rule without its `http`
+    /// or `cidr` allows more.
     pub fn map<'n>(&mut self, node: &'n Node, field: &str, keys: &[&str]) -> Option<Map<'n>> {
         let map = self.any_map(node, field)?;
         for (name, position, value) in map.iter() {
             if !keys.contains(&name) {
-                self.fail(position, format!("unknown key {name:?} in {field}"), format!("known keys: {}", keys.join(", ")));
+                self.fail(
+                    position,
+                    format!("unknown key {name:?} in {field}"),
+                    format!("known keys: {}", keys.join(", ")),
+                );
             } else if value.is_null() {
-                self.fail(position, format!("key {name:?} in {field} has no value"), "write its value, or remove the key");
+                self.fail(position, format!("key {name:?} in {field} has no value"), "add a value, or remove the key");
             }
         }
         Some(map)
     }
 
-    /// A map with any keys.
+    /// Reads a map with arbitrary keys.
     pub fn any_map<'n>(&mut self, node: &'n Node, field: &str) -> Option<Map<'n>> {
         match &node.value {
             Value::Map(members) => Some(Map { position: node.position, members }),
@@ -69,12 +76,16 @@ impl Reader<'_> {
         }
     }
 
-    /// A list with at most `max` items.
+    /// Reads a list of at most `max` items. Returns an empty slice on error.
     pub fn list<'n>(&mut self, node: &'n Node, field: &str, max: usize) -> &'n [Node] {
         match &node.value {
             Value::List(items) if items.len() <= max => items,
             Value::List(items) => {
-                self.fail(node.position, format!("{field} has {} items", items.len()), format!("at most {max} are read"));
+                self.fail(
+                    node.position,
+                    format!("{field} has {} items", items.len()),
+                    format!("at most {max} are allowed"),
+                );
                 &[]
             }
             other => {
@@ -84,22 +95,26 @@ impl Reader<'_> {
         }
     }
 
-    /// A text of at most `max` bytes.
+    /// Reads a string of at most `max` bytes.
     pub fn text<'n>(&mut self, node: &'n Node, field: &str, max: usize) -> Option<&'n str> {
         match &node.value {
             Value::Scalar { text, .. } if text.len() <= max => Some(text),
             Value::Scalar { text, .. } => {
-                self.fail(node.position, format!("{field} is {} bytes long", text.len()), format!("at most {max} bytes"));
+                self.fail(
+                    node.position,
+                    format!("{field} is {} bytes long", text.len()),
+                    format!("at most {max} bytes"),
+                );
                 None
             }
             other => {
-                self.fail(node.position, format!("{field} is {}, not a text", other.kind()), "write one value");
+                self.fail(node.position, format!("{field} is {}, not a string", other.kind()), "write a single value");
                 None
             }
         }
     }
 
-    /// A text that `parse` turns into a value; its error is the message.
+    /// Reads a string and converts it with `parse`, whose error becomes the diagnostic message.
     pub fn parse_with<T, E: std::fmt::Display>(
         &mut self,
         node: &Node,
@@ -117,7 +132,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A whole number in a range.
+    /// Reads an integer within `range`.
     pub fn number(&mut self, node: &Node, field: &str, range: std::ops::RangeInclusive<u64>) -> Option<u64> {
         let text = self.text(node, field, 64)?;
         let is_numeric = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -134,7 +149,7 @@ impl Reader<'_> {
         None
     }
 
-    /// A whole number, `true` or `false`; whatever else it is, a text.
+    /// Reads a scalar as an integer or a boolean if possible, and otherwise as a string.
     pub fn scalar(&mut self, node: &Node, field: &str) -> Option<Scalar> {
         let text = self.text(node, field, 64)?;
         let number = text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten();
@@ -145,12 +160,11 @@ impl Reader<'_> {
         })
     }
 
-    /// A port number.
     pub fn port(&mut self, node: &Node, field: &str) -> Option<u16> {
         self.number(node, field, 1..=65535).and_then(|value| u16::try_from(value).ok())
     }
 
-    /// A network with all host bits zero.
+    /// Reads a network in CIDR notation. All host bits must be zero.
     pub fn network(&mut self, node: &Node) -> Option<IpNet> {
         self.parse_with(node, "cidr", "write a network like 10.0.0.0/8 with all host bits zero", |text| {
             let net: IpNet = text.parse().map_err(|_| "not a network in CIDR notation".to_owned())?;
@@ -166,7 +180,6 @@ impl Reader<'_> {
         })
     }
 
-    /// `true` or `false`.
     pub fn flag(&mut self, node: &Node, field: &str) -> Option<bool> {
         match &node.value {
             Value::Scalar { text, plain: true } if text == "true" => Some(true),
@@ -178,18 +191,22 @@ impl Reader<'_> {
         }
     }
 
-    /// One of a few words.
+    /// Reads one of the keywords in `choices` and returns its value.
     pub fn choice<T: Copy>(&mut self, node: &Node, field: &str, choices: &[(&str, T)]) -> Option<T> {
         let text = self.text(node, field, 64)?;
         if let Some((_, value)) = choices.iter().find(|(keyword, _)| *keyword == text) {
             return Some(*value);
         }
         let known: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
-        self.fail(node.position, format!("{field} {text:?} is not known"), format!("write one of: {}", known.join(", ")));
+        self.fail(
+            node.position,
+            format!("{field} {text:?} is not known"),
+            format!("write one of: {}", known.join(", ")),
+        );
         None
     }
 
-    /// The value of a key that must be there.
+    /// Returns the value of a required key. `example` is shown in the remedy if it is missing.
     pub fn require<'n>(&mut self, map: &Map<'n>, name: &str, example: &str) -> Option<&'n Node> {
         let node = map.get(name);
         if node.is_none() {

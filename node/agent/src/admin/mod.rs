@@ -1,13 +1,18 @@
-//! The operator's socket: one JSON object a line each way.
+//! The agent's admin socket protocol: newline-delimited JSON requests and responses.
 //!
 //! ```text
 //! {"op":"status"}                                          {"ok":true,"status":{...}}
-//! {"op":"drain","pod_uid":"pod-a"}                         {"ok":true,"pod":{...}}      when it has drained
-//! {"op":"restart","pod_uid":"pod-a"}                       {"ok":true,"pod":{...}}      when the new guest has started
-//! {"op":"sandbox","pod_uid":"pod-a","sandbox":"4f1"}       {"ok":true,"pod":{...}}      when its containers may start
-//! {"op":"wait","phase":"running","timeout_ms":60000}       {"ok":true,"status":{...}}   when all pods are there
-//! {"op":"stop"}                                            {"ok":true}                  when all pods have drained
-//! anything wrong                                           {"ok":false,"error":"..."}
+//! {"op":"drain","pod_uid":"pod-a"}                         {"ok":true,"pod":{...}}      once the
+//! pod has drained
+//! {"op":"restart","pod_uid":"pod-a"}                       {"ok":true,"pod":{...}}      once the
+//! new guest has started
+//! {"op":"sandbox","pod_uid":"pod-a","sandbox":"4f1"}       {"ok":true,"pod":{...}}      once its
+//! containers may start
+//! {"op":"wait","phase":"running","timeout_ms":60000}       {"ok":true,"status":{...}}   once all
+//! pods reach the phase
+//! {"op":"stop"}                                            {"ok":true}                  once all
+//! pods have drained
+//! on failure                                               {"ok":false,"error":"..."}
 //! ```
 
 pub mod client;
@@ -22,91 +27,82 @@ use crate::history::Event;
 use crate::pods::{Phase, PodStatus};
 use crate::supervisors::SupervisorStatus;
 
-/// File name of the socket in the run dir.
+/// File name of the admin socket in the run directory.
 pub const SOCKET_NAME: &str = "novalet.sock";
 
-/// What an operator asks.
+/// A request on the admin socket.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminRequest {
-    /// Everything.
+    /// Returns the status of the node.
     Status,
-    /// Drain a pod, stop its guest.
-    Drain {
-        /// The pod.
-        pod_uid: String,
-    },
-    /// Drain a pod and start its guest anew.
-    Restart {
-        /// The pod.
-        pod_uid: String,
-    },
-    /// Start a pod in a sandbox of Kata Containers.
+    /// Drains a pod and stops its guest.
+    Drain { pod_uid: String },
+    /// Drains a pod and starts a new guest.
+    Restart { pod_uid: String },
+    /// Starts a pod in a Kata Containers sandbox.
     Sandbox {
-        /// The pod.
         pod_uid: String,
-        /// Id of the sandbox.
+        /// Sandbox ID assigned by the container runtime.
         sandbox: String,
     },
-    /// Wait until pods are in a phase.
+    /// Waits until pods reach a phase.
     Wait {
-        /// The phase.
         phase: Phase,
-        /// One pod; all of them without it.
+        /// The pod to wait for, or `None` for all pods.
         #[serde(default)]
         pod_uid: Option<String>,
-        /// How long.
         timeout_ms: u64,
     },
-    /// Drain everything and end.
+    /// Drains all pods and stops the agent.
     Stop,
 }
 
-/// What the agent answers.
+/// A response on the admin socket.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct AdminResponse {
-    /// Whether it was done.
+    /// Whether the request succeeded.
     pub ok: bool,
-    /// Why not, with what to do.
+    /// The error message, including a remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Answer to `status` and `wait`.
+    /// Set in response to `status` and `wait`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<NodeStatus>,
-    /// Answer to `drain`, `restart` and `sandbox`.
+    /// Set in response to `drain`, `restart` and `sandbox`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<PodStatus>,
 }
 
-/// The whole node.
+/// A snapshot of the node's state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Process id of the agent.
+    /// PID of the agent.
     pub pid: u32,
-    /// Kind of guests: `microvm`, `process`, `kata` or `none`.
+    /// Guest backend: `microvm`, `process`, `kata` or `none`.
     pub guests: String,
     /// Epoch of the endpoint table.
     pub epoch: u64,
-    /// Its revision.
+    /// Revision of the endpoint table.
     pub revision: u64,
-    /// Supervisors seen so far.
+    /// Supervisors that have connected since the agent started.
     pub slots: Vec<SlotStatus>,
-    /// Supervisors that the agent runs itself.
+    /// Supervisors managed by the agent.
     #[serde(default)]
     pub supervisors: Vec<SupervisorStatus>,
-    /// The pods.
     pub pods: Vec<PodSummary>,
-    /// Addresses that rest, with the milliseconds left.
+    /// Addresses in cooldown, with the remaining time in milliseconds.
     pub cooldown: BTreeMap<String, u64>,
-    /// What is wrong with the placements file as it is now; the pods are as it was before.
+    /// Errors in the current placements file. The last valid version stays in effect.
     pub mistakes: Vec<String>,
-    /// What keeps workloads from this node; while it is empty the node says that it can run them.
+    /// Unmet prerequisites for running workloads. The node advertises readiness only while this is
+    /// empty.
     #[serde(default)]
     pub lacks: Vec<String>,
-    /// How many pods each reason has kept from being called on their socket.
+    /// Number of pods whose Unix socket was rejected, by reason.
     #[serde(default)]
     pub sockets_refused: BTreeMap<String, u64>,
-    /// What happened, oldest first.
+    /// Recent lifecycle events, oldest first.
     pub history: Vec<Event>,
 }
 
@@ -115,22 +111,21 @@ pub struct NodeStatus {
 pub struct SlotStatus {
     /// 0 is slot A, 1 is slot B.
     pub slot: u32,
-    /// Workload of a dedicated instance.
+    /// The workload served, if this is a dedicated instance.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub dedicated: String,
-    /// Its name.
+    /// Instance name.
     pub instance: String,
-    /// Its version.
     pub version: String,
-    /// Bundle revision at its hello.
+    /// Policy bundle revision reported in the instance's hello.
     pub bundle_revision: String,
-    /// Highest revision of the table that it applied.
+    /// Highest endpoint table revision that the instance has applied.
     pub applied: u64,
-    /// Whether it is connected.
+    /// Whether the instance is connected.
     pub live: bool,
 }
 
-/// A pod with what the supervisors say about it.
+/// A pod's status together with the supervisors' acknowledgements.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PodSummary {
     /// The agent's view.
@@ -140,22 +135,21 @@ pub struct PodSummary {
     pub acks: Vec<SlotAck>,
 }
 
-/// Last answer of a slot about a pod.
+/// A slot's latest acknowledgement for a pod.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SlotAck {
-    /// Which slot.
     pub slot: u32,
-    /// Workload of a dedicated instance.
+    /// The workload served, if this is a dedicated instance.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub dedicated: String,
-    /// Whether it is connected.
+    /// Whether the instance is connected.
     pub live: bool,
-    /// Name of the phase as in the protocol, or empty.
+    /// Protocol name of the phase, or empty.
     pub phase: String,
-    /// Reason from the closed set.
+    /// Machine-readable reason code.
     pub reason: String,
-    /// For people.
+    /// Human-readable detail.
     pub message: String,
-    /// Open connections.
+    /// Number of open connections.
     pub open_connections: u32,
 }

@@ -1,4 +1,4 @@
-//! Serves the operator's socket.
+//! Admin socket server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,18 +8,18 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{SlotAck, PodSummary, AdminResponse, AdminRequest, SlotStatus, NodeStatus};
+use super::{AdminRequest, AdminResponse, NodeStatus, PodSummary, SlotAck, SlotStatus};
 use crate::agent::Agent;
 use crate::pods::{Phase, PodStatus, UnknownPodError};
 
-/// Longest request line in bytes.
+/// Maximum request length in bytes.
 const MAX_REQUEST_LEN: usize = 4096;
-/// Longest time that a drain or a restart may take before the operator gets an answer.
+/// Maximum time to wait for a drain or restart before responding with an error.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
-/// How often `wait` and `stop` look.
+/// Poll interval for `wait` and `stop` requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Accepts operators until it is dropped.
+/// Accepts admin clients until the future is dropped.
 pub async fn serve(listener: UnixListener, agent: Arc<Agent>) {
     loop {
         if let Ok(stream) = listener.accept().await {
@@ -38,7 +38,7 @@ async fn handle_connection(stream: UnixStream, agent: &Agent) {
     while read.read_line(&mut line).await.is_ok_and(|count| count > 0) {
         let response = match serde_json::from_str(&line) {
             Ok(request) => handle_request(request, agent).await,
-            Err(error) => AdminResponse::from_error(format!("not a request: {error}")),
+            Err(error) => AdminResponse::from_error(format!("invalid request: {error}")),
         };
         let mut text = serde_json::to_string(&response).unwrap_or_default();
         text.push('\n');
@@ -66,12 +66,14 @@ async fn handle_request(request: AdminRequest, agent: &Agent) -> AdminResponse {
         }
         AdminRequest::Sandbox { pod_uid, sandbox } => {
             if !agent.node().guests.needs_sandbox() {
-                return AdminResponse::from_error("this agent starts its guests itself; start it with --guests kata");
+                return AdminResponse::from_error("agent does not use Kata sandboxes; start it with --guests kata");
             }
             let started = agent.pods().enter_sandbox(&pod_uid, sandbox);
             wait_for_start(started).await
         }
-        AdminRequest::Wait { phase, pod_uid, timeout_ms } => wait_for_phase(agent, phase, pod_uid.as_deref(), timeout_ms).await,
+        AdminRequest::Wait { phase, pod_uid, timeout_ms } => {
+            wait_for_phase(agent, phase, pod_uid.as_deref(), timeout_ms).await
+        }
         AdminRequest::Stop => {
             agent.shut_down_gracefully();
             while !agent.pods().is_empty() {
@@ -82,7 +84,7 @@ async fn handle_request(request: AdminRequest, agent: &Agent) -> AdminResponse {
     }
 }
 
-/// Whether a pod is where the operator waits for it to be.
+/// Predicate for the pod state that a client is waiting for.
 type PodPredicate = Box<dyn FnMut(&PodStatus) -> bool + Send>;
 
 fn has_started(phase: Phase) -> bool {
@@ -94,7 +96,8 @@ async fn wait_for_start(pod: Result<watch::Receiver<PodStatus>, UnknownPodError>
     match pod {
         Ok(status_rx) => {
             let old_generation = status_rx.borrow().generation;
-            wait_for_pod(status_rx, Box::new(move |pod| pod.generation > old_generation && has_started(pod.phase))).await
+            wait_for_pod(status_rx, Box::new(move |pod| pod.generation > old_generation && has_started(pod.phase)))
+                .await
         }
         Err(error) => AdminResponse::from_error(error.to_string()),
     }
@@ -104,8 +107,8 @@ async fn wait_for_pod(mut status_rx: watch::Receiver<PodStatus>, predicate: PodP
     match tokio::time::timeout(OPERATION_TIMEOUT, status_rx.wait_for(predicate)).await {
         Ok(Ok(pod)) if pod.phase == Phase::Failed => AdminResponse::from_error(pod.reason.clone()),
         Ok(Ok(pod)) => AdminResponse { ok: true, pod: Some(pod.clone()), ..AdminResponse::default() },
-        Ok(Err(_)) => AdminResponse::from_error("the pod went away meanwhile"),
-        Err(_) => AdminResponse::from_error("not done yet; `nova-agent status` shows how far it is"),
+        Ok(Err(_)) => AdminResponse::from_error("pod was removed while waiting"),
+        Err(_) => AdminResponse::from_error("operation is still in progress; see `nova-agent status`"),
     }
 }
 
@@ -130,10 +133,10 @@ fn all_in_phase(pods: &[PodStatus], phase: Phase, pod_uid: Option<&str>) -> bool
 
 fn timeout_message(status: &NodeStatus) -> String {
     let pods = status.pods.iter().map(|pod| format!("{} is {:?}", pod.status.pod_uid, pod.status.phase).to_lowercase());
-    format!("not there in time: {}; `nova-agent status` says why", pods.collect::<Vec<_>>().join(", "))
+    format!("timed out: {}; see `nova-agent status` for details", pods.collect::<Vec<_>>().join(", "))
 }
 
-/// The whole node as it is now.
+/// Returns a snapshot of the node's state.
 pub(crate) fn node_status(agent: &Agent) -> NodeStatus {
     let node = agent.node();
     let (epoch, revision) = node.table.version();

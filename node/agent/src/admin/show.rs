@@ -1,17 +1,17 @@
-//! Shows the node to people.
+//! Human-readable output for `nova-agent status`.
 
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 
-use super::{SlotAck, NodeStatus};
+use super::{NodeStatus, SlotAck};
 use crate::delivery::SocketStatus;
 
-/// The node as text.
+/// Formats the node status as a table followed by notes.
 #[must_use]
 pub fn format_status(status: &NodeStatus) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
-    table.set_header(["pod", "workload", "address", "gen", "phase", "supervisor says", "why"]);
+    table.set_header(["pod", "workload", "address", "gen", "phase", "supervisor status", "reason"]);
     for pod in &status.pods {
         let phase = format!("{:?}", pod.status.phase).to_lowercase();
         let acks: Vec<String> = pod.acks.iter().map(format_ack).collect();
@@ -31,28 +31,32 @@ pub fn format_status(status: &NodeStatus) -> String {
         lines.extend(problem.map(|problem| format!("{} is {problem}", pod.status.pod_uid)));
     }
     for slot in &status.slots {
-        let state = if slot.live { "connected" } else { "away" };
-        let instance = if slot.instance.is_empty() { "has not called this agent yet" } else { &slot.instance };
+        let state = if slot.live { "connected" } else { "disconnected" };
+        let instance = if slot.instance.is_empty() { "has not connected to this agent yet" } else { &slot.instance };
         lines.push(format!(
             "supervisor slot {} ({instance}): {state}, applied {} of {}",
             slot.slot, slot.applied, status.revision
         ));
     }
     lines.extend(status.supervisors.iter().map(|supervisor| match supervisor.pid {
-        0 => format!("supervisor {} does not run: {}", supervisor.name, supervisor.reason),
-        pid => format!("supervisor {} runs as process {pid}, started again {} times", supervisor.name, supervisor.restarts),
+        0 => format!("supervisor {} is not running: {}", supervisor.name, supervisor.reason),
+        pid => {
+            format!("supervisor {} is running as PID {pid}, restarted {} times", supervisor.name, supervisor.restarts)
+        }
     }));
     if status.slots.is_empty() {
         lines.push("no supervisor has connected yet".to_owned());
     }
-    lines.extend(status.cooldown.iter().map(|(ip, remaining)| format!("address {ip} rests for {remaining} ms")));
+    lines.extend(
+        status.cooldown.iter().map(|(ip, remaining)| format!("address {ip} is in cooldown for {remaining} ms")),
+    );
     lines.extend(status.lacks.iter().map(|missing| format!("cannot run workloads: {missing}")));
     lines.extend(status.mistakes.iter().map(|diagnostic| format!("placements: {diagnostic}")));
     lines.join("\n")
 }
 
 fn format_ack(ack: &SlotAck) -> String {
-    let phase = if ack.phase.is_empty() { "nothing yet" } else { &ack.phase };
+    let phase = if ack.phase.is_empty() { "no status yet" } else { &ack.phase };
     let detail = [ack.reason.as_str(), ack.message.as_str()].into_iter().filter(|part| !part.is_empty());
     let detail = detail.collect::<Vec<_>>().join(": ");
     if detail.is_empty() { format!("{}: {phase}", ack.slot) } else { format!("{}: {phase} ({detail})", ack.slot) }

@@ -1,16 +1,16 @@
-//! Processes that the agent starts, and what it writes down of them so that the next agent finds them.
+//! Child processes of the agent, and the persistent state that lets the next agent adopt them.
 //!
-//! ```text
-//! <run dir>/state/pods/<pod>.json            what is placed, generation, boot token, what the guest was told at boot, its processes
-//! <run dir>/state/addresses/<address>.json   who has an address, or until when it rests, see `ipam`
-//! <run dir>/state/supervisors/<name>.json    the processes of a supervisor; only with `--keep`
-//! <run dir>/state/processes/                 a mark for each process that outlives the agent, see `marks`
-//! ```
+//! | Path under `<run dir>/state` | Contents |
+//! |---|---|
+//! | `pods/<pod>.json` | Placement, generation, boot token, boot configuration and processes |
+//! | `addresses/<address>.json` | Owner of an address, or the end of its cooldown |
+//! | `supervisors/<name>.json` | A supervisor's processes (only with `--keep`) |
+//! | `processes/` | A marker file for each process that outlives the agent |
 //!
-//! Without `--keep` the next agent finds no process, but it must know which generations there were, since supervisors take no older one, and
-//! which routes and flows are left.
+//! Without `--keep` there are no processes to adopt. The next agent still needs the generations,
+//! because supervisors reject older ones, and the routes and flows that are left over.
 //!
-//! A process is known by its id and the time at which it started, so that nobody else's is taken for it.
+//! A process is identified by its PID and start time, which guards against PID reuse.
 
 mod cids;
 mod marks;
@@ -38,88 +38,89 @@ pub use process::ProcessRecord;
 pub use records::RecordStore;
 pub use users::UidAllocator;
 
-/// What the next agent must know of a pod. It holds the boot token, so it is neither shown nor readable for others.
+/// Persistent state of a pod. It contains the boot token, so it does not implement `Debug` and is
+/// stored privately.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodRecord {
-    /// Its last generation.
+    /// The most recent generation.
     pub generation: u64,
-    /// What shall become of it; none: it is to go.
+    /// Desired state, or `None` if the pod is to be removed.
     pub placed: Option<DesiredPlacement>,
-    /// Its boot, while its guest runs.
+    /// The current boot, while the guest is running.
     pub boot: Option<BootRecord>,
-    /// The processes of its guest.
+    /// The guest's processes.
     pub processes: Vec<ProcessRecord>,
 }
 
 impl PodRecord {
-    /// Whether it says nothing, because nobody could read it.
+    /// Returns whether the record is empty, as it is when its file was unreadable.
     fn is_blank(&self) -> bool {
         self.generation == 0 && self.placed.is_none() && self.boot.is_none() && self.processes.is_empty()
     }
 }
 
-/// What shall become of a pod.
+/// The desired state of a pod.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct DesiredPlacement {
-    /// Its placement, as a file of its own.
+    /// The placement, serialized as a standalone placements file.
     pub placement: Value,
-    /// Whether an operator has drained it.
+    /// Whether an operator has drained the pod.
     pub is_drained: bool,
 }
 
-/// One boot of a guest.
+/// Persistent state of one boot of a guest.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct BootRecord {
-    /// The placement that supervisors were told last, as a file of its own.
+    /// The placement last published to supervisors, serialized as a standalone placements file.
     pub placement: Value,
-    /// 32 hexadecimal digits; none: the guest does not go on under the next agent.
+    /// The boot token as 32 hex digits, or `None` if the guest does not outlive the agent.
     pub token: Option<String>,
-    /// The state that supervisors were told last, as the protocol numbers it.
+    /// The endpoint state last published to supervisors, as its protobuf enum value.
     pub told: i32,
-    /// Its address, if the route to it is ours.
+    /// The pod's address, if the agent manages its route.
     pub routed: Option<IpAddr>,
-    /// The sandbox that it is in, if somebody else has started that.
+    /// The sandbox ID, if the sandbox was started externally.
     pub sandbox: Option<String>,
-    /// User of its VMM, if it has one of its own.
+    /// The VMM's dedicated UID, if it has one.
     pub vmm_user: Option<u32>,
-    /// Its CID, if supervisors know it by that.
+    /// The guest's CID, if supervisors identify it by CID.
     pub cid: Option<u32>,
-    /// How guests and supervisors reach each other: the guest can only go on as long as that holds.
+    /// The link settings between guest and supervisors. The guest can be adopted only if they are
+    /// unchanged.
     pub link: Value,
 }
 
-/// What all pods share of this.
+/// Child process bookkeeping shared by all pods.
 #[derive(Debug)]
 pub struct ChildRegistry {
-    /// Whether they outlive us.
+    /// Whether children outlive the agent (`--keep`).
     pub outlive_agent: bool,
-    /// Marks of those that do.
+    /// Marker files of the children that outlive the agent.
     pub markers: ProcessMarkers,
-    /// What is written down of each pod.
+    /// Persistent state of each pod.
     pub pods: RecordStore<PodRecord>,
-    /// Users of the VMMs.
+    /// Allocator of VMM UIDs.
     pub users: UidAllocator,
-    /// CIDs of the guests, where supervisors know them by that.
+    /// Allocator of guest CIDs.
     pub cids: CidAllocator,
 }
 
 impl ChildRegistry {
-    /// Begins with what an agent before us has left in `run_dir`, which it returns.
-    ///
-    /// # Errors
-    /// When it cannot be read or written.
+    /// Opens the state in `run_dir`, also returning the pod records left by a previous agent.
     pub fn open(run_dir: &Path, options: &ChildOptions) -> io::Result<(Self, BTreeMap<String, PodRecord>)> {
         let (pods, mut previous) = RecordStore::<PodRecord>::open(&run_dir.join("state/pods"), true)?;
         for record in previous.values_mut().filter(|record| record.is_blank()) {
-            // Supervisors may know its last generation. The time is above whatever was counted; in seconds, so that it fits into files.
+            // The last generation is lost, but supervisors may remember it. The Unix time exceeds
+            // any counted generation, and in seconds it still fits the file formats.
             record.generation = now_ms() / 1000;
         }
-        let (markers, users) = (ProcessMarkers::new(run_dir), UidAllocator::new(options.vmm_users, std::env::current_exe()?));
+        let (markers, users) =
+            (ProcessMarkers::new(run_dir), UidAllocator::new(options.vmm_users, std::env::current_exe()?));
         Ok((Self { outlive_agent: options.keep, markers, pods, users, cids: CidAllocator::default() }, previous))
     }
 
-    /// The guest of a pod is about to start, and has no CID yet. What is left of a former boot that failed is on its way out.
+    /// Records a new boot, releasing the previous CID and forgetting processes that have exited.
     pub(crate) fn on_guest_start(&self, pod_uid: &str, generation: u64) {
         self.cids.release(pod_uid);
         self.pods.update(pod_uid, |pod| {
@@ -128,7 +129,7 @@ impl ChildRegistry {
         });
     }
 
-    /// The guest of a pod has ended.
+    /// Clears the boot state of a pod whose guest has exited.
     pub(crate) fn on_guest_exit(&self, pod_uid: &str) {
         self.pods.update(pod_uid, |pod| {
             pod.boot = None;
@@ -136,7 +137,8 @@ impl ChildRegistry {
         });
     }
 
-    /// A pod has gone. Its record stays if somebody still wants it, as after the end of the whole agent.
+    /// Removes the record of a stopped pod unless it is still placed here, as it is during agent
+    /// shutdown.
     pub(crate) fn on_pod_removed(&self, pod_uid: &str) {
         self.pods.remove_if(pod_uid, |pod| pod.placed.is_none());
     }

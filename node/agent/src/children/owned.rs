@@ -1,5 +1,7 @@
-//! Processes that end when we say so: stopped and reaped in order. A child of ours ends with us, unless it shall outlive us; one that an
-//! agent before us has started is watched by a handle of the kernel, since nobody but its parent can wait for it.
+//! Processes whose lifetime the agent controls.
+//!
+//! A child is killed when the agent exits, unless it is detached. A process adopted from a previous
+//! agent is watched through a pidfd, because only its parent can wait for it.
 
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -18,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 use super::{ProcessMarkers, ProcessRecord};
 use crate::launch::Launch;
 
-/// A process with a name, watched by a task. Dropping it ends the process.
+/// A named process monitored by a background task. Dropping the handle stops the process.
 #[derive(Debug)]
 pub struct ManagedProcess {
     name: String,
@@ -29,11 +31,10 @@ pub struct ManagedProcess {
 }
 
 impl ManagedProcess {
-    /// Starts `launch` through our own program `self_exe`, which gives it its namespaces and ties its life to ours.
-    /// What it says goes to `log`. A child that shall outlive us begins only after `write_down`.
+    /// Spawns `launch` through the agent's own executable, which sets up its namespaces and ties
+    /// its lifetime to the agent's. Output goes to `log`.
     ///
-    /// # Errors
-    /// When the process cannot be started.
+    /// A detached child does not proceed until `persist` has recorded it.
     pub fn start(
         name: &str,
         self_exe: &Path,
@@ -54,7 +55,7 @@ impl ManagedProcess {
         let pid = child.id().unwrap_or_default();
         let mut marker = None;
         if launch.is_detached() {
-            // If it has ended already, its log says why.
+            // If it has already exited, the reason is in its log.
             if let Some(process) = ProcessRecord::from_pid(name, pid, log.to_owned()) {
                 marker = Some(markers.create(&process));
                 persist(process);
@@ -71,14 +72,17 @@ impl ManagedProcess {
         }))
     }
 
-    /// Takes over a process that an agent before us has started; none: it has ended.
+    /// Adopts a process started by a previous agent. Returns `None` if it has exited.
     #[must_use]
     pub fn adopt(process: &ProcessRecord, grace_period: Duration) -> Option<Self> {
         let handle = process.open_pidfd()?;
-        Some(Self::with_monitor(&process.name, process.pid, &process.log, |stop| monitor_pidfd(handle, stop, grace_period)))
+        Some(Self::with_monitor(&process.name, process.pid, &process.log, |stop| {
+            monitor_pidfd(handle, stop, grace_period)
+        }))
     }
 
-    /// Something that ends when `watch` returns, which says how. `watch` ends it when it is told to stop.
+    /// Creates a handle backed by `monitor`, a future that resolves to a description of the exit
+    /// and stops the process when its receiver fires.
     pub(crate) fn with_monitor<T: Future<Output = String> + Send + 'static>(
         name: &str,
         pid: u32,
@@ -95,32 +99,35 @@ impl ManagedProcess {
         Self { name: name.to_owned(), pid, log: log.to_path_buf(), stop: Some(stop), exit_rx }
     }
 
-    /// What the process is.
+    /// Returns the name used in messages.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its process id.
+    /// Returns the PID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// How it ended, if it did.
+    /// Returns a description of the exit, or `None` while the process is running.
     #[must_use]
     pub fn exit_message(&self) -> Option<String> {
-        self.exit_rx.borrow().as_ref().map(|exit_status| format!("{} ended ({exit_status}), see {}", self.name, self.log.display()))
+        self.exit_rx
+            .borrow()
+            .as_ref()
+            .map(|exit_status| format!("{} exited ({exit_status}), see {}", self.name, self.log.display()))
     }
 
-    /// Waits until it has ended.
+    /// Waits for the process to exit and returns a description of the exit.
     pub async fn wait(&self) -> String {
         let mut exit_rx = self.exit_rx.clone();
         let _ = exit_rx.wait_for(Option::is_some).await;
-        self.exit_message().unwrap_or_else(|| format!("{} is gone", self.name))
+        self.exit_message().unwrap_or_else(|| format!("{} exited", self.name))
     }
 
-    /// Asks it to end, then makes it, and reaps it.
+    /// Sends `SIGTERM`, then `SIGKILL` after the grace period, and waits for the process to exit.
     pub async fn stop(&mut self) {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
@@ -134,7 +141,7 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Durat
         status = child.wait() => return describe(status),
         _ = stop => {}
     }
-    // Not reaped yet, so the pid is still this child's.
+    // The child has not been reaped, so its PID cannot have been reused.
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
     }
@@ -146,8 +153,8 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Durat
 }
 
 async fn monitor_pidfd(process: AsyncFd<OwnedFd>, stop: oneshot::Receiver<()>, grace_period: Duration) -> String {
-    // How it ended is told to its parent alone.
-    let exit_status = "nobody knows how: it was started before this agent".to_owned();
+    // Only the parent can obtain the exit status.
+    let exit_status = "status unknown: started by a previous agent".to_owned();
     tokio::select! {
         _ = process.readable() => return exit_status,
         _ = stop => {}
@@ -171,25 +178,25 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn spawn_idle() -> (std::process::Child, ProcessRecord) {
-        let child = std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().expect("starts");
-        let process = ProcessRecord::from_pid("sleep", child.id(), PathBuf::from("its.log")).expect("it runs");
+        let child = std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let process = ProcessRecord::from_pid("sleep", child.id(), PathBuf::from("its.log")).unwrap();
         (child, process)
     }
 
     #[tokio::test]
     async fn stops_and_monitors_adopted_process() {
         let (mut child, process) = spawn_idle();
-        let mut managed = ManagedProcess::adopt(&process, TIMEOUT).expect("it runs");
+        let mut managed = ManagedProcess::adopt(&process, TIMEOUT).unwrap();
         assert_eq!((managed.pid(), managed.exit_message()), (child.id(), None));
         managed.stop().await;
-        assert!(child.wait().expect("reaped").to_string().contains("15"));
+        assert!(child.wait().unwrap().to_string().contains("15"));
 
         let (mut child, process) = spawn_idle();
-        let managed = ManagedProcess::adopt(&process, TIMEOUT).expect("it runs");
-        child.kill().expect("killed");
-        let exit_status = tokio::time::timeout(TIMEOUT, managed.wait()).await.expect("noticed");
-        assert!(exit_status.starts_with("sleep ended") && exit_status.contains("its.log"), "{exit_status}");
-        child.wait().expect("reaped");
+        let managed = ManagedProcess::adopt(&process, TIMEOUT).unwrap();
+        child.kill().unwrap();
+        let exit_status = tokio::time::timeout(TIMEOUT, managed.wait()).await.unwrap();
+        assert!(exit_status.starts_with("sleep exited") && exit_status.contains("its.log"), "{exit_status}");
+        child.wait().unwrap();
         assert!(ManagedProcess::adopt(&process, TIMEOUT).is_none());
     }
 }

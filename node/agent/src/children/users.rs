@@ -1,4 +1,4 @@
-//! Users for VMMs: each pod has one of its own as long as it is placed.
+//! UID allocation for VMMs. Each pod holds its own UID for as long as it is placed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,12 +7,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use super::IdRange;
 use crate::launch::vacate_uid;
 
-/// The users.
+/// Allocates VMM UIDs round-robin.
 #[derive(Debug)]
 pub struct UidAllocator {
-    /// None: VMMs run as we do.
+    /// `None` if VMMs run as the agent's user.
     range: Option<IdRange>,
-    /// Our own program, which ends what VMMs have left behind.
+    /// The agent's executable, used to kill processes left behind by a VMM.
     self_exe: PathBuf,
     state: Mutex<Allocations>,
 }
@@ -24,17 +24,18 @@ struct Allocations {
 }
 
 impl UidAllocator {
-    /// Gives users out of `range`, or none at all.
+    /// Creates an allocator for `range`, or a disabled one if it is `None`.
     #[must_use]
     pub fn new(range: Option<IdRange>, self_exe: PathBuf) -> Self {
         Self { range, self_exe, state: Mutex::default() }
     }
 
-    /// The user for the next boot of the pod, which stays the same until it is taken back; none: its VMM runs as we do. Nobody else runs as
-    /// that user.
+    /// Returns the UID for the pod's next boot, after killing any process that still runs as it.
+    /// The pod keeps the UID until it is released. Returns `None` if VMMs run as the agent's user.
     ///
     /// # Errors
-    /// When all are taken, or somebody may be left of those who had it before. The next try gets another one then.
+    /// Fails if the range is exhausted, or if processes of the UID's previous holder may have
+    /// survived. In the latter case a retry gets a different UID.
     pub async fn allocate(&self, pod_uid: &str) -> Result<Option<u32>, String> {
         let Some(user) = self.choose(pod_uid)? else { return Ok(None) };
         if let Err(error) = vacate_uid(&self.self_exe, user).await {
@@ -51,25 +52,26 @@ impl UidAllocator {
             return Ok(Some(*user));
         }
         let user = range.next_free(state.last, |user| state.by_pod.values().any(|taken| *taken == user));
-        let user = user.ok_or("every user for VMMs is taken: widen --vmm-users")?;
+        let user = user.ok_or("no free UID for VMMs: widen --vmm-users")?;
         state.by_pod.insert(pod_uid.to_owned(), user);
         state.last = Some(user);
         Ok(Some(user))
     }
 
-    /// The user that the pod's VMM was given, if any.
+    /// Returns the UID allocated to the pod's VMM, if any.
     #[must_use]
     pub fn get(&self, pod_uid: &str) -> Option<u32> {
         self.lock().by_pod.get(pod_uid).copied()
     }
 
-    /// The user that supervisors see when the pod's guest dials.
+    /// Returns the peer UID that supervisors see on connections from the pod's guest.
     #[must_use]
     pub fn peer_uid(&self, pod_uid: &str) -> u32 {
         self.get(pod_uid).unwrap_or_else(|| nix::unistd::geteuid().as_raw())
     }
 
-    /// Notes the user of a VMM that runs already. Says whether it may go on as that one.
+    /// Records the UID of a running VMM. Returns `false` if it does not fit the configured range,
+    /// in which case the VMM cannot be adopted.
     pub(crate) fn reserve(&self, pod_uid: &str, user: Option<u32>) -> bool {
         match (self.range, user) {
             (None, None) => true,
@@ -81,7 +83,7 @@ impl UidAllocator {
         }
     }
 
-    /// The pod is gone, and so is what its VMM has left behind: its user may become another one's.
+    /// Kills any processes left by the pod's VMM and frees its UID.
     pub(crate) async fn release(&self, pod_uid: &str) {
         let Some(user) = self.get(pod_uid) else { return };
         if let Err(error) = vacate_uid(&self.self_exe, user).await {
@@ -91,7 +93,7 @@ impl UidAllocator {
     }
 
     fn lock(&self) -> MutexGuard<'_, Allocations> {
-        // Every change under the lock is complete before anything can panic.
+        // No update under the lock can panic halfway, so poisoning is harmless.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -110,7 +112,7 @@ mod tests {
         }
         users.release("a").await;
         assert_eq!((users.allocate("c").await, users.allocate("d").await), (Ok(Some(12)), Ok(Some(10))));
-        assert!(users.allocate("e").await.expect_err("all are taken").contains("--vmm-users"));
+        assert!(users.allocate("e").await.unwrap_err().contains("--vmm-users"));
         assert_eq!(users.peer_uid("b"), 11);
         assert!(users.reserve("b", Some(11)) && !users.reserve("x", Some(13)) && !users.reserve("x", None));
     }
@@ -119,7 +121,7 @@ mod tests {
     async fn skips_uid_that_cannot_be_vacated() {
         let users = UidAllocator::new(Some(RANGE), "/bin/false".into());
         for user in [10, 11] {
-            assert!(users.allocate("a").await.expect_err("nobody ends them").contains(&format!("user {user}:")));
+            assert!(users.allocate("a").await.expect_err("cleanup fails").contains(&format!("user {user}:")));
             assert_eq!(users.get("a"), None);
         }
     }

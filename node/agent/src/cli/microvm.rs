@@ -1,4 +1,4 @@
-//! The part of the command line that is about microVMs.
+//! Command-line options for microVMs.
 
 use std::path::{Path, PathBuf};
 
@@ -8,62 +8,66 @@ use nova_images::Machine;
 
 use crate::guest::{Accel, VsockBackend};
 
-/// Who serves the vsock of microVMs.
+/// The vsock backend of microVMs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum VsockKind {
-    /// vhost-device-vsock, a process for each guest: supervisors know guests by their sockets.
+    /// One vhost-device-vsock process per guest, identified by its socket
     Device,
-    /// The kernel's vhost_vsock, as with Kata: supervisors know guests by their CIDs, and need `vsock = true` under `[guests]`.
+    /// Kernel vhost_vsock, as with Kata; guests are identified by CID
+    ///
+    /// Supervisors need `vsock = true` under `[guests]`.
     Kernel,
 }
 
 /// Options for microVMs.
 #[derive(Debug, Clone, Args)]
 pub struct VmOptions {
-    /// Guest kernel; the newest cloud kernel of this machine without it.
+    /// Guest kernel [default: newest cloud kernel in /boot]
     #[arg(long)]
     kernel: Option<PathBuf>,
-    /// `/lib/modules/<version>` of the guest kernel; taken from the kernel's name without it.
+    /// Module directory of the guest kernel
+    ///
+    /// Defaults to `/lib/modules/<version>`, with the version taken from the kernel's file name.
     #[arg(long)]
     modules: Option<PathBuf>,
-    /// Further modules for the image, not loaded. May be repeated.
+    /// Extra module to include in the image without loading it (repeatable)
     #[arg(long)]
     pub extra_module: Vec<String>,
-    /// Further file for the image, with the libraries that it needs: its path here, and the one in the guest if that is another. May be
-    /// repeated.
+    /// Extra file to include in the image, with its libraries (repeatable)
+    ///
+    /// FROM is the host path. TO is the guest path, if different.
     #[arg(long, value_name = "FROM[=TO]")]
     pub extra_file: Vec<String>,
-    /// QEMU.
+    /// Path of QEMU
     #[arg(long, default_value = "/usr/bin/qemu-system-x86_64")]
     pub qemu: PathBuf,
-    /// Who serves the guests' vsock.
+    /// Vsock backend
     #[arg(long, value_enum, default_value = "device")]
     vsock: VsockKind,
-    /// vhost-device-vsock; looked for in PATH and ~/.cargo/bin without it.
+    /// Path of vhost-device-vsock [default: search PATH and ~/.cargo/bin]
     #[arg(long)]
     vhost_device_vsock: Option<PathBuf>,
-    /// Static busybox for the image.
+    /// Static busybox binary for the image
     #[arg(long, default_value = "/bin/busybox")]
     pub busybox: PathBuf,
-    /// curl for the image, copied with its libraries when it is there.
+    /// curl binary to copy into the image with its libraries, if present
     #[arg(long, default_value = "/usr/bin/curl")]
     pub curl: PathBuf,
-    /// ping of iputils for the image, copied with its libraries when it is there: that of busybox wants raw sockets.
+    /// iputils ping to copy into the image with its libraries, if present
+    ///
+    /// The busybox ping requires raw sockets.
     #[arg(long, default_value = "/usr/bin/ping")]
     pub ping: PathBuf,
-    /// Machine type.
+    /// QEMU machine type
     #[arg(long, value_enum, default_value = "microvm")]
     pub machine: Machine,
-    /// Accelerator; `auto` tries KVM and takes the emulator where that does not boot.
+    /// Accelerator; `auto` tries KVM and falls back to emulation
     #[arg(long, value_enum, default_value = "auto")]
     pub accel: Accel,
 }
 
 impl VmOptions {
-    /// The guest kernel.
-    ///
-    /// # Errors
-    /// When none is named and none is found.
+    /// Returns the configured guest kernel, or the newest cloud kernel in `/boot`.
     pub fn kernel(&self) -> anyhow::Result<PathBuf> {
         if let Some(kernel) = &self.kernel {
             return Ok(kernel.clone());
@@ -82,10 +86,7 @@ impl VmOptions {
         found.pop().context("no guest kernel in /boot: install linux-image-6.12-cloud-amd64, or pass --kernel")
     }
 
-    /// The modules of the guest kernel.
-    ///
-    /// # Errors
-    /// When they are not named and the kernel's name does not lead to them.
+    /// Returns the configured module directory, or derives it from the kernel's file name.
     pub fn modules(&self) -> anyhow::Result<PathBuf> {
         if let Some(modules) = &self.modules {
             return Ok(modules.clone());
@@ -94,14 +95,11 @@ impl VmOptions {
         let name = kernel.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         match name.strip_prefix("vmlinuz-") {
             Some(version) => Ok(Path::new("/lib/modules").join(version)),
-            None => bail!("cannot tell the version of {}: name its modules with --modules", kernel.display()),
+            None => bail!("failed to determine the version of {}: set --modules", kernel.display()),
         }
     }
 
-    /// What serves the vsock of microVMs.
-    ///
-    /// # Errors
-    /// When that is a program, which is not named and not found.
+    /// Returns the vsock backend, locating `vhost-device-vsock` if it is needed.
     pub fn vsock(&self) -> anyhow::Result<VsockBackend> {
         match self.vsock {
             VsockKind::Device => self.vhost_device_vsock().map(VsockBackend::Device),
@@ -117,7 +115,10 @@ impl VmOptions {
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cargo/bin"));
         let mut dirs = std::env::split_paths(&path).chain(home);
         let found = dirs.find_map(|dir| Some(dir.join("vhost-device-vsock")).filter(|path| path.exists()));
-        found.context("no vhost-device-vsock: `cargo install vhost-device-vsock --version 0.3.0 --locked`, or name it with --vhost-device-vsock")
+        found.context(
+            "vhost-device-vsock not found: run `cargo install vhost-device-vsock --version 0.3.0 --locked`, \
+             or set --vhost-device-vsock",
+        )
     }
 }
 

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line interface.
 
 mod microvm;
 
@@ -16,235 +16,249 @@ use crate::net::flows::SwitchOptions;
 use crate::supervisors::SupervisorOptions;
 pub use microvm::VmOptions;
 
-/// A reference node agent: serves endpoints to nova-supervisor, and starts and stops the guests behind them.
+/// Node agent that runs guests and serves their endpoints to supervisors
 #[derive(Debug, Parser)]
 #[command(name = "nova-agent", version)]
 pub struct Cli {
-    /// What to do.
+    /// Subcommand to run
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// Sub-commands.
+/// Subcommands of `nova-agent`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the agent until SIGTERM or `nova-agent stop`.
+    /// Run the agent until SIGTERM or `nova-agent stop`
     Run(Box<RunOptions>),
-    /// Show pods and supervisors.
+    /// Show pods and supervisors
     Status {
-        /// One JSON object.
+        /// Print the status as a JSON object
         #[arg(long)]
         json: bool,
-        /// Which agent.
+        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
-    /// Wait until all pods, or one, are in a phase; exit 1 when they are not there in time.
+    /// Wait for pods to reach a phase, exiting with 1 on timeout
     Wait {
-        /// The phase: `pending`, `running`, `stopped`, ...
+        /// Phase to wait for, such as `pending`, `running` or `stopped`
         phase: String,
-        /// One pod.
+        /// Wait for this pod only
         #[arg(long)]
         pod: Option<String>,
-        /// Seconds.
+        /// Timeout in seconds
         #[arg(long, default_value_t = 120)]
         timeout: u64,
-        /// Which agent.
+        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
-    /// Drain a pod and stop its guest; returns when that is done.
+    /// Drain a pod and wait for its guest to stop
     Drain {
-        /// The pod.
+        /// UID of the pod
         pod_uid: String,
-        /// Which agent.
+        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
-    /// Drain a pod and start its guest anew, one generation higher.
+    /// Drain a pod and restart its guest with the next generation
     Restart {
-        /// The pod.
+        /// UID of the pod
         pod_uid: String,
-        /// Which agent.
+        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
-    /// Say which sandbox of Kata Containers a pod has; returns when its containers may start. If it fails, destroy the sandbox.
+    /// Register a pod's Kata Containers sandbox
+    ///
+    /// Returns once the pod's containers may start. If this command fails, destroy the sandbox.
     Sandbox {
-        /// The pod.
+        /// UID of the pod
         pod_uid: String,
-        /// Id that the container runtime has given the sandbox.
+        /// Sandbox ID assigned by the container runtime
         sandbox: String,
-        /// Which agent.
+        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
-    /// Drain everything and end the agent.
+    /// Drain all pods and stop the agent
     Stop {
-        /// Which agent.
+        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
-    /// Check a placements file and print every mistake.
+    /// Validate a placements file and print all errors
     Check {
-        /// The file.
+        /// Path of the placements file
         placements: PathBuf,
     },
-    /// Play the supervisor for a node agent, this one or another, and say which rules it keeps. Place, restart and remove pods meanwhile.
+    /// Check a node agent's conformance by acting as its supervisor
+    ///
+    /// Works with this agent or any other. Place, restart and remove pods while the check runs.
     Conform(ConformOptions),
-    /// Serve a hybrid socket for a process guest.
+    /// Run the emulated hybrid vsock muxer for a process guest
     Mux {
-        /// The hybrid socket in the pod's folder.
+        /// Hybrid vsock socket in the pod's directory
         #[arg(long)]
         socket: PathBuf,
-        /// Folder of the guest's ends.
+        /// Directory of the guest-side sockets
         #[arg(long)]
         guest: PathBuf,
-        /// Ports that the guest may dial: one for each instance of the supervisor.
+        /// Host ports that the guest may dial, one per supervisor instance
         #[arg(long, default_values_t = [link::HOST_PORT, link::HOST_PORT + 1])]
         host_port: Vec<u32>,
     },
-    /// Used by the agent itself, to end what runs as a user that it gives to somebody else.
+    /// Kill all processes of a user before its UID is reused (internal)
     #[command(hide = true)]
     Vacate {
-        /// The user.
+        /// UID to vacate
         user: u32,
     },
-    /// Used by the agent itself for its children.
+    /// Start a child process of the agent (internal)
     #[command(hide = true)]
     Launch {
-        /// Description of the child.
+        /// Serialized launch specification
         launch: String,
     },
 }
 
-/// Which agent to talk to.
+/// Selects the agent to connect to.
 #[derive(Debug, Args)]
 pub struct AgentDir {
-    /// Run dir of the agent.
+    /// Run directory of the agent
     #[arg(long, default_value = "/run/nova-agent")]
     pub run_dir: PathBuf,
 }
 
-/// Kinds of guests.
+/// The guest runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum GuestKind {
-    /// QEMU.
+    /// QEMU microVMs
     Microvm,
-    /// Processes in namespaces, behind the emulated muxer.
+    /// Processes in namespaces, behind the emulated muxer
     Process,
-    /// Machines of Kata Containers, which the container runtime starts; see `nova-agent sandbox`.
+    /// Kata VMs started by the container runtime (see `nova-agent sandbox`)
     Kata,
-    /// Start nothing; `<run dir>/pods/<pod>/guest.json` tells somebody else what to play.
+    /// Only write `<run dir>/pods/<pod>/guest.json` for an external launcher
     None,
 }
 
-/// Who adds routes.
+/// The component that adds routes for workload addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RouteMode {
-    /// The supervisor's helper.
+    /// The supervisor's route helper
     Managed,
-    /// This agent.
+    /// This agent
     External,
 }
 
-/// Options of `run`.
+/// Options of `nova-agent run`.
 #[derive(Debug, Clone, Args)]
 pub struct RunOptions {
-    /// YAML file of placements; followed while the agent runs.
+    /// YAML placements file, reloaded when it changes
     #[arg(long, required_unless_present = "controller")]
     pub placements: Option<PathBuf>,
-    /// Socket for supervisors; its folder must not be writable by others.
+    /// Socket for supervisors, in a directory not writable by others
     #[arg(long)]
     pub control_socket: PathBuf,
-    /// Folder of the pods' hybrid sockets, shared with the supervisor.
+    /// Directory of the pods' hybrid sockets, shared with the supervisor
     #[arg(long)]
     pub guest_root: PathBuf,
-    /// Folder of our own: operator's socket, logs, images.
+    /// Directory for the admin socket, logs and images
     #[arg(long, default_value = "/run/nova-agent")]
     pub run_dir: PathBuf,
-    /// Folder that process guests may not see, as they see none of the ones above. May be repeated.
+    /// Additional directory to hide from process guests (repeatable)
+    ///
+    /// The guest root and the run directory are always hidden.
     #[arg(long)]
     pub hide: Vec<PathBuf>,
-    /// What guests are.
+    /// Guest runtime
     #[arg(long, value_enum, default_value = "microvm")]
     pub guests: GuestKind,
-    /// Folder where this node's CSI driver for sockets has those of the pods, such as /run/aether/uds; without it no container is called on
-    /// its Unix socket.
+    /// Root directory of the Unix socket CSI driver
+    ///
+    /// For example, /run/aether/uds. If unset, containers cannot be reached through their Unix
+    /// sockets.
     #[arg(long, value_name = "DIR")]
     pub uds_root: Option<PathBuf>,
-    /// Folder with nova-init, nova-relay, nova-shim and nova-lab.
+    /// Directory containing nova-init, nova-relay, nova-shim and nova-lab
     #[arg(long)]
     pub guest_bin_dir: Option<PathBuf>,
-    /// Configuration of this node's syscall supervisor, which then decides the syscalls of apps: only workloads start whose image has a
-    /// signed profile there, or any if the node records. Its endpoints file is written by this agent.
+    /// Configuration file of the node's syscall supervisor
+    ///
+    /// Enables syscall supervision. A workload then starts only if its image has a signed profile,
+    /// unless the node is in recording mode. The agent writes the syscall supervisor's endpoints
+    /// file.
     #[arg(long, value_name = "FILE")]
     pub syscalls: Option<PathBuf>,
-    /// Lets workloads without an image digest start too, without control of their syscalls.
+    /// Run workloads without an image digest, unsupervised
     #[arg(long, requires = "syscalls")]
     pub syscalls_optional: bool,
-    /// Uids of supervisors, beside our own. May be repeated.
+    /// Supervisor UID to accept besides the agent's own (repeatable)
     #[arg(long)]
     pub supervisor_uid: Vec<u32>,
-    /// Group of the supervisor: gets the control socket and the pods' folders.
+    /// Group given access to the control socket and pod directories
     #[arg(long)]
     pub supervisor_gid: Option<u32>,
-    /// The supervisor of one workload: the user and group that it runs as, and the socket where it gets its endpoints, SVIDs and
-    /// credentials. May be repeated.
+    /// Dedicated supervisor for one workload (repeatable)
+    ///
+    /// Specifies the user and group that it runs as, and the socket on which it receives its
+    /// endpoints, SVIDs and credentials.
     #[arg(long, value_name = "WORKLOAD=UID:GID:SOCKET")]
     pub dedicated: Vec<DedicatedInstance>,
-    /// Admin socket of SPIRE's agent: where the SVIDs of dedicated pods come from.
+    /// SPIRE agent admin socket, used to fetch SVIDs for dedicated pods
     #[arg(long)]
     pub spire_socket: Option<PathBuf>,
-    /// Folder with credentials of dedicated pods: `<tenant>/<workload>/<name>`.
+    /// Credentials of dedicated pods, as `<tenant>/<workload>/<name>`
     #[arg(long)]
     pub credentials_dir: Option<PathBuf>,
-    /// Name of this node: placements for other nodes are left alone.
+    /// Name of this node; placements for other nodes are ignored
     #[arg(long)]
     pub node: Option<String>,
-    /// Port that guests dial, one per slot of the supervisor. May be repeated.
+    /// Host port that guests dial, one per supervisor slot (repeatable)
     #[arg(long, default_values_t = [link::HOST_PORT])]
     pub host_port: Vec<u32>,
-    /// Port that the relay listens on.
+    /// Guest port that the relay listens on
     #[arg(long, default_value_t = link::GUEST_PORT)]
     pub guest_port: u32,
-    /// Who adds the local routes of the workloads' addresses: as `routes` in the supervisor's configuration.
+    /// Component that adds local routes for workload addresses
+    ///
+    /// Must match `routes` in the supervisor's configuration.
     #[arg(long, value_enum, default_value = "managed")]
     pub routes: RouteMode,
-    /// Network namespace of the supervisor for `--routes external` and `--ovs-bridge`, like /run/netns/node; ours without it.
+    /// Network namespace of the supervisor, such as /run/netns/node
+    ///
+    /// Used with `--routes external` and `--ovs-bridge`. Defaults to the agent's namespace.
     #[arg(long)]
     pub supervisor_netns: Option<PathBuf>,
-    /// Milliseconds that an address rests after a pod.
+    /// Delay before a released IP address is reused, in milliseconds
     #[arg(long, default_value_t = 5000)]
     pub ip_cooldown_ms: u64,
-    /// Milliseconds beyond a pod's drain time that we wait for the supervisor's word.
+    /// Extra wait for the supervisor after the drain time, in milliseconds
     #[arg(long, default_value_t = 2000)]
     pub drain_margin_ms: u64,
-    /// Guests and supervisors as processes.
+    /// Child process options
     #[command(flatten)]
     pub children: ChildOptions,
-    /// Supervisors that we start.
+    /// Managed supervisor options
     #[command(flatten)]
     pub supervisors: SupervisorOptions,
-    /// Who places pods, if no file does.
+    /// Controller options
     #[command(flatten)]
     pub controller_options: ControllerOptions,
-    /// Pods of Kata Containers.
+    /// Kata Containers options
     #[command(flatten)]
     pub kata: KataOptions,
-    /// Open vSwitch.
+    /// Open vSwitch options
     #[command(flatten)]
     pub switch: SwitchOptions,
-    /// microVMs.
+    /// MicroVM options
     #[command(flatten)]
     pub microvm: VmOptions,
 }
 
 impl RunOptions {
-    /// Guests and their helpers live in other folders than we do.
-    ///
-    /// # Errors
-    /// When the working folder is gone.
+    /// Makes all paths absolute, since guests and helpers run in other working directories.
     pub fn make_absolute(&mut self) -> std::io::Result<()> {
         let paths = [&mut self.control_socket, &mut self.guest_root, &mut self.run_dir];
         let optional = [&mut self.placements, &mut self.guest_bin_dir, &mut self.syscalls, &mut self.uds_root]

@@ -1,4 +1,4 @@
-//! What a supervisor says about an endpoint, and when.
+//! The endpoint statuses that the simulated supervisor reports, and their timing.
 
 use std::time::Duration;
 
@@ -6,13 +6,14 @@ use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, Phase, State};
 
 use super::options::Scenario;
 
-/// How long SVID, health check and drain take here: an agent that does not wait for the answer is found out.
+/// Simulated duration of SVID issuance, health checks and drains. It exposes agents that do not
+/// wait for the status.
 const STEP_DELAY: Duration = Duration::from_millis(300);
 
-/// An answer, and how long after the order it comes.
+/// A status, with its delay after the update that triggered it.
 type DelayedStatus = (Duration, EndpointStatus);
 
-/// The answers to an endpoint that is new or has changed.
+/// Returns the statuses to report for a new or changed endpoint.
 pub(super) fn for_endpoint(endpoint: &Endpoint, scenarios: &[Scenario]) -> Vec<DelayedStatus> {
     let delayed = |delay, phase, reason| (delay, status(&endpoint.pod_uid, endpoint.generation, phase, reason));
     let now = Duration::ZERO;
@@ -32,11 +33,14 @@ pub(super) fn for_endpoint(endpoint: &Endpoint, scenarios: &[Scenario]) -> Vec<D
     }
     match endpoint.state() {
         State::Ready => vec![delayed(now, Phase::Serving, "")],
-        _ => vec![delayed(now, Phase::SvidReady, "guest_refused"), delayed(STEP_DELAY, Phase::Healthy, "waiting_for_order")],
+        _ => vec![
+            delayed(now, Phase::SvidReady, "guest_refused"),
+            delayed(STEP_DELAY, Phase::Healthy, "waiting_for_order"),
+        ],
     }
 }
 
-/// The answer to a removal.
+/// Returns the status to report for a removed endpoint.
 pub(super) fn for_removal(key: &EndpointKey) -> DelayedStatus {
     (Duration::ZERO, status(&key.pod_uid, key.generation, Phase::Drained, "ordered"))
 }

@@ -1,10 +1,11 @@
-//! Plays the supervisor for a node agent, and says which rules of the control protocol the agent keeps.
+//! Conformance checker for the control protocol. It acts as the supervisor of a node agent and
+//! reports which rules the agent follows.
 //!
-//! ```text
-//! agent --updates--> stream --> player --> check --> view (one slot's table) --> rules (verdicts)
-//!       <--answers-------------- player
-//! ```
-//! Pods are the agent's: somebody places, restarts and removes them meanwhile. A rule that never mattered is told as such.
+//! The simulator receives the agent's updates, responds as a supervisor would, and passes both to
+//! the checker, which keeps one view of the endpoint table per slot.
+//!
+//! The checker does not create pods. The user places, restarts and removes them during the run, and
+//! any rule that was never exercised is reported as such.
 
 mod answers;
 mod check;
@@ -24,19 +25,16 @@ pub use self::options::{ConformOptions, Scenario};
 pub use self::rules::{Outcome, Rule, Verdict};
 use player::Simulator;
 
-/// What came of it all.
+/// The result of a conformance run.
 #[derive(Debug, Clone, Serialize)]
 pub struct ConformanceReport {
-    /// Whether no rule was broken, and with `--complete` every one mattered.
+    /// Whether no rule was violated and, with `--complete`, every rule was exercised.
     pub ok: bool,
-    /// Every rule.
+    /// The verdict for each rule.
     pub rules: Vec<Verdict>,
 }
 
-/// Plays and prints what was seen.
-///
-/// # Errors
-/// When the agent cannot be reached, or nobody can read the answer.
+/// Runs the conformance check and prints the report.
 pub async fn run(options: &ConformOptions) -> anyhow::Result<ExitCode> {
     let report = check_agent(options).await?;
     let text = if options.json { format!("{}\n", serde_json::to_string(&report)?) } else { render_table(&report) };
@@ -44,10 +42,7 @@ pub async fn run(options: &ConformOptions) -> anyhow::Result<ExitCode> {
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Plays as `options` say.
-///
-/// # Errors
-/// When the agent cannot be reached.
+/// Runs the conformance check and returns the report. Fails if the agent is unreachable.
 pub async fn check_agent(options: &ConformOptions) -> anyhow::Result<ConformanceReport> {
     let rules = Simulator::new(options).run().await?;
     let is_failure = |verdict: &Verdict| match verdict.outcome {
@@ -67,5 +62,5 @@ fn render_table(report: &ConformanceReport) -> String {
         };
         [outcome, verdict.title, verdict.seen.as_str(), verdict.remedy].map(str::to_owned)
     };
-    terminal::table(["verdict", "rule", "seen", "what to do"], report.rules.iter().map(row).collect(), "no rules")
+    terminal::table(["verdict", "rule", "observed", "remedy"], report.rules.iter().map(row).collect(), "no rules")
 }

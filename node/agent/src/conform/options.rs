@@ -1,54 +1,54 @@
-//! What is played, and for how long.
+//! Command-line options of the conformance checker.
 
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
-/// Options of `conform`.
+/// Options of `nova-agent conform`.
 #[derive(Debug, Clone, Args)]
 pub struct ConformOptions {
-    /// The agent's socket for supervisors. No other supervisor may be connected meanwhile.
+    /// The agent's control socket; no other supervisor may be connected
     #[arg(long, value_name = "SOCKET")]
     pub control_socket: PathBuf,
-    /// User that the agent runs as, if it is neither root nor ours.
+    /// UID of the agent, if it is neither root nor the current user
     #[arg(long, value_name = "UID")]
     pub agent_uid: Option<u32>,
-    /// Play the supervisor of this workload alone.
+    /// Act as the dedicated supervisor of this workload
     #[arg(long, value_name = "WORKLOAD", default_value = "", hide_default_value = true)]
     pub dedicated: String,
-    /// What the supervisor does besides serving. May be repeated.
+    /// Scenario to simulate besides normal serving (repeatable)
     #[arg(long, value_enum, default_values_t = [Scenario::SecondSlot, Scenario::LostStream, Scenario::Restart])]
     pub play: Vec<Scenario>,
-    /// Milliseconds that an address must rest between two pods.
+    /// Minimum delay before an IP address is reused, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1000)]
     pub cooldown_ms: u64,
-    /// Seconds to watch at most; it ends earlier when every rule has mattered.
+    /// Maximum duration; the run ends once every rule has been exercised
     #[arg(long, default_value_t = 60)]
     pub seconds: u64,
-    /// End at the first rule that is broken.
+    /// Stop at the first violation
     #[arg(long)]
     pub fail_fast: bool,
-    /// Count a rule that never mattered as a failure.
+    /// Fail if any rule was never exercised
     #[arg(long)]
     pub complete: bool,
-    /// Print one JSON object.
+    /// Print the report as a JSON object
     #[arg(long)]
     pub json: bool,
 }
 
-/// What a supervisor can go through.
+/// A supervisor behaviour to simulate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
-    /// A second instance connects, and stays.
+    /// A second instance connects and stays connected
     SecondSlot,
-    /// The stream breaks, and the same instance calls again at once.
+    /// The stream breaks and the same instance reconnects immediately
     LostStream,
-    /// The instance ends, and another one comes in its slot.
+    /// The instance exits and a new one takes its slot
     Restart,
-    /// No SVID ever comes.
+    /// SVIDs are never issued
     NoSvid,
-    /// No app ever answers.
+    /// Health checks never succeed
     NeverHealthy,
-    /// No drain is ever over.
+    /// Drains never complete
     NeverDrained,
 }

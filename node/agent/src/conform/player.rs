@@ -1,4 +1,5 @@
-//! Plays the supervisors: answers as they do, and goes through what is to be played whenever the agent has come to rest.
+//! Simulates supervisors: responds to the agent's updates and runs the next scenario step whenever
+//! the agent is idle.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,30 +16,30 @@ use super::rules::Verdict;
 use super::stream::{StreamEvent, SyncStream};
 use super::view::Expectations;
 
-/// Silence after which an agent has nothing more to say.
+/// Time without messages after which the agent is considered idle.
 const IDLE_THRESHOLD: Duration = Duration::from_millis(500);
-/// Longest time that it may take to tell everybody of a change.
+/// Maximum time for the agent to propagate a change to all supervisors.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Updates that wait to be judged.
+/// Capacity of the queue of updates awaiting evaluation.
 const EVENT_QUEUE_CAPACITY: usize = 1024;
 
-/// A step of what is played.
+/// One step of a scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Connect(u32),
     Disconnect(u32),
-    /// At once, so that the agent may not even notice the loss before.
+    /// Disconnects and reconnects immediately, possibly before the agent notices.
     Reconnect(u32),
 }
 
-/// An answer that is due.
+/// A status scheduled to be sent.
 struct ScheduledStatus {
     at: Instant,
     slot: u32,
     status: EndpointStatus,
 }
 
-/// The supervisors.
+/// The simulated supervisors.
 pub(super) struct Simulator<'a> {
     options: &'a ConformOptions,
     checker: Checker,
@@ -48,7 +49,7 @@ pub(super) struct Simulator<'a> {
     scheduled: Vec<ScheduledStatus>,
     opened: u64,
     start: Instant,
-    /// When something was said last, and when a supervisor came or went last.
+    /// Time of the last message, and of the last connect or disconnect.
     last_activity: (Instant, Instant),
 }
 
@@ -69,17 +70,21 @@ impl<'a> Simulator<'a> {
         }
     }
 
-    /// Plays until the time is over, or there is nothing more to see.
-    ///
-    /// # Errors
-    /// When the agent cannot be reached.
+    /// Runs until the time limit, or until the result is known. Fails if the first connection
+    /// cannot be made.
     pub(super) async fn run(mut self) -> anyhow::Result<Vec<Verdict>> {
         let deadline = self.start + Duration::from_secs(self.options.seconds);
         self.connect(0).await?;
         while Instant::now() < deadline && !self.is_finished() {
-            let next = self.scheduled.iter().map(|entry| entry.at).chain([deadline, Instant::now() + IDLE_THRESHOLD]).min().unwrap_or(deadline);
+            let next = self
+                .scheduled
+                .iter()
+                .map(|entry| entry.at)
+                .chain([deadline, Instant::now() + IDLE_THRESHOLD])
+                .min()
+                .unwrap_or(deadline);
             tokio::select! {
-                // What the agent has said already counts before our own next word.
+                // Process updates that have already arrived before sending the next status.
                 biased;
                 Some(event) = self.events.1.recv() => self.handle_event(event).await,
                 () = sleep_until(next) => {
@@ -95,7 +100,8 @@ impl<'a> Simulator<'a> {
     }
 
     fn is_finished(&self) -> bool {
-        (self.options.fail_fast && self.checker.has_violation()) || (self.steps.is_empty() && self.checker.is_complete())
+        (self.options.fail_fast && self.checker.has_violation())
+            || (self.steps.is_empty() && self.checker.is_complete())
     }
 
     async fn connect(&mut self, slot: u32) -> anyhow::Result<()> {
@@ -107,7 +113,7 @@ impl<'a> Simulator<'a> {
         Ok(())
     }
 
-    /// As a supervisor does it: calls again and again, also while the agent is away.
+    /// Connects, queueing a retry on failure as a real supervisor would.
     async fn connect_or_retry(&mut self, slot: u32) {
         if self.connect(slot).await.is_err() {
             self.steps.push_front(Step::Connect(slot));
@@ -125,7 +131,7 @@ impl<'a> Simulator<'a> {
     async fn handle_event(&mut self, event: StreamEvent) {
         let StreamEvent { slot, stream, result } = event;
         if self.streams.get(&slot).is_none_or(|open| open.number != stream) {
-            // Of a stream that we have left.
+            // The event belongs to a stream that has since been closed.
             return;
         }
         self.last_activity.0 = Instant::now();
@@ -145,11 +151,15 @@ impl<'a> Simulator<'a> {
         let changes = delta.changed.iter().map(|endpoint| answers::for_endpoint(endpoint, &options.play));
         let now = Instant::now();
         for statuses in removals.chain(changes) {
-            // What was to be said of the pod before is not true any more.
+            // The new statuses supersede any still scheduled for this pod.
             self.scheduled.retain(|entry| {
                 entry.slot != slot || statuses.iter().all(|(_, status)| status.pod_uid != entry.status.pod_uid)
             });
-            self.scheduled.extend(statuses.into_iter().map(|(delay, status)| ScheduledStatus { at: now + delay, slot, status }));
+            self.scheduled.extend(statuses.into_iter().map(|(delay, status)| ScheduledStatus {
+                at: now + delay,
+                slot,
+                status,
+            }));
         }
         if let Some(stream) = self.streams.get(&slot) {
             stream.send(Kind::Applied(Applied { revision: update.revision })).await;
@@ -163,7 +173,7 @@ impl<'a> Simulator<'a> {
         self.scheduled = later;
         for ScheduledStatus { slot, status, .. } in due {
             self.last_activity.0 = now;
-            // Noted first: the agent may act on it before we come to that.
+            // Record before sending, since the agent may react immediately.
             self.checker.on_status(slot, &status);
             if let Some(stream) = self.streams.get(&slot) {
                 stream.send(Kind::Status(status)).await;
@@ -171,12 +181,13 @@ impl<'a> Simulator<'a> {
         }
     }
 
-    /// Takes the next step when the agent has nothing more to say about the one before.
+    /// Runs the next step once the agent has settled after the previous one.
     async fn advance(&mut self) {
-        let require_ready = !self.options.play.iter().any(|scenario| matches!(scenario, Scenario::NoSvid | Scenario::NeverHealthy));
+        let require_ready =
+            !self.options.play.iter().any(|scenario| matches!(scenario, Scenario::NoSvid | Scenario::NeverHealthy));
         let is_idle = self.scheduled.is_empty() && self.last_activity.0.elapsed() >= IDLE_THRESHOLD;
         let is_settled = is_idle && self.checker.is_settled(require_ready);
-        // Without a pod there is nothing to see yet, however long it takes.
+        // Never time out while there are no pods, since there is nothing to observe yet.
         if !is_settled && (self.last_activity.1.elapsed() < SETTLE_TIMEOUT || !self.checker.has_pods()) {
             return;
         }

@@ -1,50 +1,50 @@
-//! The rules of the control protocol that can be seen from the supervisor's side, and what was seen of each.
+//! The control protocol rules that are observable from the supervisor's side, and their results.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-/// A rule for node agents.
+/// A protocol rule that node agents must follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
     /// A stream begins with a snapshot.
     SnapshotFirst,
-    /// Revisions grow within a stream.
+    /// Revisions increase within a stream.
     RevisionsGrow,
-    /// The epoch never goes back.
+    /// The epoch never decreases.
     EpochStays,
-    /// The agent ends no stream.
+    /// The agent never closes a stream.
     StreamStays,
     /// `live_slots` is the number of connected supervisors.
     LiveSlots,
     /// Nothing is sent twice.
     NothingTwice,
-    /// Endpoints have what a supervisor needs.
+    /// Endpoints pass the supervisor's validation.
     WholeEndpoints,
-    /// Every supervisor hears of its own endpoints alone.
+    /// Each supervisor receives only its own endpoints.
     OwnEndpoints,
     /// READY comes after HEALTHY.
     ReadyAfterHealthy,
-    /// READY never becomes PENDING again, nor DRAINING anything else.
+    /// READY never returns to PENDING, and DRAINING is final.
     StateGoesForward,
-    /// What makes an endpoint stays within a generation.
+    /// Identity, address, image and guest are immutable within a generation.
     FixedInGeneration,
-    /// A restart raises the generation.
+    /// A restart increments the generation.
     GenerationsGrow,
-    /// Every boot has a token of its own.
+    /// Every boot has a unique token.
     FreshTokens,
-    /// A reconnect changes no endpoint.
+    /// A reconnect does not change any endpoint.
     UntouchedByReconnect,
     /// DRAINING comes before the removal.
     DrainingFirst,
-    /// The removal waits for DRAINED, or for the drain time.
+    /// Removal waits for DRAINED or for the drain timeout.
     RemovedWhenDrained,
-    /// An address has one pod at a time, and rests between two.
+    /// An address belongs to one pod at a time and has a cooldown between pods.
     AddressRests,
 }
 
-/// What a rule says, what to do in an agent that breaks it, and how to bring about what it is about.
+/// A rule's title, the remedy for a violation, and the action that exercises it.
 struct RuleText {
     title: &'static str,
     remedy: &'static str,
@@ -56,7 +56,7 @@ const fn rule_text(title: &'static str, remedy: &'static str, trigger: &'static 
 }
 
 impl Rule {
-    /// All of them, in the order of a pod's life.
+    /// All rules, in pod lifecycle order.
     pub const ALL: [Self; 17] = [
         Self::SnapshotFirst,
         Self::RevisionsGrow,
@@ -84,95 +84,102 @@ impl Rule {
         match self {
             Self::SnapshotFirst => rule_text(
                 "a stream begins with a snapshot",
-                "send all endpoints first, also when there are none",
+                "send a snapshot of all endpoints first, even if it is empty",
                 "connect",
             ),
             Self::RevisionsGrow => rule_text(
-                "revisions grow within a stream",
-                "count every change of the table, and send the count with it",
+                "revisions increase within a stream",
+                "increment the revision on every table change and send it with the update",
                 PLACE_POD,
             ),
             Self::EpochStays => rule_text(
-                "the epoch never goes back",
-                "keep the epoch, or take the time of the agent's start for it; raise it when generations begin anew",
+                "the epoch never decreases",
+                "persist the epoch or derive it from the agent's start time; increase it when generations are reset",
                 "connect",
             ),
             Self::StreamStays => rule_text(
-                "the agent ends no stream",
-                "keep the stream open as long as the supervisor does, and take every acknowledgement of the protocol",
-                "play lost-stream or restart",
+                "the agent never closes a stream",
+                "keep the stream open until the supervisor closes it, and accept every kind of acknowledgement",
+                "use --play lost-stream or restart",
             ),
             Self::LiveSlots => rule_text(
                 "live_slots is the number of connected supervisors",
-                "when one comes or goes, tell all others with a snapshot: limits are divided by it",
+                "send all supervisors a snapshot when one connects or disconnects, since they divide limits \
+                 by this count",
                 PLACE_POD,
             ),
-            Self::NothingTwice => {
-                rule_text("nothing is sent twice", "send an endpoint when it has changed, and its removal once", PLACE_POD)
-            }
+            Self::NothingTwice => rule_text(
+                "nothing is sent twice",
+                "send an endpoint only when it changes, and its removal only once",
+                PLACE_POD,
+            ),
             Self::WholeEndpoints => rule_text(
-                "endpoints have what a supervisor needs",
-                "correct the field; a supervisor answers REJECTED with this reason",
+                "endpoints are valid",
+                "correct the field; a supervisor would respond REJECTED with this reason",
                 PLACE_POD,
             ),
             Self::OwnEndpoints => rule_text(
-                "a supervisor hears of its own endpoints alone",
+                "a supervisor receives only its own endpoints",
                 "send dedicated endpoints to the supervisor of their workload, and shared ones to all others",
                 PLACE_POD,
             ),
             Self::ReadyAfterHealthy => rule_text(
                 "READY comes after HEALTHY",
-                "order READY when one supervisor has said HEALTHY in this generation: it has reached the app and has its SVID",
+                "set READY only after a supervisor reports HEALTHY for this generation, meaning that it has \
+                 reached the app and has its SVID",
                 PLACE_POD,
             ),
             Self::StateGoesForward => rule_text(
-                "states go forward within a generation",
-                "raise the generation to begin anew",
+                "states only advance within a generation",
+                "increment the generation to start over",
                 "place a pod, and wait until it is READY",
             ),
             Self::FixedInGeneration => rule_text(
-                "identity, address, image and guest stay within a generation",
-                "drain the pod, and send what has changed with a higher generation",
+                "identity, address, image and guest are immutable within a generation",
+                "drain the pod, then send the change with a higher generation",
                 "place a pod, and wait until it is READY",
             ),
-            Self::GenerationsGrow => {
-                rule_text("a restart raises the generation", "count the boots of each pod, and keep the count", RESTART_POD)
-            }
+            Self::GenerationsGrow => rule_text(
+                "a restart increments the generation",
+                "count the boots of each pod and persist the count",
+                RESTART_POD,
+            ),
             Self::FreshTokens => rule_text(
-                "every boot has a token of its own",
-                "make 16 random bytes for each boot, and give them to guest and supervisor",
+                "every boot has a unique token",
+                "generate 16 random bytes for each boot and pass them to the guest and the supervisor",
                 RESTART_POD,
             ),
             Self::UntouchedByReconnect => rule_text(
-                "a reconnect changes no endpoint",
-                "leave pods alone when a supervisor goes or comes, and send them as they are",
-                "play lost-stream or restart, with a pod",
+                "a reconnect does not change endpoints",
+                "leave pods unchanged when a supervisor disconnects or reconnects",
+                "use --play lost-stream or restart while a pod is placed",
             ),
             Self::DrainingFirst => rule_text(
-                "DRAINING comes before the removal",
-                "order DRAINING first: what is removed is cut at once",
+                "DRAINING comes before removal",
+                "set DRAINING first, since removal aborts connections immediately",
                 REMOVE_POD,
             ),
             Self::RemovedWhenDrained => rule_text(
-                "the removal waits for DRAINED",
-                "remove the endpoint when every connected supervisor has said DRAINED, or its drain time is over",
+                "removal waits for DRAINED",
+                "remove the endpoint once every connected supervisor reports DRAINED or the drain timeout expires",
                 REMOVE_POD,
             ),
             Self::AddressRests => rule_text(
-                "an address rests before another pod has it",
-                "keep the address back for a while after the removal: callers of the old pod still try it",
-                "remove a pod, and place another one on its address",
+                "an address has a cooldown before reuse",
+                "delay reuse of the address after removal, since callers of the old pod may still dial it",
+                "remove a pod, then place another one on its address",
             ),
         }
     }
 }
 
-/// What was seen of the rules.
+/// The first violation of each exercised rule, or `None` if it has always held.
 #[derive(Debug, Default)]
 pub(super) struct RuleResults(BTreeMap<Rule, Option<String>>);
 
 impl RuleResults {
-    /// Notes an occasion on which `rule` was kept, or how it was `broken`. The first breach stays.
+    /// Records that `rule` was exercised, with its violation if any. Only the first violation is
+    /// kept.
     pub(super) fn record(&mut self, rule: Rule, violation: Option<String>) {
         let first_violation = self.0.entry(rule).or_default();
         if first_violation.is_none() {
@@ -202,30 +209,28 @@ impl RuleResults {
     }
 }
 
-/// What came of a rule.
+/// The result for one rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was kept whenever it mattered.
+    /// The rule was exercised and always held.
     Ok,
-    /// It was broken at least once.
+    /// The rule was violated at least once.
     Broken,
-    /// It never mattered.
+    /// The rule was never exercised.
     NotSeen,
 }
 
-/// A rule with what was seen of it.
+/// The report entry for one rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Verdict {
-    /// The rule.
     pub rule: Rule,
-    /// The same for people.
+    /// Human-readable statement of the rule.
     pub title: &'static str,
-    /// What came of it.
     pub outcome: Outcome,
-    /// The first breach.
+    /// Description of the first violation, or empty.
     pub seen: String,
-    /// What to do: in the agent, or to see it at all.
+    /// How to fix the agent, or how to exercise the rule if it was not seen.
     pub remedy: &'static str,
 }
 
@@ -236,10 +241,10 @@ mod tests {
     #[test]
     fn documents_every_rule() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");
-        let page = std::fs::read_to_string(page).expect("the page is there");
+        let page = std::fs::read_to_string(page).unwrap();
         for rule in Rule::ALL {
-            let name = serde_json::to_value(rule).expect("a text");
-            let name = name.as_str().expect("a text");
+            let name = serde_json::to_value(rule).unwrap();
+            let name = name.as_str().unwrap();
             assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/novalet.md");
         }
     }

@@ -1,4 +1,4 @@
-//! One stream with the agent, opened as a supervisor opens it.
+//! A `SyncEndpoints` stream to the agent, opened the way a supervisor opens it.
 
 use std::time::Duration;
 
@@ -15,23 +15,22 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::options::ConformOptions;
 
-/// Longest time to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest message in bytes, as for a supervisor.
+/// Maximum message size in bytes, the same as the supervisor's.
 const MAX_MESSAGE_SIZE: usize = 32 * 1024 * 1024;
-/// Acknowledgements under way.
+/// Capacity of the outgoing acknowledgement queue.
 const ACK_QUEUE_CAPACITY: usize = 1024;
 
-/// What comes from the agent: an update, or how the stream has ended.
+/// An update from the agent, or the status with which the stream closed.
 #[derive(Debug)]
 pub(super) struct StreamEvent {
     pub(super) slot: u32,
-    /// Which stream of the slot.
+    /// Number of the stream, which distinguishes successive streams of a slot.
     pub(super) stream: u64,
     pub(super) result: Result<EndpointUpdate, Status>,
 }
 
-/// An open stream. Dropping it ends it.
+/// An open `SyncEndpoints` stream, closed on drop.
 #[derive(Debug)]
 pub(super) struct SyncStream {
     pub(super) number: u64,
@@ -40,7 +39,7 @@ pub(super) struct SyncStream {
 }
 
 impl SyncStream {
-    /// Connects and says hello; what the agent says goes to `heard`.
+    /// Connects and sends the hello. Updates from the agent are forwarded to `events`.
     pub(super) async fn open(
         options: &ConformOptions,
         slot: u32,
@@ -49,12 +48,12 @@ impl SyncStream {
     ) -> anyhow::Result<Self> {
         let socket = options.control_socket.clone();
         let uid = options.agent_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
-        let connector = UnixConnector::new(socket.clone(), uid, "name the user of the agent with --agent-uid");
+        let connector = UnixConnector::new(socket.clone(), uid, "set --agent-uid to the agent's user");
         let channel = Endpoint::from_static("http://novalet.invalid").connect_timeout(CONNECT_TIMEOUT);
         let channel = channel.connect_with_connector(connector).await;
         let channel = channel.with_context(|| {
             format!(
-                "no agent can be reached at {}: start it, and name its socket with --control-socket",
+                "failed to connect to the agent at {}: start it, and set --control-socket to its socket",
                 socket.display()
             )
         })?;
@@ -74,7 +73,7 @@ impl SyncStream {
         Ok(Self { number, acks, reader })
     }
 
-    /// Says something. A stream that has ended is told by its reader.
+    /// Sends an acknowledgement. If the stream has closed, the reader task reports it.
     pub(super) async fn send(&self, kind: Kind) {
         let _ = self.acks.send(SupervisorAck { kind: Some(kind) }).await;
     }
@@ -86,7 +85,7 @@ impl Drop for SyncStream {
     }
 }
 
-/// Reads until nobody listens any more, or the stream ends.
+/// Forwards updates until the stream or the receiver closes.
 async fn read_updates(
     channel: Channel,
     outgoing: mpsc::Receiver<SupervisorAck>,
@@ -97,7 +96,7 @@ async fn read_updates(
     let mut client = SupervisorControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
     let mut updates = client.sync_endpoints(ReceiverStream::new(outgoing)).await?.into_inner();
     loop {
-        let update = updates.message().await?.ok_or_else(|| Status::cancelled("the agent has ended the stream"))?;
+        let update = updates.message().await?.ok_or_else(|| Status::cancelled("the agent closed the stream"))?;
         if events.send(StreamEvent { slot, stream, result: Ok(update) }).await.is_err() {
             return Ok(());
         }

@@ -1,4 +1,5 @@
-//! What one slot has been told, over all its streams, and what is wrong with it.
+//! Tracks the endpoint table sent to one slot across its streams, and checks each update against
+//! the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,26 +7,26 @@ use std::time::Duration;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, Phase, State};
 
-use super::rules::{RuleResults, Rule};
+use super::rules::{Rule, RuleResults};
 use super::whole;
 use crate::generation::changed_immutable_field;
 
-/// How long a drain may take when nobody says it, as for a supervisor.
+/// Default drain timeout, the same as the supervisor's.
 const DRAIN_TIMEOUT_MS: u32 = 10_000;
 
-/// One boot of a pod.
+/// A pod UID and generation, which identify one boot.
 pub(super) type BootKey = (String, u64);
 
-/// What an agent is measured by.
+/// Parameters that the agent is checked against.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Expectations {
-    /// Shortest rest of an address that counts.
+    /// Minimum delay before an address is reused.
     pub(super) cooldown: Duration,
-    /// The workload of a dedicated supervisor; empty: a shared one.
+    /// The workload of a dedicated supervisor, or empty for a shared one.
     pub(super) dedicated: String,
 }
 
-/// What supervisors have said, and which of them are connected.
+/// The phases reported by the simulated supervisors, and the set of connected slots.
 #[derive(Debug, Default)]
 pub(super) struct SupervisorReports {
     pub(super) healthy: BTreeSet<BootKey>,
@@ -33,7 +34,7 @@ pub(super) struct SupervisorReports {
     pub(super) connected: BTreeSet<u32>,
 }
 
-/// What a supervisor has to answer to.
+/// The changes in an update that a supervisor must respond to.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct EndpointDelta {
     pub(super) changed: Vec<Endpoint>,
@@ -46,21 +47,21 @@ struct TrackedEndpoint {
     draining_since: Option<Duration>,
 }
 
-/// The table of one slot.
+/// The endpoint table as seen by one slot.
 #[derive(Debug, Default)]
 pub(super) struct SlotView {
-    /// Of this stream.
+    /// Last revision received on the current stream.
     revision: Option<u64>,
     epoch: u64,
     live_slots: u32,
     pods: BTreeMap<String, TrackedEndpoint>,
-    /// The last boot of each pod, and its token.
+    /// The latest generation and boot token of each pod.
     boots: BTreeMap<String, (u64, Vec<u8>)>,
-    /// Whose each free address was, and since when it is free.
+    /// The previous owner and release time of each free address.
     released_ips: BTreeMap<String, (String, Duration)>,
 }
 
-/// What an update is judged with.
+/// The context in which an update is checked.
 pub(super) struct CheckContext<'a> {
     pub(super) at: Duration,
     pub(super) expected: &'a Expectations,
@@ -69,7 +70,7 @@ pub(super) struct CheckContext<'a> {
 }
 
 impl SlotView {
-    /// Another stream has begun.
+    /// Resets the per-stream state.
     pub(super) fn reset_stream(&mut self) {
         self.revision = None;
     }
@@ -82,16 +83,17 @@ impl SlotView {
         self.pods.values().map(|tracked| &tracked.endpoint)
     }
 
-    /// Takes an update, and says what is new in it.
+    /// Checks and applies an update, returning its changes.
     pub(super) fn apply(&mut self, update: &EndpointUpdate, cx: &mut CheckContext<'_>) -> EndpointDelta {
         let EndpointUpdate { op, revision, epoch, live_slots } = update;
         let live_slots = (*live_slots).max(1);
         match self.revision {
             None => {
                 let is_snapshot = matches!(op, Some(Op::Snapshot(_)));
-                cx
-                    .results
-                    .record(Rule::SnapshotFirst, (!is_snapshot).then(|| format!("revision {revision} came first")));
+                cx.results.record(
+                    Rule::SnapshotFirst,
+                    (!is_snapshot).then(|| format!("first message (revision {revision}) is not a snapshot")),
+                );
             }
             Some(last) => {
                 let violation = (*revision <= last).then(|| format!("revision {revision} followed {last}"));
@@ -101,7 +103,7 @@ impl SlotView {
         let violation = (*epoch < self.epoch).then(|| format!("epoch {epoch} followed {}", self.epoch));
         cx.results.record(Rule::EpochStays, violation);
         if *epoch > self.epoch {
-            // Generations count anew.
+            // Generations restart in a new epoch.
             self.boots.clear();
         }
         let mut delta = EndpointDelta::default();
@@ -110,29 +112,30 @@ impl SlotView {
                 let is_same_table = self.epoch == *epoch;
                 if self.revision.is_none() {
                     self.apply_first_snapshot(&snapshot.endpoints, is_same_table, cx);
-                    // A supervisor that has just connected answers for all of them.
+                    // A newly connected supervisor reports a status for every endpoint.
                     delta.changed = snapshot.endpoints.clone();
                 } else {
                     self.apply_snapshot(&snapshot.endpoints, cx, &mut delta);
                     let is_same = is_same_table && self.live_slots == live_slots && delta == EndpointDelta::default();
-                    let violation = is_same.then(|| "a snapshot came again with nothing new in it".to_owned());
+                    let violation = is_same.then(|| "received a snapshot without changes".to_owned());
                     cx.results.record(Rule::NothingTwice, violation);
                 }
             }
             Some(Op::Upsert(endpoint)) => {
                 let is_known = self.pods.get(&endpoint.pod_uid).is_some_and(|tracked| tracked.endpoint == *endpoint);
-                let violation = is_known.then(|| format!("{} came again as it was", label(endpoint)));
+                let violation = is_known.then(|| format!("{} was resent unchanged", label(endpoint)));
                 cx.results.record(Rule::NothingTwice, violation);
                 self.endpoint(endpoint, false, cx, &mut delta);
             }
             Some(Op::Remove(key)) => self.remove(key, cx, &mut delta),
-            None => cx.results.record(Rule::WholeEndpoints, Some(format!("revision {revision} holds no operation"))),
+            None => cx.results.record(Rule::WholeEndpoints, Some(format!("revision {revision} has no operation"))),
         }
         (self.revision, self.epoch, self.live_slots) = (Some(*revision), (*epoch).max(self.epoch), live_slots);
         delta
     }
 
-    /// What went while nobody looked is not judged.
+    /// Applies the first snapshot of a stream. Removals that happened while disconnected are not
+    /// checked.
     fn apply_first_snapshot(&mut self, endpoints: &[Endpoint], is_same_table: bool, cx: &mut CheckContext<'_>) {
         let before = std::mem::take(&mut self.pods);
         for endpoint in endpoints {
@@ -157,7 +160,8 @@ impl SlotView {
         }
     }
 
-    /// `is_first`: of a stream; what happened before it is not to be seen.
+    /// Checks and applies one endpoint. `is_first` marks a stream's first snapshot, whose history
+    /// cannot be observed.
     fn endpoint(&mut self, endpoint: &Endpoint, is_first: bool, cx: &mut CheckContext<'_>, delta: &mut EndpointDelta) {
         let tracked = self.pods.get(&endpoint.pod_uid);
         if tracked.is_some_and(|tracked| tracked.endpoint == *endpoint) {
@@ -194,10 +198,10 @@ impl SlotView {
         if let Some((last, token)) = self.boots.get(pod_uid).filter(|(last, _)| last != generation) {
             let violation = (generation < last).then(|| format!("{} followed generation {last}", label(endpoint)));
             results.record(Rule::GenerationsGrow, violation);
-            // An app without a guest has none.
+            // An app without a guest has no boot token.
             if !boot_token.is_empty() {
                 let violation =
-                    (token == boot_token).then(|| format!("{} has the token of generation {last}", label(endpoint)));
+                    (token == boot_token).then(|| format!("{} reuses the token of generation {last}", label(endpoint)));
                 results.record(Rule::FreshTokens, violation);
             }
         }
@@ -208,7 +212,7 @@ impl SlotView {
         for ip in ips(endpoint) {
             let mut others = self.endpoints().filter(|other| other.pod_uid != endpoint.pod_uid);
             if let Some(owner) = others.find(|other| ips(other).any(|taken| taken == ip)) {
-                let violation = format!("{} has {ip}, which {} still has", label(endpoint), label(owner));
+                let violation = format!("{} uses {ip}, which still belongs to {}", label(endpoint), label(owner));
                 cx.results.record(Rule::AddressRests, Some(violation));
             }
             let Some((last, since)) = self.released_ips.get(ip).filter(|(last, _)| *last != endpoint.pod_uid) else {
@@ -216,7 +220,7 @@ impl SlotView {
             };
             let idle_time = cx.at.saturating_sub(*since);
             let violation = (idle_time < cx.expected.cooldown)
-                .then(|| format!("{} has {ip}, {} ms after {last}", label(endpoint), idle_time.as_millis()));
+                .then(|| format!("{} reused {ip} only {} ms after {last}", label(endpoint), idle_time.as_millis()));
             cx.results.record(Rule::AddressRests, violation);
         }
         self.released_ips.retain(|ip, _| !ips(endpoint).any(|taken| taken == ip));
@@ -226,11 +230,12 @@ impl SlotView {
         delta.removed.push(key.clone());
         let label = format!("{} (generation {})", key.pod_uid, key.generation);
         let Some(tracked) = self.pods.get(&key.pod_uid) else {
-            return cx.results.record(Rule::NothingTwice, Some(format!("{label} was removed and is not there")));
+            return cx.results.record(Rule::NothingTwice, Some(format!("{label} was removed but does not exist")));
         };
         if tracked.endpoint.generation != key.generation {
             let current = tracked.endpoint.generation;
-            let violation = format!("{label} was removed while generation {current} is there, which stays then");
+            let violation =
+                format!("{label} was removed, but the current generation is {current} and remains in place");
             return cx.results.record(Rule::DrainingFirst, Some(violation));
         }
         let violation = tracked.draining_since.is_none().then(|| format!("{label} was removed without DRAINING"));
@@ -238,10 +243,12 @@ impl SlotView {
         if let Some(since) = tracked.draining_since {
             let timeout_ms = tracked.endpoint.drain_timeout_ms.unwrap_or(DRAIN_TIMEOUT_MS);
             let elapsed = cx.at.saturating_sub(since);
-            // Half of it: on a busy machine we may have heard of the drain late.
+            // Require only half the timeout, since on a busy machine the drain may have been
+            // observed late.
             let timed_out = elapsed >= Duration::from_millis(timeout_ms.into()) / 2;
             let is_done = timed_out || cx.reports.is_drained(&(key.pod_uid.clone(), key.generation));
-            let violation = (!is_done).then(|| format!("{label} was removed {} ms after DRAINING", elapsed.as_millis()));
+            let violation =
+                (!is_done).then(|| format!("{label} was removed {} ms after DRAINING", elapsed.as_millis()));
             cx.results.record(Rule::RemovedWhenDrained, violation);
         }
         let freed = ips(&tracked.endpoint).map(|ip| (ip.to_owned(), (key.pod_uid.clone(), cx.at)));
@@ -251,28 +258,28 @@ impl SlotView {
 }
 
 impl SupervisorReports {
-    /// Whether every connected supervisor holds nothing of it any more.
+    /// Returns whether every connected supervisor has reported `boot` as drained.
     fn is_drained(&self, boot: &BootKey) -> bool {
         self.connected.iter().all(|slot| self.last.get(&(boot.clone(), *slot)) == Some(&Phase::Drained))
     }
 }
 
-/// Judges what changes within one boot.
+/// Checks a change to an endpoint within one generation.
 fn check_change(before: &Endpoint, after: &Endpoint, results: &mut RuleResults) {
     let names = [before.state().as_str_name(), after.state().as_str_name()];
     let violation =
         (after.state() < before.state()).then(|| format!("{} went from {} to {}", label(after), names[0], names[1]));
     results.record(Rule::StateGoesForward, violation);
     let field = changed_immutable_field(before, after);
-    results.record(Rule::FixedInGeneration, field.map(|field| format!("{} has another {field}", label(after))));
+    results.record(Rule::FixedInGeneration, field.map(|field| format!("{} changed its {field}", label(after))));
 }
 
-/// What a reconnect has changed.
+/// Describes a forbidden change to an endpoint across a reconnect, if any.
 fn reconnect_violation(before: &Endpoint, after: &Endpoint) -> Option<String> {
     let change = if before.generation != after.generation {
-        format!("was restarted: it had generation {}", before.generation)
+        format!("was restarted from generation {}", before.generation)
     } else if before.boot_token != after.boot_token {
-        "has another token".to_owned()
+        "has a different token".to_owned()
     } else if after.state() < before.state() {
         format!("went back to {}", after.state().as_str_name())
     } else {

@@ -1,4 +1,4 @@
-//! What a supervisor would refuse in an endpoint, with its reasons. The values are checked by the same code.
+//! Validates an endpoint with the same parsers and reason codes as the supervisor.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,9 @@ use nova_proto::control::{Endpoint, Port, State};
 use nova_proto::ids::{ImageDigest, PodUid, PortName, SpiffeId};
 use nova_proto::uds::SocketFile;
 
-/// The mistakes of an endpoint as `reason: words`; empty: it is taken.
+/// Returns the endpoint's errors as a list of `reason: message`, or an empty string if it is valid.
 pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
-    // An app on the node has one socket for all of its ports, and no guest that could show a token.
+    // An app on the node has one socket for all ports, and no guest to present a token.
     let socket = match &endpoint.backend {
         Some(Backend::Uds(uds)) => Some(uds.file.as_str()),
         _ => None,
@@ -31,7 +31,8 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
     record("bad_state", require(endpoint.state() != State::Unspecified, "state is not PENDING, READY or DRAINING"));
     let is_known = ["shared", "dedicated"].contains(&endpoint.isolation.as_str());
     record("unknown_isolation", require(is_known, "isolation is neither shared nor dedicated"));
-    let credentials = endpoint.credentials.iter().try_for_each(|name| nova_model::parse_credential_name(name).map(drop));
+    let credentials =
+        endpoint.credentials.iter().try_for_each(|name| nova_model::parse_credential_name(name).map(drop));
     record("bad_credential", credentials);
     for port in &endpoint.ports {
         record("bad_port", check_port(port));
@@ -49,7 +50,7 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
         Some(Backend::Uds(uds)) => {
             record("bad_socket", SocketFile::new(&uds.file).map(drop).map_err(|error| error.to_string()));
         }
-        // A guest may come after its endpoint, but not after READY.
+        // The backend may be added after the endpoint, but must be present by READY.
         None => record("waiting_for_backend", require(endpoint.state() != State::Ready, "READY without a guest")),
     }
     errors.join("; ")
@@ -59,10 +60,10 @@ fn require(condition: bool, message: &str) -> Result<(), String> {
     if condition { Ok(()) } else { Err(message.to_owned()) }
 }
 
-/// The identity must be the workload's own.
+/// Checks that the SPIFFE ID belongs to the workload.
 fn check_identity(endpoint: &Endpoint) -> Result<(), String> {
     let id = SpiffeId::new(endpoint.spiffe_id.as_str()).map_err(|error| error.to_string())?;
-    // A workload that is none has its own mistake.
+    // An invalid workload ID is reported separately.
     let Ok(workload) = nova_model::parse_workload_id(&endpoint.workload_id) else { return Ok(()) };
     let is_own = nova_model::tenant_of(&id, &workload).is_some();
     require(is_own, &format!("{id} is not spiffe://<trust domain>/t/<tenant>/w/{workload}"))
@@ -81,19 +82,19 @@ fn check_image(digest: &str) -> Result<(), String> {
     if digest.is_empty() { Ok(()) } else { ImageDigest::new(digest).map(drop).map_err(|error| error.to_string()) }
 }
 
-/// `socket` is the only one of an app on the node.
+/// Checks a port's target. `socket` is the backend socket of an app on the node.
 fn check_target(port: &Port, socket: Option<&str>) -> Result<(), String> {
     if let Some(socket) = socket {
         let matches_backend = port.target_unix.is_empty() || port.target_unix == socket;
-        return require(matches_backend, "target_unix is another socket than that of the backend");
+        return require(matches_backend, "target_unix differs from the backend's socket");
     }
     let has_one = (port.target_port == 0) != port.target_unix.is_empty();
-    require(has_one, "a port has exactly one of target_port and target_unix")
+    require(has_one, "a port must have exactly one of target_port and target_unix")
 }
 
 fn check_port(port: &Port) -> Result<(), String> {
     PortName::new(port.name.as_str()).map_err(|error| error.to_string())?;
-    require((1..=65535).contains(&port.port), "a port number is from 1 to 65535")
+    require((1..=65535).contains(&port.port), "port number must be between 1 and 65535")
 }
 
 #[cfg(test)]
@@ -119,6 +120,6 @@ mod tests {
         endpoint.ports[0].target_unix = "other.sock".to_owned();
         assert!(diagnostics(&endpoint).starts_with("bad_target: "), "{}", diagnostics(&endpoint));
         endpoint.backend = Some(Backend::VsockCid(7));
-        assert!(diagnostics(&endpoint).starts_with("bad_token: "), "a guest has one: {}", diagnostics(&endpoint));
+        assert!(diagnostics(&endpoint).starts_with("bad_token: "), "a guest needs a token: {}", diagnostics(&endpoint));
     }
 }

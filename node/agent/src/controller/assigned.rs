@@ -1,4 +1,4 @@
-//! What the controller has assigned to this node, and which of it can be placed now.
+//! Tracks the controller's assignments and decides which of them can be placed.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +11,20 @@ use crate::capability::MissingCapability;
 use crate::failure::FailureReason;
 use crate::placement::Placement;
 
-/// What breaks a stream. What is placed stays, and the controller is called again.
+/// A protocol violation by the controller. The agent reconnects and leaves its pods running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ProtocolError {
-    /// The first message is not a snapshot.
     #[error("the stream does not start with a snapshot")]
     NoSnapshot,
-    /// The revision does not grow.
-    #[error("revision {received} follows {last}; revisions must grow within a stream")]
-    Revision {
-        /// The revision before.
-        last: u64,
-        /// The revision that came.
-        received: u64,
-    },
-    /// No operation, or one that this build does not know: going on would lose it silently.
-    #[error("revision {0} holds no operation that this version knows; update the agent")]
+    /// The revision did not increase.
+    #[error("revision {received} follows {last}; revisions must increase within a stream")]
+    Revision { last: u64, received: u64 },
+    /// The operation is missing or unknown to this version. Continuing would silently drop it.
+    #[error("revision {0} has no operation known to this version; upgrade the agent")]
     NoOperation(u64),
 }
 
-/// Why an assigned pod is not placed, or not as it is assigned now.
+/// An assignment that could not be applied. An earlier placement of the pod stays in effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RejectedPod {
     pub(super) pod_uid: String,
@@ -38,47 +32,45 @@ pub(super) struct RejectedPod {
     pub(super) message: String,
 }
 
-/// What this node has for pods.
+/// The capabilities that this node offers to pods.
 pub(super) struct NodeCapabilities<'a> {
     pub(super) missing: &'a [MissingCapability],
-    /// Whether a dedicated workload gets a supervisor here.
+    /// Returns whether a dedicated workload can get a supervisor on this node.
     pub(super) has_supervisor_for: &'a dyn Fn(&WorkloadId) -> bool,
     pub(super) has_syscalls: bool,
 }
 
-/// The assigned pods, in the order in which they came.
+/// The assigned pods, in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct AssignmentState {
     pods: Vec<PodAssignment>,
     trust_domain: String,
     policies: Vec<SocketPolicy>,
-    /// Of this stream.
+    /// Last revision received on the current stream.
     revision: Option<u64>,
-    /// What was placed last. It stays through a mistake in a later assignment, and when the node loses a part.
+    /// The current placements. They survive an invalid later assignment and the loss of a node
+    /// capability.
     placed: BTreeMap<String, Placement>,
 }
 
 impl AssignmentState {
-    /// Nothing is assigned yet, and these pods are here.
+    /// Creates an empty set of assignments on a node that already runs `placed`.
     pub(super) fn new(placed: Vec<Placement>) -> Self {
         let placed = placed.into_iter().map(|placement| (placement.pod_uid().to_owned(), placement)).collect();
         Self { placed, ..Self::default() }
     }
 
-    /// Another stream has begun.
+    /// Resets the per-stream state.
     pub(super) fn reset_stream(&mut self) {
         self.revision = None;
     }
 
-    /// The newest revision of this stream.
+    /// Returns the last revision received on the current stream.
     pub(super) fn revision(&self) -> Option<u64> {
         self.revision
     }
 
-    /// Takes a message of the stream.
-    ///
-    /// # Errors
-    /// When the stream must end.
+    /// Applies a message from the controller. On error the stream must be closed.
     pub(super) fn apply(&mut self, message: Assignments) -> Result<(), ProtocolError> {
         let Assignments { op, revision } = message;
         match self.revision {
@@ -103,7 +95,7 @@ impl AssignmentState {
         Ok(())
     }
 
-    /// What can be placed now, and why the rest cannot.
+    /// Splits the assignments into those that can be placed now and those that are rejected.
     pub(super) fn partition(&mut self, capabilities: &NodeCapabilities<'_>) -> (Vec<Placement>, Vec<RejectedPod>) {
         let (valid, invalid) = spec::check(&self.trust_domain, &self.policies, &self.pods);
         let mut previous = std::mem::take(&mut self.placed);
@@ -128,17 +120,20 @@ impl AssignmentState {
 }
 
 impl NodeCapabilities<'_> {
-    /// What `placement` needs besides what every pod needs, and this node has not.
+    /// Returns a capability specific to `placement` that this node lacks.
     fn missing_for(&self, placement: &Placement) -> Option<MissingCapability> {
         if let Some(workload) = placement.dedicated_workload().filter(|workload| !(self.has_supervisor_for)(workload)) {
-            let remedy = "name it with --dedicated, or let the agent start such supervisors with --dedicated-config";
-            let detail = format!("workload {workload} has no supervisor of its own here: {remedy}");
+            let remedy = "add one with --dedicated, or let the agent start them with --dedicated-config";
+            let detail = format!("workload {workload} has no dedicated supervisor on this node: {remedy}");
             return Some(MissingCapability { failure: FailureReason::SupervisorUnavailable, message: detail });
         }
         if placement.endpoint.image.is_some() && !self.has_syscalls {
-            let detail = "the pod asks for a syscall profile, and this node has no syscall supervisor: start one, and name its configuration \
-                        with --syscalls";
-            return Some(MissingCapability { failure: FailureReason::SyscallProfileMissing, message: detail.to_owned() });
+            let detail = "the pod requires a syscall profile, but this node has no syscall supervisor: start one, and \
+                 pass its configuration with --syscalls";
+            return Some(MissingCapability {
+                failure: FailureReason::SyscallProfileMissing,
+                message: detail.to_owned(),
+            });
         }
         None
     }
@@ -150,7 +145,8 @@ mod tests {
 
     use super::*;
 
-    const HEALTHY_NODE: NodeCapabilities<'static> = NodeCapabilities { missing: &[], has_supervisor_for: &|_| false, has_syscalls: false };
+    const HEALTHY_NODE: NodeCapabilities<'static> =
+        NodeCapabilities { missing: &[], has_supervisor_for: &|_| false, has_syscalls: false };
 
     fn pod(uid: &str, ip: u8) -> PodAssignment {
         let spec = ContainerSpec { runtime_class: "nova-runtime".into(), ..ContainerSpec::default() };
@@ -180,39 +176,40 @@ mod tests {
     fn enforces_snapshot_and_revision_order() {
         let mut assigned = AssignmentState::default();
         assert_eq!(assigned.apply(assign(1, pod("a", 1))), Err(ProtocolError::NoSnapshot));
-        assigned.apply(snapshot(vec![pod("a", 1)])).expect("a snapshot");
+        assigned.apply(snapshot(vec![pod("a", 1)])).unwrap();
         assert_eq!(assigned.apply(assign(1, pod("b", 2))), Err(ProtocolError::Revision { last: 1, received: 1 }));
-        assigned.apply(assign(2, pod("b", 2))).expect("it grows");
+        assigned.apply(assign(2, pod("b", 2))).unwrap();
         assert_eq!(assigned.apply(Assignments { op: None, revision: 3 }), Err(ProtocolError::NoOperation(3)));
         assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a", "b"]);
         let remove = Assignments { op: Some(Op::Remove(PodKey { pod_uid: "a".into() })), revision: 4 };
-        assigned.apply(remove).expect("it grows");
+        assigned.apply(remove).unwrap();
         assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["b"]);
         assigned.reset_stream();
-        assigned.apply(snapshot(vec![pod("c", 3)])).expect("another stream counts anew");
+        assigned.apply(snapshot(vec![pod("c", 3)])).unwrap();
         assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["c"]);
     }
 
     #[test]
     fn rejects_only_new_pods_when_degraded() {
         let mut assigned = AssignmentState::default();
-        assigned.apply(snapshot(vec![pod("a", 1)])).expect("a snapshot");
+        assigned.apply(snapshot(vec![pod("a", 1)])).unwrap();
         assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a"]);
-        assigned.apply(assign(2, pod("b", 2))).expect("taken");
-        let missing = [MissingCapability { failure: FailureReason::SupervisorUnavailable, message: "it is gone".into() }];
+        assigned.apply(assign(2, pod("b", 2))).unwrap();
+        let missing =
+            [MissingCapability { failure: FailureReason::SupervisorUnavailable, message: "disconnected".into() }];
         let (placed, rejected) = assigned.partition(&NodeCapabilities { missing: &missing, ..HEALTHY_NODE });
         assert_eq!(uids(&placed), ["a"]);
         assert_eq!((rejected[0].pod_uid.as_str(), rejected[0].failure), ("b", FailureReason::SupervisorUnavailable));
-        assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a", "b"], "it is back");
+        assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a", "b"], "the capability is back");
     }
 
     #[test]
     fn rejects_pod_without_required_supervisor() {
         let mut assigned = AssignmentState::default();
         let (mut dedicated, mut supervised) = (pod("a", 1), pod("b", 2));
-        dedicated.spec.as_mut().expect("a spec").isolation = "dedicated".into();
-        supervised.spec.as_mut().expect("a spec").image_digest = format!("sha256:{}", "1".repeat(64));
-        assigned.apply(snapshot(vec![dedicated, supervised])).expect("a snapshot");
+        dedicated.spec.as_mut().unwrap().isolation = "dedicated".into();
+        supervised.spec.as_mut().unwrap().image_digest = format!("sha256:{}", "1".repeat(64));
+        assigned.apply(snapshot(vec![dedicated, supervised])).unwrap();
         let (placed, rejected) = assigned.partition(&HEALTHY_NODE);
         assert!(placed.is_empty(), "{placed:?}");
         let failures: Vec<FailureReason> = rejected.iter().map(|rejected| rejected.failure).collect();
@@ -226,19 +223,19 @@ mod tests {
     #[test]
     fn keeps_pod_on_invalid_assignment() {
         let mut assigned = AssignmentState::default();
-        assigned.apply(snapshot(vec![pod("a", 1)])).expect("a snapshot");
+        assigned.apply(snapshot(vec![pod("a", 1)])).unwrap();
         let (before, _) = assigned.partition(&HEALTHY_NODE);
         let mut invalid = pod("a", 1);
         invalid.tenant = "T".into();
-        assigned.apply(assign(2, invalid)).expect("taken");
+        assigned.apply(assign(2, invalid)).unwrap();
         let (after, rejected) = assigned.partition(&HEALTHY_NODE);
         assert_eq!(after, before);
         assert_eq!(rejected[0].failure, FailureReason::InvalidSpec);
-        // Also when an agent before us has placed it.
+        // The same holds for a pod placed by a previous agent.
         let mut next = AssignmentState::new(before.clone());
         let mut invalid = pod("a", 1);
         invalid.tenant = "T".into();
-        next.apply(snapshot(vec![invalid])).expect("a snapshot");
+        next.apply(snapshot(vec![invalid])).unwrap();
         assert_eq!(next.partition(&HEALTHY_NODE).0, before);
     }
 }

@@ -1,10 +1,11 @@
-//! Placements from a controller instead of a file: `nova.node.v1`, of which this agent is the client.
+//! Client of the `nova.node.v1` API, through which a controller places pods instead of a file.
 //!
-//! ```text
-//! controller --Assignments--> assigned --(spec: as a file is checked)--> pods
-//!            <--NodeReport---- report  <--- pods, acks, capability ------'
-//! ```
-//! While the controller is away everything goes on as it was assigned last, also under an agent that has not heard of it yet.
+//! The controller streams `Assignments`, which are validated like a placements file and reconciled
+//! into pods. The agent streams back `NodeReport`s with pod states, applied revisions and node
+//! labels.
+//!
+//! While the controller is unreachable the last assignments stay in effect, even across an agent
+//! restart.
 
 mod assigned;
 mod options;
@@ -33,47 +34,47 @@ pub use self::options::ControllerOptions;
 use crate::agent::Agent;
 use crate::capability::{LABEL, MissingCapability};
 use crate::placement::Placement;
-use assigned::{AssignmentState, ProtocolError, NodeCapabilities, RejectedPod};
+use assigned::{AssignmentState, NodeCapabilities, ProtocolError, RejectedPod};
 use report::ReportTracker;
 
-/// How often assignments are placed and reports made: what comes in between is one step.
+/// Interval at which assignments are applied and reports are sent. Changes in between are batched.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
-/// Longest time that a supervisor has to connect before the node is announced without being able to run anything.
+/// Maximum time to wait for the node's capabilities at startup before announcing it without them.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest time to connect, for the answer to the call, and for a report to be taken.
+/// Timeout for connecting, for the response to `Sync`, and for queueing a report.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pauses between calls.
+/// Initial and maximum reconnect delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// A controller that hangs is noticed after this time.
+/// HTTP/2 keepalive interval and timeout, which detect a hung controller.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// Largest message in bytes.
+/// Maximum message size in bytes.
 const MAX_MESSAGE_SIZE: usize = 32 * 1024 * 1024;
-/// Reports under way.
+/// Capacity of the outgoing report queue.
 const REPORT_QUEUE_CAPACITY: usize = 64;
 
-/// Why there is no stream with the controller.
+/// The reason the stream to the controller failed.
 #[derive(Debug, thiserror::Error)]
 enum ControllerError {
-    #[error("the controller cannot be reached")]
+    #[error("failed to connect to the controller")]
     Connect(#[source] tonic::transport::Error),
-    #[error("the controller does not answer, or does not read")]
+    #[error("timed out waiting for the controller")]
     Timeout,
     #[error("the stream failed: {}: {}", .0.code(), .0.message())]
     Stream(Box<tonic::Status>),
-    #[error("the controller ended the stream")]
+    #[error("the controller closed the stream")]
     Closed,
-    #[error("the controller broke the rules of the stream")]
+    #[error("the controller violated the protocol")]
     Protocol(#[from] ProtocolError),
 }
 
-/// Follows the controller at `socket`, for ever.
+/// Syncs with the controller at `socket`, reconnecting forever.
 pub(crate) async fn run(agent: Arc<Agent>, socket: PathBuf, node: String, options: ControllerOptions) -> Infallible {
     let start_timeout = Duration::from_millis(options.start_timeout_ms);
     let mut missing = agent.missing_capabilities().subscribe();
-    // An agent that has only just started must not fail pods because its supervisor still connects.
+    // Do not fail pods just because the supervisor is still connecting after startup.
     let _ = timeout(STARTUP_TIMEOUT.min(start_timeout), missing.wait_for(Vec::is_empty)).await;
     let uid = options.controller_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
-    let connector = UnixConnector::new(socket.clone(), uid, "name the user of the controller with --controller-uid");
+    let connector = UnixConnector::new(socket.clone(), uid, "set --controller-uid to the controller's user");
     let placed = agent.pods().placements();
     let mut client = ControllerClient {
         agent,
@@ -91,12 +92,12 @@ pub(crate) async fn run(agent: Arc<Agent>, socket: PathBuf, node: String, option
     loop {
         let Err(error) = client.run_stream(connector.clone()).await;
         let error = causes::format_error_chain(&error);
-        tracing::warn!(socket = %socket.display(), error, "no stream with the controller; pods go on, calling again");
+        tracing::warn!(socket = %socket.display(), error, "no connection to the controller, retrying; pods keep running");
         backoff.wait().await;
     }
 }
 
-/// The conversation with one controller, over all its streams.
+/// Controller client state that persists across streams.
 struct ControllerClient {
     agent: Arc<Agent>,
     node: String,
@@ -104,17 +105,17 @@ struct ControllerClient {
     start_timeout: Duration,
     assigned: AssignmentState,
     rejected: Vec<RejectedPod>,
-    /// What the node lacked when pods were placed last.
+    /// The missing capabilities at the last reconciliation.
     missing: Vec<MissingCapability>,
-    /// Whether there are assignments that are not placed yet.
+    /// Whether there are assignments that have not been applied yet.
     has_new_assignments: bool,
-    /// The labels that the controller knows.
+    /// The labels last sent to the controller.
     announced: Option<BTreeMap<String, String>>,
     reported: ReportTracker,
 }
 
 impl ControllerClient {
-    /// One stream, until it fails.
+    /// Runs one stream until it fails.
     async fn run_stream(&mut self, connector: UnixConnector) -> Result<Infallible, ControllerError> {
         let channel = connect(connector).await?;
         let (reports, outgoing) = mpsc::channel(REPORT_QUEUE_CAPACITY);
@@ -126,7 +127,7 @@ impl ControllerClient {
         let call = timeout(RPC_TIMEOUT, client.sync(ReceiverStream::new(outgoing)));
         let response = call.await.map_err(|_| ControllerError::Timeout)?;
         let mut updates = response.map_err(|status| ControllerError::Stream(Box::new(status)))?.into_inner();
-        tracing::info!(node = self.node, "stream with the controller");
+        tracing::info!(node = self.node, "connected to the controller");
         let mut ticks = tokio::time::interval(SYNC_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -145,7 +146,7 @@ impl ControllerClient {
         }
     }
 
-    /// Places what is new, and what had to wait for a part of the node.
+    /// Applies new assignments, and retries rejected ones if the node's capabilities have changed.
     async fn reconcile(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), ControllerError> {
         let missing = self.agent.missing_capabilities().borrow().clone();
         let should_retry = !self.rejected.is_empty() && missing != self.missing;
@@ -154,7 +155,8 @@ impl ControllerClient {
         }
         let (placements, rejected) = self.partition(&missing);
         self.agent.pods().reconcile(placements);
-        let diagnostics = rejected.iter().map(|rejected| format!("{}: {}", rejected.pod_uid, rejected.message)).collect();
+        let diagnostics =
+            rejected.iter().map(|rejected| format!("{}: {}", rejected.pod_uid, rejected.message)).collect();
         self.agent.set_diagnostics(diagnostics);
         (self.rejected, self.missing) = (rejected, missing);
         if std::mem::take(&mut self.has_new_assignments)
@@ -165,7 +167,7 @@ impl ControllerClient {
         Ok(())
     }
 
-    /// What of the assignments can be placed here now, and why the rest cannot.
+    /// Splits the assignments into those that can be placed now and those that are rejected.
     fn partition(&mut self, missing: &[MissingCapability]) -> (Vec<Placement>, Vec<RejectedPod>) {
         let node = self.agent.node();
         let has_supervisor_for = |workload: &WorkloadId| node.has_supervisor_for(workload);
@@ -173,7 +175,7 @@ impl ControllerClient {
         self.assigned.partition(&NodeCapabilities { missing, has_supervisor_for: &has_supervisor_for, has_syscalls })
     }
 
-    /// Says who this node is, and again when its labels change.
+    /// Sends the node's name and labels, initially and whenever the labels change.
     async fn announce(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), ControllerError> {
         let mut labels = self.static_labels.clone();
         if self.agent.missing_capabilities().borrow().is_empty() {
@@ -187,7 +189,7 @@ impl ControllerClient {
         send(reports, Kind::Node(Node { name: self.node.clone(), labels, version })).await
     }
 
-    /// Tells what became of the pods, where that is new.
+    /// Sends the pod states that have changed.
     async fn report(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), ControllerError> {
         let now = Instant::now();
         let pods = self.agent.pods().status();

@@ -1,4 +1,7 @@
-//! What a pod is for whoever placed it: CREATING until a supervisor has proven that it serves, and FAILED with a reason of the closed set.
+//! Maps pod phases and supervisor statuses to the pod states reported to the controller.
+//!
+//! A pod is CREATING until a supervisor confirms that it is serving. FAILED always carries a reason
+//! from a closed set.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,16 +16,17 @@ use crate::failure::FailureReason;
 use crate::pods::{Phase, PodStatus};
 use crate::table::SlotEndpointStatus;
 
-/// Reasons of a refusal that ends by itself when another endpoint goes.
+/// Rejection reasons that clear once a conflicting endpoint is removed.
 const TRANSIENT_REASONS: [&str; 3] = ["ip_in_use", "cid_in_use", "workload_in_use"];
 
-/// A failure, and words for people.
+/// A failure reason with a human-readable message.
 type FailureDetail = (FailureReason, String);
 
-/// The report on a pod. `slots` is what supervisors say of it; `is_late`: it should serve by now.
+/// Builds the report for `pod` from the supervisors' statuses in `slots`. `is_late` means that its
+/// start timeout has expired.
 pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: bool) -> Report {
     let (state, problem) = match pod.phase {
-        // Before the first start nothing has stopped.
+        // Generation 0 has never started.
         Phase::Stopped if pod.generation > 0 => (PodState::Stopped, None),
         Phase::Stopped | Phase::WaitingForIp | Phase::Starting => (PodState::Creating, None),
         Phase::Pending | Phase::Ready => match startup_failure(slots, is_late) {
@@ -31,20 +35,25 @@ pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: boo
         },
         Phase::Running => (PodState::Running, running_failure(slots)),
         Phase::Draining => (PodState::Terminating, None),
-        Phase::Failed => (PodState::Failed, Some((pod.failure.unwrap_or(FailureReason::VmBootFailed), pod.reason.clone()))),
+        Phase::Failed => {
+            (PodState::Failed, Some((pod.failure.unwrap_or(FailureReason::VmBootFailed), pod.reason.clone())))
+        }
     };
-    let (reason, message) = problem
-        .map_or_else(|| (String::new(), info_message(pod)), |(failure, message)| (failure.as_str().to_owned(), message));
+    let (reason, message) = problem.map_or_else(
+        || (String::new(), info_message(pod)),
+        |(failure, message)| (failure.as_str().to_owned(), message),
+    );
     Report { pod_uid: pod.pod_uid.clone(), generation: pod.generation, state: state as i32, reason, message }
 }
 
-/// What there is to say of a pod that is well.
+/// Returns the informational message for a pod that has not failed.
 fn info_message(pod: &PodStatus) -> String {
     let problem = pod.socket.as_ref().and_then(SocketStatus::rejection_message).filter(|_| pod.reason.is_empty());
     problem.unwrap_or_else(|| pod.reason.clone())
 }
 
-/// Adds what is wrong with assignments to the reports: a pod that runs goes on as it was, others have failed.
+/// Merges rejected assignments into `reports`. An existing pod keeps its state, and any other is
+/// reported as failed.
 pub(super) fn add_rejected(reports: &mut Vec<Report>, rejected: &[RejectedPod]) {
     for RejectedPod { pod_uid, failure, message } in rejected {
         let (reason, message) = (failure.as_str().to_owned(), message.clone());
@@ -58,7 +67,8 @@ pub(super) fn add_rejected(reports: &mut Vec<Report>, rejected: &[RejectedPod]) 
     }
 }
 
-/// Why a pod that starts has failed: what a supervisor is sure of counts at once, all else when it is late.
+/// Returns the failure of a starting pod. Permanent errors count immediately, and others only after
+/// the start timeout.
 fn startup_failure(slots: &[SlotEndpointStatus], is_late: bool) -> Option<FailureDetail> {
     let statuses = live_statuses(slots);
     let is_progressing =
@@ -70,7 +80,7 @@ fn startup_failure(slots: &[SlotEndpointStatus], is_late: bool) -> Option<Failur
     Some((failure_of(first), status_message(first)))
 }
 
-/// What is wrong with a pod that runs.
+/// Returns the problem of a running pod, if any.
 fn running_failure(slots: &[SlotEndpointStatus]) -> Option<FailureDetail> {
     let statuses = live_statuses(slots);
     if statuses.is_empty() && !slots.iter().any(|slot| slot.live) {
@@ -78,7 +88,11 @@ fn running_failure(slots: &[SlotEndpointStatus]) -> Option<FailureDetail> {
     }
     let is_unhealthy = |status: &&&EndpointStatus| status.phase() == Said::Unhealthy;
     let is_serving = statuses.iter().any(|status| status.phase() == Said::Serving);
-    statuses.iter().find(is_unhealthy).filter(|_| !is_serving).map(|status| (failure_of(status), status_message(status)))
+    statuses
+        .iter()
+        .find(is_unhealthy)
+        .filter(|_| !is_serving)
+        .map(|status| (failure_of(status), status_message(status)))
 }
 
 fn live_statuses(slots: &[SlotEndpointStatus]) -> Vec<&EndpointStatus> {
@@ -86,11 +100,12 @@ fn live_statuses(slots: &[SlotEndpointStatus]) -> Vec<&EndpointStatus> {
 }
 
 fn no_supervisor() -> FailureDetail {
-    (FailureReason::SupervisorUnavailable, "no supervisor that serves the pod is connected".to_owned())
+    (FailureReason::SupervisorUnavailable, "no supervisor for this pod is connected".to_owned())
 }
 
 fn is_permanent(status: &EndpointStatus) -> bool {
-    status.reason == "svid_timeout" || (status.phase() == Said::Rejected && !TRANSIENT_REASONS.contains(&status.reason.as_str()))
+    status.reason == "svid_timeout"
+        || (status.phase() == Said::Rejected && !TRANSIENT_REASONS.contains(&status.reason.as_str()))
 }
 
 fn failure_of(status: &EndpointStatus) -> FailureReason {
@@ -109,21 +124,21 @@ fn status_message(status: &EndpointStatus) -> String {
     parts.collect::<Vec<_>>().join(": ")
 }
 
-/// What the controller was told, so that it hears of changes only.
+/// The reports last sent to the controller, used to send only changes.
 #[derive(Debug, Default)]
 pub(super) struct ReportTracker {
     reports: BTreeMap<String, Report>,
-    /// Since when each pod starts, in which generation.
+    /// The generation and start time of each starting pod.
     starts: BTreeMap<String, (u64, Instant)>,
 }
 
 impl ReportTracker {
-    /// Another stream has begun: whoever reads it has heard nothing.
+    /// Invalidates all reports, so that they are resent on a new stream.
     pub(super) fn reset_stream(&mut self) {
         self.reports.values_mut().for_each(|report| report.state = PodState::Unspecified as i32);
     }
 
-    /// Whether a pod should serve by now: its guest has run for `longest`.
+    /// Returns whether the pod's current generation has been starting for at least `start_timeout`.
     pub(super) fn is_late(&mut self, pod: &PodStatus, now: Instant, start_timeout: Duration) -> bool {
         if !matches!(pod.phase, Phase::Pending | Phase::Ready) {
             self.starts.remove(&pod.pod_uid);
@@ -136,7 +151,8 @@ impl ReportTracker {
         now.duration_since(start.1) >= start_timeout
     }
 
-    /// Those of `reports` that say something new. A pod that is not among them any more has stopped.
+    /// Returns the reports that have changed, plus a STOPPED report for each pod that has
+    /// disappeared.
     pub(super) fn changes(&mut self, reports: Vec<Report>) -> Vec<Report> {
         let mut previous = std::mem::take(&mut self.reports);
         let mut changes = Vec::new();
@@ -204,7 +220,7 @@ mod tests {
         }
         let mut new = pod(Phase::Stopped);
         new.generation = 0;
-        assert_eq!(report(&new, &[], false).state(), PodState::Creating, "it has never started");
+        assert_eq!(report(&new, &[], false).state(), PodState::Creating, "never started");
     }
 
     #[test]
@@ -219,11 +235,22 @@ mod tests {
         ] {
             let slots = [slot(0, true, phase, reason)];
             let expected = early.map_or((PodState::Creating, ""), |reason| (PodState::Failed, reason));
-            assert_eq!(state_and_reason(Phase::Pending, &slots, false), (expected.0, expected.1.to_owned()), "{reason} at once");
-            assert_eq!(state_and_reason(Phase::Pending, &slots, true), (PodState::Failed, late.to_owned()), "{reason} later");
+            assert_eq!(
+                state_and_reason(Phase::Pending, &slots, false),
+                (expected.0, expected.1.to_owned()),
+                "{reason} before the timeout"
+            );
+            assert_eq!(
+                state_and_reason(Phase::Pending, &slots, true),
+                (PodState::Failed, late.to_owned()),
+                "{reason} after the timeout"
+            );
         }
         let disconnected = [slot(0, false, Said::Healthy, "")];
-        assert_eq!(state_and_reason(Phase::Pending, &disconnected, true), (PodState::Failed, "supervisor_unavailable".to_owned()));
+        assert_eq!(
+            state_and_reason(Phase::Pending, &disconnected, true),
+            (PodState::Failed, "supervisor_unavailable".to_owned())
+        );
         let other_slot = [slot(0, true, Said::Waiting, "svid_timeout"), slot(1, true, Said::Healthy, "")];
         assert_eq!(state_and_reason(Phase::Pending, &other_slot, true), (PodState::Creating, String::new()));
     }
@@ -236,9 +263,15 @@ mod tests {
         let other = [unhealthy.clone(), slot(1, true, Said::Serving, "")];
         assert_eq!(state_and_reason(Phase::Running, &other, false), (PodState::Running, String::new()));
         let full = [slot(0, true, Said::Unhealthy, "audit_unavailable")];
-        assert_eq!(state_and_reason(Phase::Running, &full, false), (PodState::Running, "supervisor_unavailable".to_owned()));
+        assert_eq!(
+            state_and_reason(Phase::Running, &full, false),
+            (PodState::Running, "supervisor_unavailable".to_owned())
+        );
         let disconnected = [slot(0, false, Said::Serving, "")];
-        assert_eq!(state_and_reason(Phase::Running, &disconnected, false), (PodState::Running, "supervisor_unavailable".to_owned()));
+        assert_eq!(
+            state_and_reason(Phase::Running, &disconnected, false),
+            (PodState::Running, "supervisor_unavailable".to_owned())
+        );
     }
 
     #[test]
@@ -248,7 +281,7 @@ mod tests {
         assert_eq!(tracker.changes(vec![running.clone()]).len(), 1);
         assert!(tracker.changes(vec![running.clone()]).is_empty());
         tracker.reset_stream();
-        assert_eq!(tracker.changes(vec![running]).len(), 1, "another stream has heard nothing");
+        assert_eq!(tracker.changes(vec![running]).len(), 1, "a new stream gets all reports again");
         let end = tracker.changes(Vec::new());
         assert_eq!((end[0].pod_uid.as_str(), end[0].state(), end[0].generation), ("a", PodState::Stopped, 1));
         assert!(tracker.changes(Vec::new()).is_empty());
@@ -261,7 +294,7 @@ mod tests {
         assert!(!tracker.is_late(&pod, start, start_timeout));
         assert!(tracker.is_late(&pod, start + start_timeout, start_timeout));
         pod.generation = 2;
-        assert!(!tracker.is_late(&pod, start + start_timeout, start_timeout), "it has only just started");
+        assert!(!tracker.is_late(&pod, start + start_timeout, start_timeout), "a new generation restarts the timer");
         pod.phase = Phase::Running;
         assert!(!tracker.is_late(&pod, start + start_timeout * 3, start_timeout));
     }

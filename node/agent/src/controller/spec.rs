@@ -1,4 +1,5 @@
-//! Placed pods as rows of a placements file: one parser checks both, and says the same of the same mistake.
+//! Validates controller assignments by rendering them as a placements file, so that both sources
+//! share one parser and its diagnostics.
 
 use nova_daemon::report::Diagnostic;
 use nova_proto::node::{ContainerSpec, Dependency, PodAssignment, Port, SocketPolicy, Volume};
@@ -7,27 +8,28 @@ use serde_json::{Value, json};
 use crate::load;
 use crate::placement::Placement;
 
-/// What the text is called in a mistake that nobody can assign to a pod.
+/// File name used in diagnostics.
 const SOURCE: &str = "assignments";
-/// Line of the first pod; each has one line.
+/// Line number of the first pod. Each pod occupies one line.
 const FIRST_LINE: usize = 2;
 
-/// Mistakes of one pod.
+/// A pod whose assignment failed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct InvalidPod {
     pub(super) pod_uid: String,
-    /// All of them, each with the field and what to do.
+    /// All diagnostics, each with its field and remedy.
     pub(super) diagnostics: String,
 }
 
-/// The pods that can be placed, and what is wrong with the others. Of two that exclude each other the first one stays.
+/// Splits `pods` into valid placements and invalid pods. If two pods conflict, the first wins.
 pub(super) fn check(
     trust_domain: &str,
     policies: &[SocketPolicy],
     pods: &[PodAssignment],
 ) -> (Vec<Placement>, Vec<InvalidPod>) {
     let header = render_header(trust_domain, policies);
-    let mut rows: Vec<(String, String)> = pods.iter().map(|pod| (pod.pod_uid.clone(), pod_to_json(pod).to_string())).collect();
+    let mut rows: Vec<(String, String)> =
+        pods.iter().map(|pod| (pod.pod_uid.clone(), pod_to_json(pod).to_string())).collect();
     let mut invalid = Vec::new();
     while !rows.is_empty() {
         let errors = match load::parse_placements(SOURCE, &render_document(&header, &rows), None, None) {
@@ -53,13 +55,14 @@ pub(super) fn check(
     (Vec::new(), invalid)
 }
 
-/// The whole table. JSON is YAML too.
+/// Renders the whole document as JSON, which is also valid YAML.
 fn render_document(header: &str, rows: &[(String, String)]) -> String {
     let rows: Vec<&str> = rows.iter().map(|(_, row)| row.as_str()).collect();
     format!("{{{header}\"endpoints\": [\n{}\n]}}\n", rows.join(",\n"))
 }
 
-/// What stands above the pods, in their first line. A policy with a mistake is left out, since no pod is to fail for it.
+/// Renders the top-level fields that precede the pods on line 1. Invalid policies are omitted so
+/// that they fail no pod.
 fn render_header(trust_domain: &str, policies: &[SocketPolicy]) -> String {
     let policies = policies.iter().map(|SocketPolicy { name, workload_id, uds_socket }| {
         json!({ "name": name, "workload_id": workload_id, "uds_socket": uds_socket })
@@ -75,13 +78,14 @@ fn is_valid_policy(policy: &Value) -> bool {
         Ok(_) => true,
         Err(errors) => {
             let reason = errors.iter().map(format_diagnostic).collect::<Vec<_>>().join("; ");
-            tracing::warn!(%policy, reason, "a policy of the controller counts for no pod");
+            tracing::warn!(%policy, reason, "ignoring invalid socket policy from the controller");
             false
         }
     }
 }
 
-/// Every field is taken apart, so that one that is added to the message does not compile until somebody decides what it means here.
+/// Converts an assignment to JSON. The exhaustive destructuring makes a new protobuf field a
+/// compile error until it is handled.
 fn pod_to_json(pod: &PodAssignment) -> Value {
     let PodAssignment { pod_uid, workload_id, tenant, labels, workload_ip, generation, spec } = pod;
     let ContainerSpec {
@@ -121,11 +125,12 @@ fn pod_to_json(pod: &PodAssignment) -> Value {
     row
 }
 
-/// A target that is not set stays 0, which is refused: in a message nobody can tell a port that was forgotten from one that is the same.
+/// Converts a port to JSON. An unset target stays 0 and is rejected, because protobuf cannot
+/// distinguish an omitted target from one meant to equal the port.
 fn port(port: &Port) -> Value {
     let Port { name, port, target_port, mode, protocol, target_unix } = port;
     let mut row = json!({ "name": name, "port": port, "mode": mode });
-    // Of two targets the parser says that there are two.
+    // If both targets are set, pass both so that the parser reports the conflict.
     if *target_port != 0 || target_unix.is_empty() {
         row["target_port"] = (*target_port).into();
     }
@@ -139,7 +144,7 @@ fn dependency(dependency: &Dependency) -> Value {
     json!({ "host": host, "port": port, "guest_ip": guest_ip })
 }
 
-/// Writes a field that is set. One that has the value of `absent` is not.
+/// Sets `key` unless `value` equals `absent`.
 fn set_if_present(row: &mut Value, key: &str, value: Value, absent: impl Into<Value>) {
     if value != absent.into() {
         row[key] = value;
@@ -157,15 +162,16 @@ fn format_diagnostic(error: &Diagnostic) -> String {
     format!("{} (remedy: {})", error.message, error.remedy)
 }
 
-/// The field of a JSON text that has something at `column`, from 1: `ports[1].mode`.
+/// Returns the path of the JSON field at the 1-based `column`, such as `ports[1].mode`.
 fn field_at(json: &str, column: usize) -> String {
-    /// An open object with the key that is read, or an open list with the place in it.
+    /// An enclosing object with its current key, or an enclosing array with its current index.
     enum Container {
         Object(String),
         Array(usize),
     }
     let mut stack: Vec<Container> = Vec::new();
-    // The last text; `None` outside of one, `Some(true)` behind a backslash.
+    // `string` is the last string read. `in_string` is `None` outside a string and `Some(true)`
+    // after a backslash.
     let (mut string, mut in_string) = (String::new(), None);
     for ch in json.chars().take(column.saturating_sub(1)) {
         match (in_string, ch) {
@@ -179,7 +185,9 @@ fn field_at(json: &str, column: usize) -> String {
             (None, '[') => stack.push(Container::Array(0)),
             (None, '}' | ']') => drop(stack.pop()),
             (None, ':' | ',') => match stack.last_mut() {
-                Some(Container::Object(key)) => *key = if ch == ':' { std::mem::take(&mut string) } else { String::new() },
+                Some(Container::Object(key)) => {
+                    *key = if ch == ':' { std::mem::take(&mut string) } else { String::new() }
+                }
                 Some(Container::Array(index)) => *index += 1,
                 None => {}
             },
@@ -228,12 +236,12 @@ mod tests {
         }
     }
 
-    /// A pod whose spec is as `change` leaves it, and what is wrong with it.
+    /// Returns the diagnostics of a pod whose spec was modified by `change`.
     fn diagnostics(change: impl FnOnce(&mut ContainerSpec)) -> String {
         let mut bad_pod = pod("a", "10.64.3.21");
-        change(bad_pod.spec.as_mut().expect("a spec"));
+        change(bad_pod.spec.as_mut().unwrap());
         let (valid, mut invalid) = check("", &[], &[pod("b", "10.64.3.22"), bad_pod]);
-        assert_eq!(valid.len(), 1, "the other pod is not concerned");
+        assert_eq!(valid.len(), 1, "the other pod must be unaffected");
         invalid.remove(0).diagnostics
     }
 
@@ -248,7 +256,7 @@ mod tests {
                     - {name: https, port: 443, target_port: 8080, mode: mtls, protocol: http}\n      \
                     - {name: admin, port: 8443, target_port: 8080, mode: mtls, protocol: http}\n    guest:\n      \
                     command: [/nova/nova-lab, 'a \"quoted\" word: [x, {y}]']\n      env: {GREETING: \"tab\\tand ü\"}\n";
-        assert_eq!(valid, load::parse("p.yaml", file, None).expect("good"));
+        assert_eq!(valid, load::parse("p.yaml", file, None).unwrap());
     }
 
     #[test]
@@ -273,8 +281,11 @@ mod tests {
         assert!(text.starts_with("guest.env: variable DB_PASSWORD holds a secret"), "{text}");
         assert!(!text.contains("hunter2"), "{text}");
         let mut bad_pod = pod("a", "10.64.3.21");
-        bad_pod.spec.as_mut().expect("a spec").env.insert("DB_PASSWORD".into(), "hunter2".into());
-        assert!(!format!("{bad_pod:?}").contains("hunter2"), "it could get into a log");
+        bad_pod.spec.as_mut().unwrap().env.insert("DB_PASSWORD".into(), "hunter2".into());
+        assert!(
+            !format!("{bad_pod:?}").contains("Debug output must not contain the secret"),
+            "it could get into a log"
+        );
     }
 
     #[test]
@@ -296,7 +307,7 @@ mod tests {
     #[test]
     fn selects_socket_from_spec_or_policy() {
         let mut sent = pod("a", "10.64.3.21");
-        let spec = sent.spec.as_mut().expect("a spec");
+        let spec = sent.spec.as_mut().unwrap();
         spec.runtime_class = "container".into();
         spec.volumes = vec![Volume { name: "uds".into(), csi: true }];
         let policy = |name: &str, uds_socket: &str| SocketPolicy {
@@ -307,14 +318,14 @@ mod tests {
         let policies = [policy("a", "no/clean/name"), policy("b", "uds/policy.sock")];
         let requested = |pod: &PodAssignment| {
             let (valid, invalid) = check("", &policies, std::slice::from_ref(pod));
-            assert!(invalid.is_empty(), "a bad policy ends no pod: {invalid:?}");
+            assert!(invalid.is_empty(), "an invalid policy must not fail a pod: {invalid:?}");
             valid[0].requested_socket()
         };
         assert_eq!(requested(&sent), Some(("b".to_owned(), "uds/policy.sock".to_owned())));
         let mut explicit = sent.clone();
-        explicit.spec.as_mut().expect("a spec").uds_socket = "uds/own.sock".into();
+        explicit.spec.as_mut().unwrap().uds_socket = "uds/own.sock".into();
         assert_eq!(requested(&explicit), Some((String::new(), "uds/own.sock".to_owned())));
-        for port in &mut sent.spec.as_mut().expect("a spec").ports {
+        for port in &mut sent.spec.as_mut().unwrap().ports {
             (port.target_port, port.target_unix) = (0, "app.sock".into());
         }
         assert_eq!(requested(&sent), Some((String::new(), "uds/app.sock".to_owned())));

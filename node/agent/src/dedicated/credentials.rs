@@ -1,5 +1,5 @@
-//! Credentials for the supervisor of one workload, in the way of a vault's KV store, version 2. It reads what pods of its workload
-//! list, and nothing else.
+//! Serves credentials to a dedicated supervisor through the Vault KV v2 API, restricted to those
+//! that the workload's pods list.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use tonic::body::Body;
 use crate::refusals::{self, LogThrottle};
 use crate::table::EndpointTable;
 
-/// Where a vault has them: `<tenant>/<workload>/<name>` follows.
+/// Request path prefix, followed by `<tenant>/<workload>/<name>`.
 const PREFIX: &str = "/v1/secret/data/nova/";
-/// Longest value in bytes.
+/// Maximum size of a credential, in bytes.
 const MAX_CREDENTIAL_SIZE: u64 = 64 * 1024;
 
-/// The credentials of one workload.
+/// The credential API for one workload.
 pub(super) struct CredentialService {
     workload: String,
     table: Arc<EndpointTable>,
-    /// Files `<tenant>/<workload>/<name>`.
+    /// Directory of `<tenant>/<workload>/<name>` files.
     dir: Option<PathBuf>,
     log_throttle: LogThrottle,
 }
@@ -39,7 +39,7 @@ impl CredentialService {
             None => {
                 if self.log_throttle.should_log() {
                     let (workload, path) = (&self.workload, refusals::truncate_for_log(path));
-                    tracing::warn!(workload, %method, path, "refused a credential: the dedicated supervisor asked for more than its own");
+                    tracing::warn!(workload, %method, path, "denied a dedicated supervisor's request for a credential outside its workload");
                 }
                 Err((StatusCode::FORBIDDEN, "permission denied: no pod of this workload lists it"))
             }
@@ -54,7 +54,8 @@ impl CredentialService {
         response
     }
 
-    /// Whether a pod of the workload lists the credential. What is listed is a plain name, so the path stays in its folder.
+    /// Returns whether a pod of the workload lists the credential. Listed names are plain file
+    /// names, so this also rules out path traversal.
     fn may_read(&self, path: &str) -> bool {
         let [tenant, workload, name] = path.split('/').collect::<Vec<_>>()[..] else { return false };
         let identity = format!("/t/{tenant}/w/{workload}");
@@ -67,19 +68,20 @@ impl CredentialService {
             self.dir.as_ref().ok_or((StatusCode::NOT_FOUND, "start the agent with --credentials-dir"))?.join(path);
         let (text, version) = read_credential(&file).map_err(|error| {
             if self.log_throttle.should_log() {
-                tracing::warn!(file = %file.display(), %error, "a credential cannot be handed over");
+                tracing::warn!(file = %file.display(), %error, "failed to read credential");
             }
-            (StatusCode::NOT_FOUND, "the agent cannot read its file; the agent's log says why")
+            (StatusCode::NOT_FOUND, "the agent failed to read the credential file; see the agent's log")
         })?;
         Ok(json!({"data": {"data": {"value": text}, "metadata": {"version": version}}}))
     }
 }
 
-/// A value, and a number that grows when it is written again.
+/// Returns a credential and its version, which is the file's modification time in milliseconds.
 fn read_credential(path: &Path) -> Result<(String, u64), FileError> {
     let file = files::open(path)?;
     let modified = file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let mut text = String::from_utf8(files::read_bounded(&file, MAX_CREDENTIAL_SIZE)?).map_err(std::io::Error::other)?;
+    let mut text =
+        String::from_utf8(files::read_bounded(&file, MAX_CREDENTIAL_SIZE)?).map_err(std::io::Error::other)?;
     if text.ends_with('\n') {
         text.pop();
     }

@@ -1,5 +1,5 @@
-//! SPIRE's Delegated Identity API for the supervisor of one workload: each call is passed on to SPIRE's agent, but only for the
-//! pods that this workload has here.
+//! Proxies SPIRE's Delegated Identity API for a dedicated supervisor, restricted to the workload's
+//! pods on this node.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -20,10 +20,10 @@ use tonic::{Request, Response, Status};
 use crate::refusals::LogThrottle;
 use crate::table::EndpointTable;
 
-/// What SPIRE's agent sends, as it comes.
+/// A response stream forwarded from the SPIRE agent.
 type ForwardedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The API for one workload.
+/// The Delegated Identity API for one workload.
 pub(super) struct IdentityProxy {
     workload: String,
     table: Arc<EndpointTable>,
@@ -32,7 +32,7 @@ pub(super) struct IdentityProxy {
 }
 
 impl IdentityProxy {
-    /// Calls SPIRE's agent at `spire` when it is asked, and again after that was away.
+    /// Creates a proxy that connects to the SPIRE agent at `spire` lazily and reconnects as needed.
     pub(super) fn new(workload: String, table: Arc<EndpointTable>, spire: Option<&Path>) -> Self {
         let endpoint = spire.and_then(|path| Endpoint::from_shared(format!("unix://{}", path.display())).ok());
         let spire = endpoint.map(|endpoint| DelegatedIdentityClient::new(endpoint.connect_lazy()));
@@ -40,13 +40,13 @@ impl IdentityProxy {
     }
 
     fn spire(&self) -> Result<DelegatedIdentityClient<Channel>, Status> {
-        let missing = || {
-            Status::unavailable("this agent has no SVIDs to hand over: name SPIRE's admin socket with --spire-socket")
-        };
+        let missing =
+            || Status::unavailable("this agent has no SVID source: set --spire-socket to SPIRE's admin socket");
         self.spire.clone().ok_or_else(missing)
     }
 
-    /// The pods that a call is about. Whoever names anything but pods of its own workload, or a process, gets nothing.
+    /// Returns the pods named by `selectors`. Denies requests that select by PID, or anything other
+    /// than the workload's own pods.
     fn authorize(&self, selectors: &[Selector], pid: i32) -> Result<Vec<String>, Status> {
         let workload_pods = pods_of(&self.table, &self.workload);
         let pod = |selector: &Selector| {
@@ -58,24 +58,24 @@ impl IdentityProxy {
             _ => {
                 let workload = &self.workload;
                 if self.log_throttle.should_log() {
-                    // Not what it has asked for: that may be megabytes.
+                    // Log only the count, since the selectors could be megabytes long.
                     let selectors = selectors.len();
                     tracing::warn!(
                         workload,
                         selectors,
                         pid,
-                        "refused an SVID: the dedicated supervisor asked for more than its own"
+                        "denied a dedicated supervisor's request for an SVID outside its workload"
                     );
                 }
                 let text = format!(
-                    "only nova:pod_uid:<uid> of the dedicated pods of {workload} on this node may be asked for"
+                    "only nova:pod_uid:<uid> selectors for the dedicated pods of {workload} on this node are allowed"
                 );
                 Err(Status::permission_denied(text))
             }
         }
     }
 
-    /// Ends when one of `pods` is not this workload's here any more.
+    /// Resolves when any of `pods` no longer belongs to this workload on this node.
     fn revoked(&self, pods: Vec<String>) -> impl Future<Output = ()> + Send + use<> {
         let (table, workload, mut changes) = (Arc::clone(&self.table), self.workload.clone(), self.table.changes());
         async move {

@@ -1,4 +1,4 @@
-//! Whom the supervisor of one workload runs as, and where it finds the agent.
+//! The identity and socket of an externally started dedicated supervisor.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -7,25 +7,22 @@ use std::str::FromStr;
 use nova_model::parse_workload_id;
 use nova_proto::ids::WorkloadId;
 
-/// The supervisor of one workload. As text: `service-a=1002:1002:/run/nova-service-a/agent.sock`.
+/// A dedicated supervisor, written as `service-a=1002:1002:/run/nova-service-a/agent.sock`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DedicatedInstance {
-    /// The workload.
     pub workload: WorkloadId,
-    /// The user that it runs as, and nobody else does.
+    /// UID of the supervisor, which no other process may share.
     pub uid: u32,
-    /// Its group: gets the folders of the workload's pods.
+    /// GID that is given access to the directories of the workload's pods.
     pub gid: u32,
-    /// The socket on which it is served.
+    /// Socket on which the agent serves this supervisor.
     pub socket: PathBuf,
 }
 
 impl DedicatedInstance {
-    /// Refuses instances that have the same user or group, or one of the shared supervisor's. The agent's own user may be that of all of
-    /// them: in a lab, where nobody is kept apart.
+    /// Rejects instances that share a UID or GID with each other or with the shared supervisor.
     ///
-    /// # Errors
-    /// The first of them, and what to do.
+    /// The agent's own UID is not checked, so that a lab without isolation can use it.
     pub fn check_unique_ids(instances: &[Self], shared_uids: &[u32], shared_gid: Option<u32>) -> Result<(), String> {
         let (mut uids, mut gids) = (BTreeSet::from_iter(shared_uids), BTreeSet::from_iter(&shared_gid));
         for Self { workload, uid, gid, .. } in instances {
@@ -33,9 +30,10 @@ impl DedicatedInstance {
                 [(uids.insert(uid), format!("user {uid}")), (gids.insert(gid), format!("group {gid}"))]
             {
                 if !is_unique {
-                    let risk = "each could reach what is only for the other";
+                    let risk = "each could access the other's resources";
                     return Err(format!(
-                        "--dedicated {workload}: {id} is another supervisor's too, so {risk}: give it one of its own"
+                        "--dedicated {workload}: {id} is shared with another supervisor, so {risk}: assign a \
+                         unique one"
                     ));
                 }
             }
@@ -48,7 +46,9 @@ impl FromStr for DedicatedInstance {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || "write it as service-a=1002:1002:/run/nova-service-a/agent.sock".to_owned();
+        let invalid = || {
+            "expected WORKLOAD=UID:GID:SOCKET, such as service-a=1002:1002:/run/nova-service-a/agent.sock".to_owned()
+        };
         let (workload, rest) = text.split_once('=').ok_or_else(invalid)?;
         let [uid, gid, socket] = rest.splitn(3, ':').collect::<Vec<_>>()[..] else { return Err(invalid()) };
         let number = |text: &str| text.parse::<u32>().map_err(|_| invalid());
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn parses_instance() {
-        let instance: DedicatedInstance = "service-a=1002:1003:/run/a:b.sock".parse().expect("an instance");
+        let instance: DedicatedInstance = "service-a=1002:1003:/run/a:b.sock".parse().unwrap();
         assert_eq!((instance.workload.as_str(), instance.uid, instance.gid), ("service-a", 1002, 1003));
         assert_eq!(instance.socket, PathBuf::from("/run/a:b.sock"));
         for invalid in
@@ -79,7 +79,7 @@ mod tests {
     fn rejects_shared_uid_or_gid() {
         let check = |ids: &[&str]| {
             let parse = |(ids, name): (&&str, &str)| {
-                format!("{name}={ids}:/run/{name}.sock").parse::<DedicatedInstance>().expect("an instance")
+                format!("{name}={ids}:/run/{name}.sock").parse::<DedicatedInstance>().unwrap()
             };
             let instances: Vec<DedicatedInstance> = ids.iter().zip(["a", "b"]).map(parse).collect();
             DedicatedInstance::check_unique_ids(&instances, &[1001], Some(2001)).err().unwrap_or_default()

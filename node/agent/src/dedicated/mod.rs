@@ -1,13 +1,13 @@
-//! What the supervisor of one workload gets from the node agent, on a Unix socket that nobody else can use:
+//! Services for a dedicated supervisor, on a Unix socket that only its user may connect to.
 //!
-//! ```text
-//!                            SyncEndpoints   the endpoints of its workload            server
-//! the instance's user alone  SPIRE's API     SVIDs of its workload's pods, bundles    identity --> SPIRE's agent
-//!                            KV of a vault   credentials that these pods list         credentials <-- files
-//! ```
+//! | API | Provides | Source |
+//! |---|---|---|
+//! | `SyncEndpoints` | the workload's endpoints | endpoint table |
+//! | SPIRE Delegated Identity | SVIDs of the workload's pods, trust bundles | SPIRE agent |
+//! | Vault KV v2 | credentials listed by those pods | files |
 //!
-//! It is no delegate of SPIRE's agent: a delegate gets the SVID of every pod of the node. So the agent stands between them, and asks
-//! only for what is this workload's.
+//! A dedicated supervisor is not a SPIRE delegate, because a delegate can fetch the SVID of every
+//! pod on the node. The node agent proxies the API instead, restricted to the one workload.
 
 mod credentials;
 mod identity;
@@ -35,20 +35,25 @@ use crate::table::EndpointTable;
 use credentials::CredentialService;
 use identity::IdentityProxy;
 
-/// How often a silent supervisor is asked whether it lives.
+/// HTTP/2 keepalive interval.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// Where the agent has it from.
+/// The sources of SVIDs and credentials for dedicated supervisors.
 #[derive(Debug, Clone, Default)]
 pub struct SecretSources {
-    /// The admin socket of SPIRE's agent, or of whoever serves its Delegated Identity API.
+    /// Admin socket of the SPIRE agent, or of another Delegated Identity API server.
     pub spire: Option<PathBuf>,
-    /// A folder with the credentials: `<tenant>/<workload>/<name>`.
+    /// Directory of credential files, laid out as `<tenant>/<workload>/<name>`.
     pub credentials: Option<PathBuf>,
 }
 
-/// Serves the supervisor of `instance` on `listener`, until it is dropped.
-pub async fn serve(listener: UnixListener, instance: DedicatedInstance, sources: SecretSources, table: Arc<EndpointTable>) {
+/// Serves the dedicated supervisor `instance` on `listener` until the future is dropped.
+pub async fn serve(
+    listener: UnixListener,
+    instance: DedicatedInstance,
+    sources: SecretSources,
+    table: Arc<EndpointTable>,
+) {
     let workload = instance.workload.to_string();
     let identity = IdentityProxy::new(workload.clone(), Arc::clone(&table), sources.spire.as_deref());
     let router = Router {
@@ -56,7 +61,7 @@ pub async fn serve(listener: UnixListener, instance: DedicatedInstance, sources:
         identity: DelegatedIdentityServer::new(identity),
         credentials: Arc::new(CredentialService::new(workload, table, sources.credentials)),
     };
-    let remedy = "name this uid with --dedicated if it is right";
+    let remedy = "if this uid is correct, set it with --dedicated";
     sockets::serve(listener, vec![instance.uid], remedy, move |stream| serve_connection(stream, router.clone())).await;
 }
 
@@ -70,11 +75,11 @@ async fn serve_connection(stream: UnixStream, router: Router) {
         .initial_stream_window_size(nova_proto::control::STREAM_WINDOW)
         .initial_connection_window_size(nova_proto::control::CONNECTION_WINDOW);
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "the connection of a dedicated supervisor ended");
+        tracing::debug!(%error, "dedicated supervisor connection failed");
     }
 }
 
-/// Everything that one instance can ask for.
+/// Routes a dedicated supervisor's requests to the three APIs.
 #[derive(Clone)]
 struct Router {
     control: ControlServer,

@@ -1,4 +1,5 @@
-//! Which accelerator QEMU can use is found out by trying: `/dev/kvm` may exist, open, and still not boot a guest.
+//! Selects QEMU's accelerator by test-booting a kernel, since `/dev/kvm` can exist and open yet
+//! fail to boot a guest.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -6,23 +7,24 @@ use std::time::{Duration, Instant};
 
 use super::GuestError;
 
-/// How long a kernel may take with KVM until it gives up for want of a root file system; about half a second on real KVM.
+/// Timeout for the test kernel to panic for lack of a root filesystem. This takes about half a
+/// second on working KVM.
 const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// An accelerator, or the wish to have one chosen.
+/// The QEMU accelerator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Accel {
-    /// KVM where it really boots, else the emulator.
+    /// KVM if a test boot succeeds, otherwise TCG
     #[default]
     Auto,
-    /// QEMU's emulator.
+    /// QEMU's software emulator
     Tcg,
-    /// KVM.
+    /// Hardware virtualization
     Kvm,
 }
 
 impl Accel {
-    /// Name for people.
+    /// Returns the accelerator's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -32,13 +34,12 @@ impl Accel {
         }
     }
 
-    /// Replaces [`Accel::Auto`] by what boots `kernel`.
-    ///
-    /// # Errors
-    /// When the kernel cannot be read.
+    /// Resolves [`Accel::Auto`] to an accelerator that boots `kernel`. Fails if the kernel is
+    /// unreadable.
     pub fn resolve(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
         if let Err(error) = std::fs::File::open(kernel) {
-            let message = format!("cannot read the guest kernel {} ({error}): name one with --kernel", kernel.display());
+            let message =
+                format!("cannot read the guest kernel {} ({error}): specify one with --kernel", kernel.display());
             return Err(GuestError::Program(message));
         }
         if self != Self::Auto {
@@ -57,15 +58,16 @@ impl Accel {
     }
 }
 
-/// Spares the try where it cannot work: without the processor's virtualisation there may be a `/dev/kvm` for
-/// paravirtualised guests, on which an ordinary kernel hangs.
+/// Returns whether a test boot is worthwhile. Without VMX or SVM, `/dev/kvm` may support only
+/// paravirtualized guests, and an ordinary kernel hangs.
 fn may_have_kvm() -> bool {
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = cpuinfo.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
     Path::new("/dev/kvm").exists() && flags.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm"))
 }
 
-/// Boots the kernel with nothing to run: a working machine panics and, with `panic=-1 -no-reboot`, ends QEMU with 0.
+/// Boots the kernel without a root filesystem. If KVM works, the kernel panics and
+/// `panic=-1 -no-reboot` makes QEMU exit with 0.
 fn boots_with_kvm(qemu: &Path, kernel: &Path) -> bool {
     let child = Command::new(qemu)
         .args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none", "-m", "128"])

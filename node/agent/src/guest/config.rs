@@ -1,4 +1,5 @@
-//! `guest.json`: what nova-init is told at boot. The file holds the boot token, so only root of the guest may read it.
+//! `guest.json`, the boot configuration of `nova-init`. It contains the boot token, so only the
+//! guest's root user may read it.
 
 use std::collections::BTreeMap;
 
@@ -8,100 +9,97 @@ use serde::Serialize;
 
 use crate::placement::Placement;
 
-/// Folder of the app's sockets in every kind of guest.
+/// Guest directory of the app's sockets.
 const SOCKET_DIR: &str = "/run/nova/sockets";
-/// Folder of the certificates that the app shall trust, in every kind of guest.
+/// Guest directory of the trusted CA certificates.
 const TRUST_DIR: &str = "/run/nova/trust";
-/// Folder of the egress sockets in every kind of guest.
+/// Guest directory of the egress sockets.
 const EGRESS_DIR: &str = "/run/nova/egress";
-/// Seconds that a relay has until it serves.
+/// Relay startup timeout, in seconds.
 pub(super) const READY_TIMEOUT_S: u32 = 10;
-/// The same under an emulator, which may run under another one.
+/// Relay startup timeout under emulation, which may be nested.
 const EMULATED_READY_TIMEOUT_S: u32 = 300;
 /// Port of the relay's HTTP proxy on the guest's loopback.
 const PROXY_PORT: u16 = 3128;
 
-/// The whole file.
+/// The contents of `guest.json`.
 #[derive(Debug, Clone, Serialize)]
 pub struct GuestConfig {
     /// DNS name of the workload, or its id.
     pub workload: String,
-    /// Address that goes on the guest's `lo`.
+    /// Address assigned to the guest's `lo`.
     pub workload_ip: String,
-    /// 32 hexadecimal digits.
+    /// The boot token as 32 hex digits.
     pub boot_token: String,
-    /// How the guest reaches its host.
+    /// Transport to the host.
     pub link: Link,
-    /// Ports of the supervisor's slots.
+    /// Host ports of the supervisor slots.
     pub host_ports: Vec<u32>,
-    /// Port that the relay listens on.
+    /// Port on which the relay accepts connections from the supervisor.
     pub guest_port: u32,
-    /// Records instead of raw bytes, because the muxer loses half-close.
+    /// Whether to frame streams because the muxer does not propagate half-close.
     pub framed: bool,
     /// Port of the HTTP proxy in the guest.
     pub proxy_port: u16,
-    /// Targets that the host may ask for.
+    /// Ports and sockets that the supervisor may connect to.
     pub ingress: Vec<Ingress>,
-    /// Folder of the app's sockets.
+    /// Directory of the app's sockets.
     pub socket_dir: String,
-    /// Fixed dependencies.
+    /// Upstreams that get a dedicated local listener.
     pub dependencies: Vec<Dependency>,
-    /// Folder of the egress sockets.
+    /// Directory of the egress sockets.
     pub egress_dir: String,
-    /// Whether the app may ping.
+    /// Whether the app may send pings.
     pub icmp: bool,
-    /// Hosts file that nova-init writes.
+    /// Hosts file that `nova-init` writes.
     pub hosts_file: String,
     /// Modules to load, in order.
     pub modules: Vec<String>,
-    /// Whether nova-init is the first process of a machine of its own.
+    /// Whether `nova-init` is PID 1 of a VM.
     pub is_guest_init: bool,
-    /// User of the relay; none where only uid 0 exists.
+    /// UID of the relay, or `None` if only UID 0 is mapped.
     pub relay_uid: Option<u32>,
-    /// User of the app; none where only uid 0 exists.
+    /// UID of the app, or `None` if only UID 0 is mapped.
     pub app_uid: Option<u32>,
-    /// The app.
+    /// The app's command line.
     pub command: Vec<String>,
-    /// Further environment of the app.
+    /// Extra environment variables for the app.
     pub env: BTreeMap<String, String>,
-    /// Folder of the certificates that the app shall trust.
+    /// Directory of the trusted CA certificates.
     pub trust_dir: String,
-    /// The relay's program.
+    /// Path of the `nova-relay` binary.
     pub relay: String,
-    /// Seconds that the relay has until it serves.
+    /// Relay startup timeout, in seconds.
     pub ready_timeout_s: u32,
-    /// Whether the node decides the app's syscalls.
+    /// Whether the node supervises the app's syscalls.
     pub syscalls: bool,
-    /// Port of the node's syscall supervisor; without it the usual one.
+    /// Port of the node's syscall supervisor. If unset, the guest uses the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syscall_port: Option<u32>,
-    /// The program that asks it.
+    /// Path of the `nova-shim` binary.
     pub shim: String,
 }
 
-/// How the guest reaches its host.
+/// The transport between guest and host.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Link {
-    /// AF_VSOCK.
-    Vsock {
-        /// CID of the host.
-        host_cid: u32,
-    },
-    /// A folder with `host_<port>` and `guest_<port>`.
+    /// `AF_VSOCK`, in a VM.
+    Vsock { host_cid: u32 },
+    /// Unix sockets named `host_<port>` and `guest_<port>`.
     Unix {
-        /// The folder, as seen in the guest.
+        /// Directory of the sockets, as seen in the guest.
         dir: String,
     },
 }
 
-/// Where the app listens.
+/// An address on which the app listens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ingress {
-    /// A port on the guest's loopback.
+    /// A TCP port in the guest.
     Tcp(u16),
-    /// A socket file of the app.
+    /// The file name of a Unix socket.
     Socket(String),
 }
 
@@ -114,30 +112,30 @@ impl From<PortTarget> for Ingress {
     }
 }
 
-/// A fixed dependency of the app.
+/// An upstream that the app reaches through a dedicated local listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Dependency {
-    /// Name in the hosts file.
+    /// Host name, added to the hosts file.
     pub host: String,
-    /// Port on that name.
+    /// Port of the upstream and of its listener.
     pub port: u16,
     /// Loopback address that the relay listens on.
     pub guest_ip: String,
 }
 
-/// Ports of the guest channel.
+/// Ports of the guest link.
 #[derive(Debug, Clone)]
 pub struct LinkPorts {
-    /// Ports of the supervisor's slots.
+    /// Host ports of the supervisor slots.
     pub host: Vec<u32>,
-    /// Port of the relay.
+    /// Guest port of the relay.
     pub guest: u32,
-    /// Port of the node's syscall supervisor, if it has one.
+    /// Port of the node's syscall supervisor, if there is one.
     pub syscalls: Option<u32>,
 }
 
 impl GuestConfig {
-    /// The file for one boot of a placed pod.
+    /// Builds the configuration for one boot of a pod.
     #[must_use]
     pub fn new(placement: &Placement, token: &[u8; 16], ports: &LinkPorts, guest_env: GuestEnvironment) -> Self {
         let dependencies = placement.endpoint.dependencies.iter().map(|dependency| Dependency {
@@ -170,7 +168,7 @@ impl GuestConfig {
             trust_dir: TRUST_DIR.to_owned(),
             relay: format!("{}/nova-relay", guest_env.bin_dir),
             ready_timeout_s: if guest_env.is_emulated { EMULATED_READY_TIMEOUT_S } else { READY_TIMEOUT_S },
-            // Without an image there is no profile that its app could run under.
+            // Profiles are looked up by image digest, so an app without one cannot be supervised.
             syscalls: ports.syscalls.is_some() && placement.endpoint.image.is_some(),
             syscall_port: ports.syscalls,
             shim: format!("{}/nova-shim", guest_env.bin_dir),
@@ -178,29 +176,29 @@ impl GuestConfig {
     }
 }
 
-/// What differs between kinds of guests.
+/// Settings that depend on the guest runtime.
 #[derive(Debug, Clone)]
 pub struct GuestEnvironment {
-    /// How the guest reaches its host.
+    /// Transport to the host.
     pub link: Link,
-    /// Modules to load.
+    /// Kernel modules to load.
     pub modules: Vec<String>,
-    /// Whether the guest is a machine of its own.
+    /// Whether `nova-init` is PID 1 of a VM.
     pub is_guest_init: bool,
-    /// Whether relay and app can have users of their own.
+    /// Whether the relay and the app can run as separate users.
     pub separate_users: bool,
-    /// Whether the guest's kernel has tun devices, which pings need.
+    /// Whether the guest kernel supports TUN devices, which ping requires.
     pub has_tun: bool,
-    /// Folder of the project's guest programs, as seen in the guest.
+    /// Directory of the nova programs, as seen in the guest.
     pub bin_dir: String,
-    /// Whether its processor is an emulated one.
+    /// Whether the CPU is emulated.
     pub is_emulated: bool,
-    /// Whether the link is known to carry half-close; else the placement says so.
+    /// Whether the link is known to propagate half-close. If not, the placement decides.
     pub supports_half_close: bool,
 }
 
 impl GuestEnvironment {
-    /// `/nova/...` in a command names a guest program, wherever those are in this kind of guest.
+    /// Rewrites a `/nova/...` argument to this guest's program directory.
     fn translate(&self, arg: &str) -> String {
         match arg.strip_prefix("/nova/") {
             Some(rest) => format!("{}/{rest}", self.bin_dir),

@@ -22,7 +22,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Only the kernel and nova-init write to the console before [`RELAY_READY`].
 const MAX_CONSOLE_BYTES: u64 = 1 << 20;
 
-/// The two names of a pod's hybrid socket, and the console log that says when to switch.
+/// The public and hidden names of a pod's hybrid socket, and the console log that signals when to
+/// publish it.
 pub(super) struct SocketGate {
     socket: PathBuf,
     hidden: PathBuf,

@@ -1,8 +1,11 @@
-//! Pods of Kata Containers, whose machines the container runtime starts. Whoever makes it do so says which sandbox a pod has; this agent
-//! finds the machine, tells supervisors of it, gives it its configuration, and answers when containers may start. `docs/kata.md` has the
-//! whole way.
+//! Kata Containers guests, whose VMs are started by the container runtime.
 //!
-//! A VMM without AF_VSOCK has a muxer, whose sockets lie elsewhere than supervisors look, so links lead from one to the other:
+//! Given a pod's sandbox ID, the agent locates the VM, announces it to the supervisors, pushes the
+//! guest configuration and reports when containers may start. See `docs/kata.md` for the full
+//! sequence.
+//!
+//! A VMM without `AF_VSOCK` uses a hybrid vsock muxer. Its sockets are outside the guest root, so
+//! the agent links them:
 //!
 //! ```text
 //! <guest root>/<pod>/v.sock     -->  <muxer's socket>                       supervisors dial
@@ -27,33 +30,32 @@ use super::config::{GuestEnvironment, Link, READY_TIMEOUT_S};
 use super::{BootSpec, Guest, GuestError, config_bytes, io_error};
 use crate::children::ManagedProcess;
 
-/// Time for a sandbox to be complete.
+/// Time allowed for the shim to finish creating a sandbox.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between two questions to a shim.
+/// Interval between shim queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A shim that leaves so many questions in a row without an answer is gone.
+/// Number of consecutive failed queries after which a shim is considered dead.
 const MAX_MISSED_POLLS: u32 = 3;
-/// Time for a guest to listen for its configuration and to take it, beside what relay and forwarder may take.
+/// Time allowed for a guest to accept its configuration, on top of the relay and forwarder
+/// readiness timeout.
 const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// What `guest.json` says of the app that nova-init starts. Here the container runtime starts it.
+/// `guest.json` keys that only apply when nova-init starts the app. Under Kata the container
+/// runtime starts it.
 const APP_KEYS: [&str; 7] = ["command", "env", "app_uid", "egress_dir", "hosts_file", "socket_dir", "trust_dir"];
 
-/// Options for pods of Kata Containers.
+/// Options for Kata Containers pods.
 #[derive(Debug, Clone, Args)]
 pub struct KataOptions {
-    /// Where Kata's shims have the folders of their sandboxes. May be repeated.
+    /// Directory containing Kata shim sandboxes (may be repeated)
     #[arg(long, value_name = "DIR", default_values = DEFAULT_SHIM_DIRS)]
     pub kata_shims: Vec<PathBuf>,
-    /// JSON object with keys of the guest's configuration that replace those of this agent, such as `ready_timeout_s`.
+    /// JSON file of guest configuration overrides, e.g. `ready_timeout_s`
     #[arg(long, value_name = "FILE")]
     pub kata_settings: Option<PathBuf>,
 }
 
 impl KataOptions {
-    /// Guests by these options.
-    ///
-    /// # Errors
-    /// When the settings cannot be read.
+    /// Builds the Kata backend, loading the settings file if one is configured.
     pub fn build(&self) -> anyhow::Result<KataGuests> {
         let settings = match &self.kata_settings {
             Some(path) => {
@@ -66,18 +68,18 @@ impl KataOptions {
     }
 }
 
-/// How sandboxes are found, and what their guests are told.
+/// Guest backend that locates and configures Kata sandboxes.
 #[derive(Debug, Clone)]
 pub struct KataGuests {
     dirs: Vec<PathBuf>,
     settings: Map<String, Value>,
 }
 
-/// The machine of a sandbox.
+/// The VM of a Kata sandbox.
 pub(super) struct Sandbox {
     pub(super) id: String,
     pub(super) address: GuestLocation,
-    /// Text of its `guest.json` until it is handed over. It holds the boot token.
+    /// Serialized `guest.json`, held until it is pushed. Contains the boot token.
     config: Vec<u8>,
     timeout: Duration,
 }
@@ -89,10 +91,10 @@ impl fmt::Debug for Sandbox {
 }
 
 impl KataGuests {
-    /// Finds the machine of the pod's sandbox.
+    /// Locates the VM of the pod's sandbox and prepares its configuration.
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         let Some(id) = boot.sandbox else {
-            let message = "nobody has said which sandbox it has: call `nova-agent sandbox` when that runs";
+            let message = "pod has no sandbox: run `nova-agent sandbox` once the sandbox is running";
             return Err(GuestError::Program(message.to_owned()));
         };
         let deadline = Instant::now() + SANDBOX_TIMEOUT;
@@ -105,13 +107,14 @@ impl KataGuests {
         };
         if let GuestLocation::Hybrid { socket } = &address {
             let pod_socket = boot.dirs.shared.join(&boot.placement.socket_file);
-            link_muxer(socket, &pod_socket, &boot.ports.host).map_err(io_error("lead supervisors to", socket))?;
+            link_muxer(socket, &pod_socket, &boot.ports.host)
+                .map_err(io_error("create supervisor links to", socket))?;
         }
         let config = self.config(boot, &address)?;
         Ok(self.guest(id, address, config))
     }
 
-    /// Goes on with a sandbox that an agent before us has configured.
+    /// Adopts a sandbox configured by a previous agent process.
     pub(super) async fn adopt(&self, id: &str) -> Result<Guest, String> {
         let address = self.locate(id).await.map_err(|error| causes::format_error_chain(&error))?;
         Ok(self.guest(id, address, Vec::new()))
@@ -124,24 +127,31 @@ impl KataGuests {
 
     fn guest(&self, id: &str, address: GuestLocation, config: Vec<u8>) -> Guest {
         let (kata, sandbox) = (self.clone(), id.to_owned());
-        let log = Path::new("the log of the container runtime");
-        // It has no process of ours, and ends when its shim does.
-        let machine = ManagedProcess::with_monitor("sandbox", 0, log, move |stop| async move { kata.watch(&sandbox, stop).await });
-        let ready_timeout_secs = self.settings.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
+        let log = Path::new("the container runtime's log");
+        // The agent owns no process here. The guest ends when its shim does.
+        let machine =
+            ManagedProcess::with_monitor(
+                "sandbox",
+                0,
+                log,
+                move |stop| async move { kata.watch(&sandbox, stop).await },
+            );
+        let ready_timeout_secs =
+            self.settings.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
         let timeout = CONFIG_PUSH_TIMEOUT + Duration::from_secs(ready_timeout_secs);
         Guest { children: vec![machine], sandbox: Some(Sandbox { id: id.to_owned(), address, config, timeout }) }
     }
 
-    /// Returns when the sandbox is gone, or when nobody wants to know any more.
+    /// Waits until the sandbox is gone or `stop` fires, and returns the reason.
     async fn watch(&self, id: &str, mut stop: oneshot::Receiver<()>) -> String {
         let mut missed = 0;
         while missed < MAX_MISSED_POLLS {
             if timeout(POLL_INTERVAL, &mut stop).await.is_ok() {
-                return "it is the container runtime's to end".to_owned();
+                return "termination is left to the container runtime".to_owned();
             }
             missed = if self.locate(id).await.is_ok() { 0 } else { missed + 1 };
         }
-        "its shim does not answer".to_owned()
+        "shim is not responding".to_owned()
     }
 
     fn config(&self, boot: &BootSpec<'_>, address: &GuestLocation) -> Result<Vec<u8>, GuestError> {
@@ -153,11 +163,12 @@ impl KataGuests {
             has_tun: false,
             bin_dir: "/nova".into(),
             is_emulated: false,
-            // The kernel carries the end of one direction.
+            // Kernel vsock propagates half-close.
             supports_half_close: matches!(address, GuestLocation::Vsock { .. }),
         };
         let json_error = |error: serde_json::Error| GuestError::Program(error.to_string());
-        let mut config: Map<String, Value> = serde_json::from_slice(&config_bytes(boot, guest_env)?).map_err(json_error)?;
+        let mut config: Map<String, Value> =
+            serde_json::from_slice(&config_bytes(boot, guest_env)?).map_err(json_error)?;
         config.retain(|key, _| !APP_KEYS.contains(&key.as_str()));
         config.extend(self.settings.clone());
         serde_json::to_vec(&config).map_err(json_error)
@@ -165,14 +176,15 @@ impl KataGuests {
 }
 
 impl Sandbox {
-    /// Hands the configuration over. Unless that is well, no container may start in this machine, and it must be destroyed.
+    /// Pushes the configuration to the guest. On failure the VM must be destroyed without starting
+    /// any container.
     pub(super) async fn configure(&mut self) -> Result<(), GuestError> {
         let config = std::mem::take(&mut self.config);
         let reason = match push(&self.address, &config, self.timeout).await {
             PushOutcome::Ready => return Ok(()),
-            PushOutcome::Rejected(reason) => format!("the guest refuses its configuration: {reason}"),
+            PushOutcome::Rejected(reason) => format!("guest rejected its configuration: {reason}"),
             PushOutcome::Unreachable(error) => {
-                format!("the guest did not listen for its configuration: {error}; look at its console for nova-init")
+                format!("guest did not listen for its configuration: {error}; check its console for nova-init output")
             }
             PushOutcome::DestroyVm(reason) => causes::format_error_chain(&reason),
         };
@@ -180,13 +192,13 @@ impl Sandbox {
     }
 }
 
-/// Leads supervisors from `here` to the muxer, and its guest to where they listen.
+/// Links the supervisor-side sockets to the muxer's, in both directions.
 fn link_muxer(muxer: &Path, pod_socket: &Path, ports: &[u32]) -> io::Result<()> {
     replace_symlink(pod_socket, muxer)?;
     ports.iter().try_for_each(|port| replace_symlink(&with_port(muxer, *port), &with_port(pod_socket, *port)))
 }
 
-/// Makes a link, also in place of an older one, and of nothing else.
+/// Creates a symlink at `from`, replacing an existing symlink but no other kind of file.
 fn replace_symlink(from: &Path, to: &Path) -> io::Result<()> {
     if fs::symlink_metadata(from).is_ok_and(|meta| meta.is_symlink()) {
         fs::remove_file(from)?;

@@ -1,5 +1,8 @@
-//! microVM guests: QEMU without any NIC, in a network namespace with nothing but `lo`, under a filter of system calls, and as a user that
-//! the pod alone has where there are users for VMMs. Its vsock is the kernel's, or another such process serves it.
+//! QEMU microVM guests.
+//!
+//! QEMU runs without a NIC, in a loopback-only network namespace, under a seccomp filter and, if
+//! VMM users are configured, as a per-pod user. Its vsock is served by the kernel or by a similarly
+//! confined `vhost-device-vsock` process.
 //!
 //! ```text
 //! --vsock device   supervisor == <guest root>/<pod>/v.sock ==> vhost-device-vsock == vhost-user ==> QEMU
@@ -18,40 +21,38 @@ use super::{Accel, BootSpec, Guest, GuestError, config_bytes, io_error, wait_for
 use crate::children::ManagedProcess;
 use crate::launch::Launch;
 
-/// The CID behind each vhost-device-vsock, where nobody else sees it.
+/// Guest CID used with `vhost-device-vsock`. It is private to that process, so all guests can share
+/// it.
 const DEVICE_GUEST_CID: u32 = 3;
-/// Makes the kernel serve a guest's vsock. Root's, like all that can speak to every guest.
+/// The kernel's vhost vsock device. Restricted to root because it can reach every guest.
 const VHOST_VSOCK: &str = "/dev/vhost-vsock";
-/// Memory when a placement names none, in MiB.
+/// Guest memory in MiB if the placement does not specify it.
 const DEFAULT_MEMORY_MIB: u32 = 256;
 
-/// Who serves the vsock of microVMs.
+/// The vsock implementation used by microVMs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VsockBackend {
-    /// `vhost-device-vsock`, a process for each guest: supervisors know guests by their sockets.
+    /// One `vhost-device-vsock` process per guest. Supervisors identify guests by socket.
     Device(PathBuf),
-    /// This machine's kernel: supervisors know guests by their CIDs.
+    /// The host kernel. Supervisors identify guests by CID.
     Kernel,
 }
 
-/// What microVMs are made of.
+/// Host programs and settings for microVM guests.
 #[derive(Debug, Clone)]
 pub struct MicrovmOptions {
-    /// Our own program: the launcher.
+    /// Path of the agent binary, which acts as the launcher.
     pub self_exe: PathBuf,
-    /// `qemu-system-x86_64`.
+    /// Path of `qemu-system-x86_64`.
     pub qemu: PathBuf,
-    /// Who serves their vsock.
     pub vsock: VsockBackend,
-    /// Guest kernel.
     pub kernel: PathBuf,
-    /// Machine type.
     pub machine: Machine,
-    /// Wanted accelerator.
+    /// Requested accelerator.
     pub accel: Accel,
 }
 
-/// A node's microVMs: one base image and one accelerator for all.
+/// The microVM backend. All guests on a node share one base image and one accelerator.
 #[derive(Debug)]
 pub struct Microvm {
     options: MicrovmOptions,
@@ -59,16 +60,16 @@ pub struct Microvm {
 }
 
 impl Microvm {
-    /// Builds the base image into `run_dir` and chooses the accelerator by trying.
+    /// Builds the base image in `run_dir` and probes for a working accelerator.
     ///
     /// # Errors
-    /// When a program or a part of the image is missing.
+    /// Fails if a required program or image component is missing.
     pub fn prepare(mut options: MicrovmOptions, image: &ImageSpec, run_dir: &Path) -> Result<Self, GuestError> {
         let vsock = match &options.vsock {
-            VsockBackend::Device(program) => (program.as_path(), "install it, or name it with --vhost-device-vsock"),
+            VsockBackend::Device(program) => (program.as_path(), "install it, or set --vhost-device-vsock"),
             VsockBackend::Kernel => (Path::new(VHOST_VSOCK), "`modprobe vhost_vsock`, or use --vsock device"),
         };
-        for (path, remedy) in [(options.qemu.as_path(), "install it, or name it with --qemu"), vsock] {
+        for (path, remedy) in [(options.qemu.as_path(), "install it, or set --qemu"), vsock] {
             if !path.exists() {
                 return Err(GuestError::Program(format!("{} is missing: {remedy}", path.display())));
             }
@@ -77,11 +78,11 @@ impl Microvm {
         options.accel = options.accel.resolve(&options.qemu, &options.kernel)?;
         options.kernel =
             readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(io_error("copy", &options.kernel))?;
-        tracing::info!(accel = options.accel.name(), machine = ?options.machine, "microVMs are ready to start");
+        tracing::info!(accel = options.accel.name(), machine = ?options.machine, "microVM backend ready");
         Ok(Self { options, base })
     }
 
-    /// Files that every guest is started with.
+    /// Returns the files required to start any guest.
     pub(super) fn required_files(&self) -> Vec<PathBuf> {
         let MicrovmOptions { self_exe, qemu, vsock, kernel, .. } = &self.options;
         let vsock = match vsock {
@@ -91,21 +92,23 @@ impl Microvm {
         [self_exe, qemu, kernel, &self.base.file].into_iter().cloned().chain([vsock]).collect()
     }
 
-    /// Who serves the guests' vsock.
     pub(super) fn vsock(&self) -> &VsockBackend {
         &self.options.vsock
     }
 
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         if boot.placement.guest.command.is_empty() {
-            return Err(GuestError::Placement("guest.command is empty: name the program that the guest runs".into()));
+            return Err(GuestError::Placement(
+                "guest.command is empty: specify the program to run in the guest".into(),
+            ));
         }
         let private_dir = &boot.dirs.private;
         let initrd = private_dir.join("initrd.cpio");
         self.base.write_with_pod_segment(&config_bytes(boot, self.guest_env())?, &initrd)?;
         let uplink = boot.dirs.vmm_dir().join("vhost.sock");
         let serial = boot.dirs.console_log();
-        chown_vmm_files(boot.vmm_user, &initrd, &serial).map_err(io_error("give to its VMM what is in", private_dir))?;
+        chown_vmm_files(boot.vmm_user, &initrd, &serial)
+            .map_err(io_error("grant the VMM user access to files in", private_dir))?;
         let backend = match &self.options.vsock {
             VsockBackend::Device(program) => self.serve_vsock(program, boot, &uplink).await?,
             VsockBackend::Kernel => Vec::new(),
@@ -120,8 +123,14 @@ impl Microvm {
         Ok(Guest { children: [qemu].into_iter().chain(backend).collect(), sandbox: None })
     }
 
-    /// Starts the process between the pod's hybrid socket and `uplink`, which QEMU connects to, and the socket's gate.
-    async fn serve_vsock(&self, program: &Path, boot: &BootSpec<'_>, uplink: &Path) -> Result<Vec<ManagedProcess>, GuestError> {
+    /// Starts `vhost-device-vsock` between the pod's hybrid socket and `uplink`, which QEMU
+    /// connects to, and gates the hybrid socket.
+    async fn serve_vsock(
+        &self,
+        program: &Path,
+        boot: &BootSpec<'_>,
+        uplink: &Path,
+    ) -> Result<Vec<ManagedProcess>, GuestError> {
         let _ = fs::remove_file(uplink);
         let socket = boot.dirs.shared.join(&boot.placement.socket_file);
         let vm = format!("guest-cid={DEVICE_GUEST_CID},socket={},uds-path={}", uplink.display(), socket.display());
@@ -148,7 +157,8 @@ impl Microvm {
         }
     }
 
-    /// QEMU's words for the guest's vsock. The kernel's device is QEMU's standard input: its user could not open it.
+    /// Returns the QEMU arguments for the vsock device. The kernel device is passed as stdin
+    /// because the VMM user cannot open it.
     fn vsock_device(&self, cid: Option<u32>, uplink: &Path) -> Vec<String> {
         let bus = match self.options.machine {
             Machine::Microvm => "device",
@@ -178,7 +188,7 @@ impl Microvm {
         args.extend(self.options.accel.qemu_args());
         args.extend(["-smp", "1", "-machine", machine, "-m"].map(String::from));
         args.push(memory.to_string());
-        // vhost-user: the device process maps the guest's memory, so it must be shared.
+        // The vhost-user backend maps guest memory, so it must be shared.
         args.extend(["-object".into(), format!("memory-backend-memfd,id=mem,size={memory}M,share=on")]);
         args.extend(vsock);
         args.extend(["-serial".into(), format!("file:{}", serial.display())]);
@@ -190,7 +200,8 @@ impl Microvm {
 
     fn kernel_command_line(&self) -> String {
         let clock = match (self.options.machine, &self.options.accel) {
-            // Under the emulator this machine has nothing that the kernel could calibrate the TSC against; it hangs without.
+            // Under TCG the microvm machine has no reference to calibrate the TSC against, and the
+            // kernel hangs.
             (Machine::Microvm, Accel::Tcg) => "tsc_early_khz=2600000 ",
             _ => "",
         };
@@ -198,14 +209,16 @@ impl Microvm {
     }
 }
 
-/// The kernel where every VMM can read it: its user need not be able to reach the folder that the original lies in.
+/// Copies the kernel to a world-readable path, since VMM users may not have access to the original
+/// directory.
 fn readable_copy(kernel: &Path, copy: &Path) -> io::Result<PathBuf> {
     fs::copy(kernel, copy)?;
     fs::set_permissions(copy, fs::Permissions::from_mode(0o644))?;
     Ok(copy.to_owned())
 }
 
-/// Makes the log of the guest's console, and lets the VMM's user read its image and write that log, and nothing else that lies there.
+/// Creates the console log and transfers it and the initrd, but nothing else in the directory, to
+/// the VMM user.
 fn chown_vmm_files(vmm_user: Option<u32>, initrd: &Path, serial: &Path) -> io::Result<()> {
     let _ = fs::remove_file(serial);
     fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(serial)?;

@@ -1,4 +1,4 @@
-//! Guests: starting and stopping what a placed pod runs in.
+//! Starts and stops the guests that pods run in.
 
 mod accel;
 pub mod config;
@@ -28,76 +28,71 @@ use config::{GuestConfig, LinkPorts};
 use gate::SocketGate;
 use kata::Sandbox;
 
-/// How long the muxer may take to make the hybrid socket.
+/// Timeout for the muxer to create the hybrid socket.
 const MUXER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time between asking a process of a guest to end and killing it, when an agent before us has started it.
+/// Grace period between `SIGTERM` and `SIGKILL` for an adopted guest process.
 const ADOPTED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Why a guest does not start.
+/// An error starting a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum GuestError {
-    /// The pod's part of the image.
+    /// The pod's image segment could not be built.
     #[error(transparent)]
     Image(#[from] ImageError),
-    /// A program died or did not do its part in time.
+    /// A helper process exited or timed out.
     #[error("{0}")]
     Program(String),
-    /// The placement asks for what this kind of guest cannot do.
+    /// The placement requires a feature that this kind of guest lacks.
     #[error("{0}")]
     Placement(String),
-    /// The system refused.
+    /// An I/O operation failed.
     #[error("cannot {operation} {path}: {source}")]
-    Io {
-        /// What was tried.
-        operation: &'static str,
-        /// Where.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
+    Io { operation: &'static str, path: PathBuf, source: io::Error },
 }
 
-/// The folders of one pod.
+/// The directories of one pod.
 #[derive(Debug, Clone)]
 pub struct PodDirs {
-    /// `<guest root>/<pod_uid>`: shared with the supervisor, holds the hybrid socket.
+    /// `<guest root>/<pod_uid>`, shared with the supervisor. Holds the hybrid socket.
     pub shared: PathBuf,
-    /// `<run dir>/pods/<pod_uid>`: ours alone, holds logs, the pod's image segment, `guest.json`.
+    /// `<run dir>/pods/<pod_uid>`, private to the agent. Holds logs, the image segment and
+    /// `guest.json`.
     pub private: PathBuf,
-    /// Group of the shared folder.
+    /// Group of the shared directory.
     pub gid: Option<u32>,
 }
 
 impl PodDirs {
-    /// Makes both folders, empty of what a former boot left. The supervisor's own sockets in the shared one stay. A VMM with a user of
-    /// its own makes its sockets in the shared one, too, and in one below ours.
+    /// Creates the directories and removes the previous boot's hybrid socket, leaving the
+    /// supervisor's sockets in place.
     ///
-    /// # Errors
-    /// When the system refuses.
+    /// `vmm_user` owns the shared directory and the `vmm` subdirectory, where the VMM creates its
+    /// sockets.
     pub fn create(&self, socket_file: &str, vmm_user: Option<u32>) -> Result<(), GuestError> {
-        folders::create(&self.shared, 0o2770, vmm_user, self.gid).map_err(io_error("make", &self.shared))?;
-        // Its user may pass, and open what was given to it.
+        folders::create(&self.shared, 0o2770, vmm_user, self.gid).map_err(io_error("create", &self.shared))?;
+        // Let the VMM's user traverse the directory to reach its own files.
         let mode = if vmm_user.is_some() { 0o711 } else { 0o700 };
-        folders::create(&self.private, mode, None, None).map_err(io_error("make", &self.private))?;
+        folders::create(&self.private, mode, None, None).map_err(io_error("create", &self.private))?;
         let vmm_dir = self.vmm_dir();
-        folders::create(&vmm_dir, 0o700, vmm_user, vmm_user).map_err(io_error("make", &vmm_dir))?;
+        folders::create(&vmm_dir, 0o700, vmm_user, vmm_user).map_err(io_error("create", &vmm_dir))?;
         let _ = fs::remove_file(self.shared.join(socket_file));
         Ok(())
     }
 
-    /// What the parts of the VMM share with nobody.
+    /// Returns the directory private to the VMM's processes.
     #[must_use]
     pub fn vmm_dir(&self) -> PathBuf {
         self.private.join("vmm")
     }
 
-    /// The log of a microVM's serial console.
+    /// Returns the path of a microVM's serial console log.
     fn console_log(&self) -> PathBuf {
         self.private.join("serial.log")
     }
 
-    /// Removes both folders, apart from the logs when `keep_logs`. What holds the boot token goes in any case.
+    /// Removes both directories, except for logs if `keep_logs` is set. Files that contain the boot
+    /// token are always removed.
     pub fn remove(&self, keep_logs: bool) {
         let _ = fs::remove_dir_all(&self.shared);
         if !keep_logs {
@@ -115,37 +110,36 @@ impl PodDirs {
     }
 }
 
-/// The kinds of guests.
+/// The runtime that starts guests.
 #[derive(Debug)]
 pub enum GuestRuntime {
-    /// Nobody is started: `guest.json` is written and somebody else plays the guest.
+    /// Only writes `guest.json`, for an externally started guest.
     None,
-    /// A process tree in namespaces of its own behind the emulated muxer.
+    /// A process tree in its own namespaces, behind the emulated muxer.
     Process(ProcessGuests),
-    /// QEMU.
+    /// A QEMU microVM.
     Microvm(Box<Microvm>),
-    /// Machines of Kata Containers, which the container runtime starts.
+    /// A Kata Containers VM started by the container runtime.
     Kata(KataGuests),
 }
 
-/// One boot of one pod.
+/// The parameters of one boot of a pod.
 #[derive(Debug)]
 pub struct BootSpec<'a> {
-    /// The pod.
     pub placement: &'a Placement,
-    /// Fresh for this boot.
+    /// Boot token, newly generated for this boot.
     pub token: [u8; 16],
-    /// Ports of the guest channel.
+    /// Ports of the guest link.
     pub ports: &'a LinkPorts,
-    /// Its folders, made.
+    /// The pod's directories, already created.
     pub dirs: &'a PodDirs,
-    /// User of its VMM; none: ours.
+    /// UID of the VMM, or `None` to use the agent's.
     pub vmm_user: Option<u32>,
-    /// Its CID, if [`Guests::need_cid`].
+    /// The guest's CID, if the runtime needs one.
     pub cid: Option<u32>,
-    /// Where its processes are written down.
+    /// Registry in which the guest's processes are recorded.
     pub children: &'a ChildRegistry,
-    /// The sandbox that the container runtime has started for it.
+    /// ID of the sandbox started by the container runtime.
     pub sandbox: Option<&'a str>,
 }
 
@@ -156,24 +150,24 @@ impl BootSpec<'_> {
         let launch = if self.children.outlive_agent { launch.detached() } else { launch };
         let persist = |process: ProcessRecord| pods.update(pod_uid, |pod| pod.processes.push(process));
         let log = self.dirs.private.join(log);
-        ManagedProcess::start(name, self_exe, &launch, &log, &self.children.markers, persist).map_err(io_error("start", self_exe))
+        ManagedProcess::start(name, self_exe, &launch, &log, &self.children.markers, persist)
+            .map_err(io_error("start", self_exe))
     }
 }
 
 /// A running guest. Dropping it kills it.
 #[derive(Debug, Default)]
 pub struct Guest {
-    /// The guest first, what serves it after it: the order in which they stop.
+    /// Processes in shutdown order: the guest first, then its helpers.
     children: Vec<ManagedProcess>,
-    /// Its machine, if somebody else has started that.
+    /// The VM, if it was started externally.
     sandbox: Option<Sandbox>,
 }
 
 impl GuestRuntime {
-    /// Starts the guest of `boot`. A microVM's hybrid socket appears once it has booted. Containers are started elsewhere.
+    /// Starts the guest for `boot`, leaving nothing running on failure.
     ///
-    /// # Errors
-    /// When a program, a file or a right is missing; nothing is left running then.
+    /// A microVM's hybrid socket appears once it has booted. Containers are started externally.
     pub async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         if boot.placement.is_container() {
             return Self::start_external(boot);
@@ -186,12 +180,13 @@ impl GuestRuntime {
         }
     }
 
-    /// Somebody else runs the pod, and finds in `guest.json` what a relay in it needs.
+    /// Writes `guest.json` for the relay of an externally run pod.
     fn start_external(boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         process::write_config(boot, &ProcessGuests::guest_env("/nova/link")).map(|()| Guest::default())
     }
 
-    /// Takes over what still runs of a guest that an agent before us has noted, and says what does not.
+    /// Adopts the surviving parts of a guest recorded by a previous agent. The second value
+    /// describes any part that is no longer running.
     pub async fn adopt(&self, record: &PodRecord) -> (Guest, Option<String>) {
         let sandbox = record.boot.as_ref().and_then(|boot| boot.sandbox.as_deref());
         let (Self::Kata(kata), Some(sandbox)) = (self, sandbox) else { return Guest::adopt(&record.processes) };
@@ -208,16 +203,13 @@ impl GuestRuntime {
         }
     }
 
-    /// Whether a pod starts only when somebody has said which sandbox it has.
+    /// Returns whether a pod can start only after its sandbox has been registered.
     #[must_use]
     pub fn needs_sandbox(&self) -> bool {
         matches!(self, Self::Kata(_))
     }
 
-    /// Whether everything is still there that a guest is started with.
-    ///
-    /// # Errors
-    /// What is missing.
+    /// Checks that the files needed to start a guest still exist.
     pub fn check(&self) -> Result<(), String> {
         let needed = match self {
             Self::None | Self::Kata(_) => Vec::new(),
@@ -226,17 +218,18 @@ impl GuestRuntime {
         };
         match needed.iter().find(|path| !path.exists()) {
             None => Ok(()),
-            Some(path) => Err(format!("no guest can start: {} is missing; install it again", path.display())),
+            Some(path) => Err(format!("cannot start guests: {} is missing; reinstall it", path.display())),
         }
     }
 
-    /// Whether each boot gets a CID from this agent, by which supervisors know the guest.
+    /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the
+    /// guest.
     #[must_use]
     pub fn needs_cid(&self) -> bool {
         matches!(self, Self::Microvm(microvm) if *microvm.vsock() == VsockBackend::Kernel)
     }
 
-    /// Name for people and programs.
+    /// Returns the runtime's name for status output.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -250,24 +243,24 @@ impl GuestRuntime {
 }
 
 impl Guest {
-    /// Takes over what still runs of a guest that an agent before us has started, and says what does not.
+    /// Adopts the surviving processes of a guest. The second value describes a process that has
+    /// exited, if any.
     fn adopt(processes: &[ProcessRecord]) -> (Self, Option<String>) {
         let (mut children, mut missing) = (Vec::new(), None);
-        // What serves the guest was started before it, and stops after it.
+        // Helpers were started before the guest and must stop after it.
         for process in processes.iter().rev() {
             match ManagedProcess::adopt(process, ADOPTED_GRACE_PERIOD) {
                 Some(managed) => children.push(managed),
-                None => missing = Some(format!("its {} has ended, see {}", process.name, process.log.display())),
+                None => missing = Some(format!("its {} has exited, see {}", process.name, process.log.display())),
             }
         }
         (Self { children, sandbox: None }, missing)
     }
 
-    /// Gives a machine that somebody else has started its configuration; supervisors must know the machine by then. Other guests have
-    /// theirs.
+    /// Pushes the configuration to an externally started VM, which supervisors must already know
+    /// about. Does nothing for other guests.
     ///
-    /// # Errors
-    /// Why nothing may run in it.
+    /// On error, nothing may be run in the VM.
     pub async fn configure(&mut self) -> Result<(), GuestError> {
         match &mut self.sandbox {
             Some(sandbox) => sandbox.configure().await,
@@ -275,13 +268,14 @@ impl Guest {
         }
     }
 
-    /// The sandbox that it is in, if somebody else has started that.
+    /// Returns the sandbox ID of an externally started VM.
     #[must_use]
     pub fn sandbox(&self) -> Option<&str> {
         self.sandbox.as_ref().map(|sandbox| sandbox.id.as_str())
     }
 
-    /// The CID of its machine, if somebody else has started that behind one. Other guests have theirs from [`Boot::cid`].
+    /// Returns the CID of an externally started VM on kernel vsock. Other guests get theirs from
+    /// [`BootSpec::cid`].
     #[must_use]
     pub fn cid(&self) -> Option<u32> {
         match self.sandbox.as_ref()?.address {
@@ -290,7 +284,8 @@ impl Guest {
         }
     }
 
-    /// Waits until one of its processes ends. Never, if it has none.
+    /// Waits for any of the guest's processes to exit and describes the exit. Never resolves if
+    /// there are none.
     pub async fn wait_for_exit(&self) -> String {
         if self.children.is_empty() {
             return std::future::pending().await;
@@ -299,14 +294,14 @@ impl Guest {
         futures_util::future::select_all(waits).await.0
     }
 
-    /// Stops and reaps all of it, the guest first.
+    /// Stops and reaps all processes, the guest first.
     pub async fn stop(mut self) {
         for child in &mut self.children {
             child.stop().await;
         }
     }
 
-    /// Names and process ids.
+    /// Returns the name and PID of each process.
     #[must_use]
     pub fn pids(&self) -> Vec<(&str, u32)> {
         let processes = self.children.iter().filter(|child| child.pid() != 0);
@@ -314,7 +309,7 @@ impl Guest {
     }
 }
 
-/// Waits until `path` exists, or `child` has ended, or time is up.
+/// Waits for `path` to exist, failing if `child` exits or the timeout expires.
 async fn wait_for_socket(path: &Path, child: &ManagedProcess) -> Result<(), GuestError> {
     let deadline = tokio::time::Instant::now() + MUXER_TIMEOUT;
     while !path.exists() {
@@ -322,14 +317,18 @@ async fn wait_for_socket(path: &Path, child: &ManagedProcess) -> Result<(), Gues
             return Err(GuestError::Program(message));
         }
         if tokio::time::Instant::now() > deadline {
-            return Err(GuestError::Program(format!("{} did not make {} in time", child.name(), path.display())));
+            return Err(GuestError::Program(format!(
+                "timed out waiting for {} to create {}",
+                child.name(),
+                path.display()
+            )));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())
 }
 
-/// `guest.json` of a boot as bytes.
+/// Serializes the `guest.json` for `boot`.
 fn config_bytes(boot: &BootSpec<'_>, env: config::GuestEnvironment) -> Result<Vec<u8>, GuestError> {
     let config = GuestConfig::new(boot.placement, &boot.token, boot.ports, env);
     serde_json::to_vec_pretty(&config).map_err(|error| GuestError::Program(error.to_string()))

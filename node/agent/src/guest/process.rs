@@ -1,12 +1,14 @@
-//! Process guests: nova-init and what it starts, in process, network and mount namespaces of their own, behind the
-//! emulated muxer.
+//! Process guests: nova-init and its children run in private PID, network and mount namespaces
+//! behind the emulated muxer.
 //!
 //! ```text
-//! <guest root>/<pod>/v.sock  <-- nova-agent mux -->  <run dir>/pods/<pod>/link  ==  /run/nova/link in the guest
+//! <guest root>/<pod>/v.sock  <-- nova-agent mux -->  <run dir>/pods/<pod>/link  ==  /run/nova/link
+//! in the guest
 //! ```
 //!
-//! The guest sees a private `/run`, `/tmp` and `/etc/hosts`, and neither our folders nor those of other pods. It is not a
-//! security boundary like a microVM: kernel and file system are the machine's.
+//! The guest has a private `/run`, `/tmp` and `/etc/hosts` and cannot see the directories of the
+//! agent or other pods. Unlike a microVM, this is not a security boundary: the kernel and file
+//! system are shared with the host.
 
 use std::fs;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -18,21 +20,22 @@ use super::config::{GuestEnvironment, Link, LinkPorts};
 use super::{BootSpec, Guest, GuestError, config_bytes, io_error, wait_for_socket};
 use crate::launch::{Launch, Mounts};
 
-/// Where the launcher puts things in a process guest.
+/// Directory that the launcher populates inside a process guest.
 pub(crate) const GUEST_RUN: &str = "/run/nova";
 
-/// What process guests are made of.
+/// The process guest backend.
 #[derive(Debug, Clone)]
 pub struct ProcessGuests {
-    /// Our own program: muxer and launcher.
+    /// Path of the agent binary, which acts as muxer and launcher.
     pub self_exe: PathBuf,
-    /// Folder with nova-init, nova-relay, nova-shim, nova-lab.
+    /// Directory containing nova-init, nova-relay, nova-shim and nova-lab.
     pub bin_dir: PathBuf,
-    /// Folders that no guest may see: guest root and run dir.
+    /// Directories hidden from guests: the guest root and the run directory.
     pub hide: Vec<PathBuf>,
 }
 
-/// Whether process guests can have a device for pings: their kernel is this machine's, and so is its `/dev`.
+/// Returns whether a TUN device is available for pings. Process guests share the host's kernel and
+/// `/dev`.
 fn has_tun() -> bool {
     fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun").is_ok()
 }
@@ -51,14 +54,16 @@ impl ProcessGuests {
         }
     }
 
-    /// Files that every guest is started with.
+    /// Returns the files required to start any guest.
     pub(super) fn required_files(&self) -> Vec<PathBuf> {
         vec![self.self_exe.clone(), self.bin_dir.join("nova-init"), self.bin_dir.join("nova-relay")]
     }
 
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         if boot.placement.guest.command.is_empty() {
-            return Err(GuestError::Placement("guest.command is empty: name the program that the guest runs".into()));
+            return Err(GuestError::Placement(
+                "guest.command is empty: specify the program to run in the guest".into(),
+            ));
         }
         let private_dir = &boot.dirs.private;
         let link = private_dir.join("link");
@@ -97,7 +102,7 @@ impl ProcessGuests {
     }
 }
 
-/// Writes `guest.json` for its owner only.
+/// Writes `guest.json` with mode 0600.
 pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: &GuestEnvironment) -> Result<(), GuestError> {
     use std::io::Write;
     let path = boot.dirs.private.join("guest.json");
@@ -107,19 +112,20 @@ pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: &GuestEnvironment) ->
     file.and_then(|mut file| file.write_all(&bytes)).map_err(io_error("write", &path))
 }
 
-/// Relay and app have different users and both make sockets here; sticky, so that neither can replace the other's.
+/// Creates the link directory. The relay and the app bind sockets here as different users, so the
+/// sticky bit keeps each from replacing the other's.
 fn create_link_dir(link: &Path) -> Result<(), GuestError> {
     let _ = fs::remove_dir_all(link);
-    fs::create_dir_all(link).map_err(io_error("make", link))?;
+    fs::create_dir_all(link).map_err(io_error("create", link))?;
     fs::set_permissions(link, fs::Permissions::from_mode(0o1777)).map_err(io_error("set the mode of", link))
 }
 
-/// Whether relay and app can have users of their own here.
+/// Returns whether the relay and the app can run as separate users in this user namespace.
 fn has_separate_users() -> bool {
     has_uids(&fs::read_to_string("/proc/self/uid_map").unwrap_or_default())
 }
 
-/// Whether a `uid_map` has the users of relay and app.
+/// Returns whether a `uid_map` covers the relay and app UIDs.
 fn has_uids(map: &str) -> bool {
     [RELAY_UID, APP_UID].iter().all(|uid| {
         map.lines().any(|line| {

@@ -1,20 +1,21 @@
-//! The launcher: a short step between us and a child, run by our own program, which gives the child its namespaces and its user, and makes
-//! sure that it cannot outlive us, unless it shall.
+//! The launcher: a hidden subcommand of the agent that sets up a child's namespaces, user and
+//! parent-death signal before running it.
 //!
 //! ```text
-//! nova-agent --spawn--> launch: die with parent, own network --exec--> muxer
-//! nova-agent --spawn--> launch: die with parent, own network, own user, filter --exec--> QEMU, vhost-device-vsock
-//! nova-agent --spawn--> launch: die with parent, own network, mounts and process ids
-//!                           \--spawn--> first process: die with parent, mounts --exec--> nova-init
-//! nova-agent --spawn--> launch: ends with parent
-//!                           \--spawn--> supervisor, which changes its user and so forgets whom it must not outlive
+//! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer
+//! nova-agent --spawn--> launch: PDEATHSIG, net namespace, setuid, seccomp --exec--> QEMU,
+//! vhost-device-vsock
+//! nova-agent --spawn--> launch: PDEATHSIG, net, mount and PID namespaces
+//!                          \--spawn--> PID 1: PDEATHSIG, mounts --exec--> nova-init
+//! nova-agent --spawn--> launch: PDEATHSIG, stays as monitor
+//!                          \--spawn--> supervisor (changes user, which clears its own PDEATHSIG)
 //! ```
 //!
-//! When the first process of a process namespace ends, the kernel kills all others in it: so nothing of a process guest
-//! is left either, also after `kill -9` of nova-agent.
+//! The kernel kills every process in a PID namespace when its init exits, so nothing of a process
+//! guest survives even `kill -9` of the agent.
 //!
-//! A child that shall outlive us has no such tie. It waits until it is written down where the next agent finds it, and ends if we do not
-//! get that far.
+//! A detached child has no parent-death signal. It waits until the agent has recorded it for later
+//! adoption, and exits if the agent dies first.
 
 mod confine;
 mod mounts;
@@ -37,43 +38,42 @@ use serde::{Deserialize, Serialize};
 
 pub use vacate::{kill_user_processes, vacate_uid};
 
-/// Name of the hidden sub-command.
+/// Name of the hidden subcommand.
 pub const SUBCOMMAND: &str = "launch";
-/// Time between asking a guest to end and killing it.
+/// Time between asking a guest to stop and killing it.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// The same for a supervisor, which has connections to finish.
+/// Grace period for a supervisor, which has connections to drain.
 const SUPERVISOR_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// What the one who stands over a supervisor may take longer than that.
+/// Extra time allowed for the monitor process above a supervisor.
 const MONITOR_MARGIN: Duration = Duration::from_secs(3);
-/// What to do where the system lets us make no namespaces.
+/// Error message for a failed `unshare(2)`.
 const UNSHARE_ERROR: &str =
-    "cannot make namespaces: run nova-agent as root, or inside `unshare --user --map-root-user --net --mount`";
+    "cannot create namespaces: run nova-agent as root, or inside `unshare --user --map-root-user --net --mount`";
 
-/// What a child is given.
+/// Describes how to start a child process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Launch {
-    /// Process that the child must not outlive; none: it may.
+    /// PID of the process that the child must not outlive, or `None` if it is detached.
     parent: Option<i32>,
-    /// Set in the process that another launcher stands over.
+    /// Set for the inner launcher, which runs under a monitor process.
     #[serde(default)]
     inner: bool,
     /// Program and arguments.
     command: Vec<String>,
-    /// Where it is in the network.
     network: Network,
-    /// Own mount and process namespaces, prepared like this.
+    /// If set, the child gets its own mount and PID namespaces with these mounts.
     #[serde(default)]
     mounts: Option<Mounts>,
-    /// Folder in which no link is followed.
+    /// Directory in which the child cannot follow symlinks.
     #[serde(default)]
     without_links: Option<PathBuf>,
-    /// Opened before it becomes its user: its standard input.
+    /// Device opened before dropping privileges and passed as stdin.
     #[serde(default)]
     device: Option<PathBuf>,
-    /// Under the filter of VMMs.
+    /// Whether to apply the VMM seccomp filter.
     #[serde(default)]
     is_vmm: bool,
-    /// User and group to become.
+    /// UID and GID to switch to.
     #[serde(default)]
     user: Option<u32>,
 }
@@ -81,38 +81,39 @@ pub struct Launch {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Network {
-    /// A namespace with nothing but `lo`.
+    /// A new network namespace with only `lo`.
     Own,
-    /// That of a supervisor: a file such as `/run/netns/node`, or ours.
+    /// A supervisor's namespace: a file such as `/run/netns/node`, or the agent's if `None`.
     OfSupervisor(Option<PathBuf>),
 }
 
-/// The view of the file system that a process guest has.
+/// The file system layout of a process guest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Mounts {
-    /// Empty folder of ours to prepare the guest's `/run` in.
+    /// Empty directory in which the guest's `/run` is staged.
     pub stage: PathBuf,
     /// `guest.json`, copied to `/run/nova/guest.json`.
     pub config: PathBuf,
-    /// Seen read-only as `/run/nova/bin`.
+    /// Mounted read-only at `/run/nova/bin`.
     pub programs: PathBuf,
-    /// Seen as `/run/nova/link`.
+    /// Mounted at `/run/nova/link`.
     pub link: PathBuf,
-    /// Group of the app's sockets; none: ours.
+    /// Group of the app's sockets. Defaults to the agent's group.
     #[serde(default)]
     pub sockets_gid: Option<u32>,
-    /// Covered by empty folders.
+    /// Paths to cover with empty directories.
     pub hide: Vec<PathBuf>,
 }
 
 impl Launch {
-    /// A child of this process in a network namespace with nothing but `lo`.
+    /// Describes a child that runs in a new network namespace with only `lo`.
     #[must_use]
     pub fn with_private_network(command: Vec<String>) -> Self {
         Self::new(command, Network::Own)
     }
 
-    /// A supervisor in the network namespace of a file like `/run/netns/node`, or in ours.
+    /// Describes a supervisor that runs in `namespace` (such as `/run/netns/node`), or in the
+    /// agent's.
     #[must_use]
     pub fn supervisor(command: Vec<String>, namespace: Option<PathBuf>) -> Self {
         Self::new(command, Network::OfSupervisor(namespace))
@@ -132,61 +133,66 @@ impl Launch {
         }
     }
 
-    /// The same for a child with our rights that uses what a supervisor can write too. A link there would lead it to sockets that only
-    /// we may open.
+    /// Prevents the child from following symlinks in `dir`.
+    ///
+    /// Needed when a child with the agent's privileges uses a directory that a supervisor can write
+    /// to. A planted symlink could otherwise redirect it to privileged sockets.
     #[must_use]
     pub fn no_symlinks_in(self, dir: &Path) -> Self {
         Self { without_links: Some(dir.to_owned()), ..self }
     }
 
-    /// The same with process and mount namespaces of its own.
+    /// Gives the child its own PID and mount namespaces.
     #[must_use]
     pub fn with_mounts(self, mounts: Mounts) -> Self {
         Self { mounts: Some(mounts), ..self }
     }
 
-    /// The same for a part of a VMM: without AF_VSOCK and all that it never needs, and as `user` if there is one for it.
+    /// Confines the child as a VMM process: `AF_VSOCK` and unneeded syscalls are blocked, and it
+    /// runs as `user` if set.
     #[must_use]
     pub fn as_vmm(self, user: Option<u32>) -> Self {
         Self { is_vmm: true, user, ..self }
     }
 
-    /// The same with a device as its standard input, which its user need not be able to open.
+    /// Passes `device` as stdin, so the child's user does not need permission to open it.
     #[must_use]
     pub fn with_device(self, device: &Path) -> Self {
         Self { device: Some(device.to_owned()), ..self }
     }
 
-    /// The same for a child that goes on when we end. Somebody must give it the word once it is written down.
+    /// Lets the child outlive the agent. The caller must send the start signal once the child is
+    /// recorded.
     #[must_use]
     pub fn detached(self) -> Self {
         Self { parent: None, ..self }
     }
 
-    /// Whether it waits for the word: one byte on its standard input.
+    /// Returns whether the child outlives the agent. If so, it waits for one byte on stdin before
+    /// starting.
     #[must_use]
     pub fn is_detached(&self) -> bool {
         self.parent.is_none()
     }
 
-    /// How long it may take to end when it is asked to.
+    /// Returns how long the child may take to exit after a stop request.
     #[must_use]
     pub fn grace_period(&self) -> Duration {
         if self.is_supervisor() { SUPERVISOR_GRACE_PERIOD + MONITOR_MARGIN } else { GRACE_PERIOD }
     }
 
-    /// The arguments with which our own program does it. There is no secret in them.
+    /// Returns the agent arguments that perform this launch. They contain no secrets.
     #[must_use]
     pub fn to_args(&self) -> [String; 2] {
         [SUBCOMMAND.to_owned(), serde_json::to_string(self).unwrap_or_default()]
     }
 
-    /// Runs the launcher: ends only when the child does, or never when it becomes the child.
+    /// Runs the launcher. Either execs the child, or monitors it and returns its exit code.
     ///
     /// # Errors
-    /// When the system refuses a namespace or a mount, or when the program cannot be run.
+    /// Fails if a namespace or mount cannot be set up, or the program cannot be executed.
     pub fn run(json: &str) -> anyhow::Result<ExitCode> {
-        let launch: Self = serde_json::from_str(json).context("not a launch description")?;
+        let launch: Self = serde_json::from_str(json).context("invalid launch description")?;
         if launch.inner {
             return launch.run_inner();
         }
@@ -213,7 +219,7 @@ impl Launch {
         matches!(self.network, Network::OfSupervisor(_))
     }
 
-    /// What the kernel tells us when our parent ends. Who stands over a supervisor must have time to end it.
+    /// Returns the parent-death signal. A supervisor's monitor needs time to stop it gracefully.
     fn parent_death_signal(&self) -> Signal {
         if self.is_supervisor() { Signal::SIGTERM } else { Signal::SIGKILL }
     }
@@ -230,7 +236,7 @@ impl Launch {
     }
 
     fn exec(self) -> anyhow::Result<ExitCode> {
-        let Some((program, args)) = self.command.split_first() else { bail!("nothing to run") };
+        let Some((program, args)) = self.command.split_first() else { bail!("command is empty") };
         let input = match &self.device {
             Some(device) => Stdio::from(open_device(device)?),
             None => Stdio::null(),
@@ -240,7 +246,7 @@ impl Launch {
             let mut command = confine::command(program, &file);
             confine::enter(self.user)?;
             if let Some(parent) = self.parent.filter(|_| self.user.is_some()) {
-                // The tie went with the former user.
+                // Changing user cleared the parent-death signal.
                 die_with_parent(parent, Signal::SIGKILL)?;
             }
             command.args(args).stdin(input).exec()
@@ -256,18 +262,18 @@ fn open_device(path: &Path) -> anyhow::Result<File> {
 }
 
 fn die_with_parent(parent: i32, signal: Signal) -> anyhow::Result<()> {
-    nix::sys::prctl::set_pdeathsig(signal).context("cannot tie the child to its parent")?;
-    // The parent may have died before the line above.
+    nix::sys::prctl::set_pdeathsig(signal).context("failed to set the parent-death signal")?;
+    // The parent may have died before the `prctl` call.
     if getppid().as_raw() != parent {
-        bail!("the parent is gone");
+        bail!("parent process has exited");
     }
     Ok(())
 }
 
-/// Nothing is running yet that nobody would find.
+/// Blocks until the agent has recorded this process, so that nothing runs untracked.
 fn wait_for_start_signal() -> anyhow::Result<()> {
-    io::stdin().read_exact(&mut [0]).context("the parent is gone")?;
-    // What a terminal sends to all of its programs is not for us.
+    io::stdin().read_exact(&mut [0]).context("parent process has exited")?;
+    // Detach from the terminal so that its signals do not reach the child.
     nix::unistd::setsid().context("cannot leave the parent's session")?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Mounts of a process guest, and of muxers. Everything happens in a mount namespace of its own and goes with it.
+//! Mount setup for process guests and muxers. All mounts are made in a private mount namespace and
+//! disappear with it.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,23 +11,25 @@ use nix::mount::{MsFlags, mount};
 use super::Mounts;
 
 const NONE: Option<&str> = None;
-/// MS_NOSYMFOLLOW, which Linux has since 5.10.
+/// `MS_NOSYMFOLLOW`, available since Linux 5.10.
 const MS_NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
 
-/// Sees to it that this process, in a mount namespace of its own, follows no link in `folder`.
+/// Remounts `dir` with `nosymfollow`. The caller must be in its own mount namespace.
 pub(super) fn remount_nosymfollow(dir: &Path) -> anyhow::Result<()> {
-    // What is unmounted on the node must go here too, or it would stay in use.
-    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot keep mounts to ourselves")?;
+    // Unmounts on the host must propagate here, or those file systems would stay busy.
+    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)
+        .context("cannot set mount propagation to slave")?;
     bind(dir, dir)?;
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MS_NOSYMFOLLOW | locked_flags(dir)?;
-    mount(NONE, dir, NONE, flags, NONE).with_context(|| format!("cannot refuse links in {}", dir.display()))
+    mount(NONE, dir, NONE, flags, NONE).with_context(|| format!("cannot remount {} with nosymfollow", dir.display()))
 }
 
 impl Mounts {
-    /// Builds the view. `/run` is prepared aside first, because what it is made of may lie under `/run` or `/tmp`.
+    /// Sets up the guest's mounts. `/run` is staged elsewhere first, because its sources may be
+    /// under `/run` or `/tmp`.
     pub(super) fn apply(&self) -> anyhow::Result<()> {
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).context("cannot make mounts private")?;
-        fs::create_dir_all(&self.stage).context("cannot make the stage")?;
+        fs::create_dir_all(&self.stage).context("cannot create the staging directory")?;
         tmpfs(&self.stage, "mode=0755")?;
         let nova = self.stage.join("nova");
         let hosts = nova.join("hosts");
@@ -47,18 +50,20 @@ impl Mounts {
             tmpfs(dir, "mode=0755,size=4k")?;
         }
         tmpfs(Path::new("/tmp"), "mode=1777")?;
-        // In a container parts of /proc may be covered, and then the kernel refuses a fresh one: the old one serves too.
+        // The kernel rejects a new procfs if parts of /proc are masked, as in a container. The old
+        // one will do.
         let _ = mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, NONE);
-        std::env::set_current_dir("/").context("cannot go to /")
+        std::env::set_current_dir("/").context("cannot change directory to /")
     }
 
-    /// The app makes its ingress sockets here, as in a microVM: the relay is in their group, and follows no link.
+    /// Mounts the directory for the app's ingress sockets. As in a microVM, the relay has group
+    /// access and cannot follow symlinks.
     fn mount_socket_dir(&self, target: &Path) -> anyhow::Result<()> {
         fs::create_dir(target)?;
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MS_NOSYMFOLLOW;
         let options = format!("mode=2770,uid=0,gid={},size=1m,nr_inodes=64", self.sockets_gid.unwrap_or(0));
         mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options.as_str()))
-            .context("cannot make the folder of sockets")
+            .context("cannot mount the socket directory")
     }
 }
 
@@ -69,20 +74,20 @@ fn set_mode(path: &Path, mode: u32) -> std::io::Result<()> {
 fn tmpfs(target: &Path, options: &str) -> anyhow::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options))
-        .with_context(|| format!("cannot cover {}", target.display()))
+        .with_context(|| format!("cannot mount tmpfs on {}", target.display()))
 }
 
 fn bind_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
-    fs::create_dir(to).with_context(|| format!("cannot make {}", to.display()))?;
+    fs::create_dir(to).with_context(|| format!("cannot create {}", to.display()))?;
     bind(from, to)
 }
 
 fn bind(from: &Path, to: &Path) -> anyhow::Result<()> {
     mount(Some(from), to, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)
-        .with_context(|| format!("cannot show {} as {}", from.display(), to.display()))
+        .with_context(|| format!("cannot bind-mount {} on {}", from.display(), to.display()))
 }
 
-/// A remount in a user namespace must keep the locked flags of the mount.
+/// Returns the mount's locked flags, which a remount in a user namespace must preserve.
 fn locked_flags(path: &Path) -> anyhow::Result<MsFlags> {
     use nix::sys::statvfs::{FsFlags, statvfs};
     let current = statvfs(path).context("cannot read mount flags")?.flags();

@@ -1,4 +1,5 @@
-//! Standing over a child: the launcher stays, waits for it, and ends it when it is told to or its own parent ends.
+//! Monitor mode: the launcher stays alive, waits for its child, and stops it on request or when the
+//! agent exits.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,7 +15,8 @@ use nix::unistd::{Pid, alarm, getpid};
 use super::Launch;
 
 impl Launch {
-    /// Starts the child and waits for its end. Told to stop, it kills the child at once, or asks it to end and kills it after `patience`.
+    /// Spawns the child and waits for it to exit. On SIGTERM or SIGINT, the child gets SIGTERM and
+    /// `timeout` to exit, or is killed immediately if `timeout` is `None`.
     pub(super) fn monitor_child(mut self, timeout: Option<Duration>) -> anyhow::Result<ExitCode> {
         self.inner = true;
         self.parent = Some(getpid().as_raw());
@@ -23,7 +25,7 @@ impl Launch {
             signals.add(signal);
         }
         signals.thread_block().context("cannot block signals")?;
-        let (mut parent_end, child_end) = UnixStream::pair().context("no socket pair")?;
+        let (mut parent_end, child_end) = UnixStream::pair().context("cannot create a socket pair")?;
         let mut child = Command::new(std::env::current_exe()?)
             .args(self.to_args())
             .stdin(Stdio::from(OwnedFd::from(child_end)))
@@ -34,8 +36,8 @@ impl Launch {
     }
 
     pub(super) fn run_inner(self) -> anyhow::Result<ExitCode> {
-        nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).context("cannot tie the guest to its parent")?;
-        ping_parent().context("the parent is gone")?;
+        nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).context("failed to set the parent-death signal")?;
+        ping_parent().context("parent process has exited")?;
         SigSet::all().thread_unblock().context("cannot unblock signals")?;
         if let Some(mounts) = &self.mounts {
             mounts.apply()?;
@@ -44,8 +46,8 @@ impl Launch {
     }
 }
 
-/// The first process of a namespace cannot see its parent's id, so it asks: an answer after `set_pdeathsig` proves that the
-/// parent lived when the tie was made.
+/// Checks that the parent is alive. PID 1 of a namespace cannot use `getppid` for this, but a reply
+/// after `set_pdeathsig` proves that the signal was armed in time.
 fn ping_parent() -> io::Result<()> {
     let mut parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     parent.write_all(b"?")?;
@@ -53,7 +55,7 @@ fn ping_parent() -> io::Result<()> {
 }
 
 fn reply_to_ping(stream: &mut UnixStream) {
-    // If the child dies first, waiting for it tells why.
+    // If the child dies first, its exit status reports the cause.
     let _ = stream.set_read_timeout(Some(Duration::from_secs(10)));
     let mut ping = [0];
     if stream.read_exact(&mut ping).is_ok() {
@@ -61,7 +63,8 @@ fn reply_to_ping(stream: &mut UnixStream) {
     }
 }
 
-/// Waits for the child's end. When the first process of a guest is killed, the kernel kills all others of it.
+/// Waits for the child to exit. Killing a guest's PID 1 makes the kernel kill the rest of its
+/// namespace.
 fn wait_for_exit(child: &mut Child, signals: &SigSet, timeout: Option<Duration>) -> anyhow::Result<ExitCode> {
     loop {
         if let Some(status) = child.try_wait()? {
@@ -71,7 +74,7 @@ fn wait_for_exit(child: &mut Child, signals: &SigSet, timeout: Option<Duration>)
         match (signals.wait()?, timeout) {
             (Signal::SIGCHLD, _) => {}
             (Signal::SIGTERM | Signal::SIGINT, Some(timeout)) => {
-                // Not reaped yet, so the pid is still this child's.
+                // The child has not been reaped, so its PID cannot have been reused.
                 kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
                 alarm::set(u32::try_from(timeout.as_secs())?.max(1));
             }

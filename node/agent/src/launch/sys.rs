@@ -1,15 +1,16 @@
-//! The one thing that the launcher asks of the kernel and no crate has.
-#![allow(unsafe_code, reason = "a filter of system calls has no safe wrapper; see the block")]
+//! Raw `seccomp(2)` call, which has no safe wrapper in our dependencies.
+#![allow(unsafe_code, reason = "seccomp(2) has no safe wrapper")]
 
 use std::{io, ptr};
 
 use nix::errno::Errno;
 use nix::libc::{self, c_ulong, c_ushort, sock_filter, sock_fprog};
 
-/// Length of one instruction of a filter, in bytes.
+/// Size of one BPF instruction in bytes.
 const INSTRUCTION_SIZE: usize = size_of::<sock_filter>();
 
-/// Puts this thread, and whatever it becomes, under a filter. It can get no new privileges from then on, or the kernel would not take it.
+/// Installs a seccomp filter on the calling thread, inherited across `exec`. Sets `no_new_privs`
+/// first, as the kernel requires.
 pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     nix::sys::prctl::set_no_new_privs()?;
     let (chunks, _) = program.as_chunks::<INSTRUCTION_SIZE>();
@@ -20,10 +21,12 @@ pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
         k: u32::from_ne_bytes(*k),
     };
     let mut instructions: Vec<sock_filter> = chunks.iter().map(decode).collect();
-    // The kernel refuses a filter whose length is wrong.
-    let program = sock_fprog { len: c_ushort::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };
+    // An oversized program gets length 0, which the kernel rejects.
+    let program =
+        sock_fprog { len: c_ushort::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };
     let no_flags: c_ulong = 0;
-    // SAFETY: the kernel copies the instructions, which `program` points to and `rows` keeps until the call has returned.
+    // SAFETY: `program` points to at least `len` instructions in `instructions`, which outlives the
+    // call. The kernel copies them and keeps no pointer.
     let result =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, no_flags, ptr::from_ref(&program)) };
     if result < 0 { Err(Errno::last().into()) } else { Ok(()) }

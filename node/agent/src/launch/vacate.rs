@@ -1,5 +1,8 @@
-//! Users that one VMM or supervisor had and another one gets. Whoever took over the first may have left processes behind, which would be the
-//! next one for everybody who goes by the user: they would read its image, and be given its keys. So all of them end before.
+//! Kills all processes of a UID before it is reassigned to another VMM or supervisor.
+//!
+//! An attacker that compromised the previous owner may have left processes behind. UID-based checks
+//! could not distinguish them from the new owner, so they could read its image and receive its
+//! keys.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -15,17 +18,16 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// Name of the hidden sub-command.
+/// Name of the hidden subcommand.
 const SUBCOMMAND: &str = "vacate";
-/// Seconds that what was killed may take to end.
+/// Time allowed for killed processes to exit.
 const KILL_TIMEOUT_SECS: u32 = 10;
-/// How often it is looked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Ends every process of `user`, and returns when nobody is left. Our own program `self_exe` does it as that user.
+/// Kills every process of `user` and waits until none remain, by running `self_exe` as that user.
 ///
 /// # Errors
-/// When somebody may be left: nobody else may get the user.
+/// Fails if a process may have survived. The UID must not be reassigned in that case.
 pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), String> {
     let run_helper = async {
         loop {
@@ -33,7 +35,7 @@ pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), String> {
             command.args([SUBCOMMAND, &user.to_string()]).stdin(Stdio::null()).kill_on_drop(true);
             match command.status().await {
                 Ok(status) if status.success() => return Ok(()),
-                // Those whom it is to end may end it first, if they are quick.
+                // The target processes can kill the helper first, so retry.
                 Ok(status) if status.signal().is_some() => {}
                 Ok(status) => return Err(status.to_string()),
                 Err(error) => return Err(error.to_string()),
@@ -41,36 +43,37 @@ pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), String> {
         }
     };
     let result = timeout(Duration::from_secs(KILL_TIMEOUT_SECS.into()), run_helper).await;
-    let result = result.unwrap_or_else(|_| Err(format!("not within {KILL_TIMEOUT_SECS} s")));
-    result.map_err(|cause| format!("cannot end what runs as user {user}: {cause}; see `ps -U {user}`"))
+    let result = result.unwrap_or_else(|_| Err(format!("timed out after {KILL_TIMEOUT_SECS} s")));
+    result.map_err(|cause| format!("failed to kill the processes of user {user}: {cause}; see `ps -U {user}`"))
 }
 
-/// The part of [`leave_nobody`] that is a process of its own. It must have one thread.
+/// Entry point of the helper process, which must be single-threaded.
 ///
 /// # Errors
-/// When the system does not let us become the user.
+/// Fails if the process cannot switch to `user`.
 pub fn kill_user_processes(user: u32) -> anyhow::Result<()> {
-    // The kernel takes the highest number for "as before".
-    ensure!(user != 0 && user != u32::MAX, "user {user} is given to nobody");
-    // Whoever waits for us may be gone.
+    // `setresuid` treats -1 as "leave unchanged".
+    ensure!(user != 0 && user != u32::MAX, "user {user} is reserved");
+    // Bound the run time in case the agent has exited.
     alarm::set(KILL_TIMEOUT_SECS);
-    // Who has this one ends everybody's processes below.
-    let mut caps = capabilities(None).context("cannot read our capabilities")?;
+    // With CAP_KILL, the `kill(-1)` below would hit every user's processes.
+    let mut caps = capabilities(None).context("cannot read process capabilities")?;
     caps.effective.remove(CapabilitySet::KILL);
     caps.permitted.remove(CapabilitySet::KILL);
-    set_capabilities(None, caps).context("cannot give up a capability")?;
+    set_capabilities(None, caps).context("cannot drop CAP_KILL")?;
     let (root, uid) = (Uid::from_raw(0), Uid::from_raw(user));
-    setresuid(uid, uid, root).with_context(|| format!("cannot become user {user}: run nova-agent as root"))?;
-    // All in one step of the kernel, in which nobody forks. That there was nobody is fine.
+    setresuid(uid, uid, root).with_context(|| format!("cannot switch to user {user}: run nova-agent as root"))?;
+    // The kernel signals all processes atomically with respect to fork. Finding none is not an
+    // error.
     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
-    setresuid(root, root, root).context("cannot become root again")?;
+    setresuid(root, root, root).context("cannot switch back to root")?;
     while has_processes(user) {
         sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// Whether a process of the user is there that is not only waiting to be reaped.
+/// Returns whether `user` has any process that is not a zombie.
 fn has_processes(user: u32) -> bool {
     let uid_line = format!("Uid:\t{user}\t");
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();

@@ -1,13 +1,14 @@
-//! The emulated muxer for process guests: the host side of a hybrid vsock, faithful to vhost-device-vsock 0.3.0 where it hurts.
+//! Emulated hybrid vsock muxer for process guests. It reproduces the limitations of
+//! vhost-device-vsock 0.3.0.
 //!
 //! ```text
 //! supervisor --CONNECT p--> <pod dir>/v.sock --mux--> <guest dir>/guest_<p>          relay listens
 //! relay ----------------> <guest dir>/host_<p> --mux--> <pod dir>/v.sock_<p>         supervisor listens
 //! ```
 //!
-//! Like the real one it does **not** carry half-close: the first side that ends its sending direction ends the whole
-//! connection, and what the other side had still to say is lost. What was sent before that is delivered. A port that
-//! nobody serves is an end of file, without a word.
+//! Like the real muxer, it does **not** propagate half-close. EOF from either side closes the whole
+//! connection: data sent before the EOF is delivered, and later data from the other side is lost.
+//! Connecting to a port without a listener yields EOF with no reply.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,38 +21,40 @@ use tokio::sync::Semaphore;
 
 use crate::sockets::{self, SocketError};
 
-/// Connections that one guest may have: what the hybrid muxers of the VMMs allow.
+/// Per-guest connection limit, matching the hybrid vsock muxers of real VMMs.
 const MAX_CONNECTIONS: usize = 1023;
-/// Time for the `CONNECT` line.
+/// Time allowed for the `CONNECT` line.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bytes per copy step.
 const BUFFER_SIZE: usize = 64 * 1024;
 
-/// Where a muxer stands between host and guest.
+/// A muxer between the host and one process guest.
 #[derive(Debug, Clone)]
 pub struct Mux {
-    /// The hybrid socket in the pod's folder, with its file name.
+    /// Path of the hybrid socket in the pod's directory.
     pub socket: PathBuf,
-    /// Folder in which the guest listens as `guest_<port>` and finds `host_<port>`.
+    /// Directory in which the guest listens on `guest_<port>` and connects to `host_<port>`.
     pub guest: PathBuf,
-    /// Ports that the guest may dial.
+    /// Host ports that the guest may connect to.
     pub host_ports: Vec<u32>,
 }
 
 impl Mux {
-    /// Serves until it is dropped or a listener fails.
+    /// Forwards connections until the future is dropped.
     ///
     /// # Errors
-    /// When a socket cannot be made or accepting fails for good.
+    /// Fails if a socket cannot be bound.
     pub async fn run(self) -> Result<(), SocketError> {
         let mux = Arc::new(self);
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let mut tasks = tokio::task::JoinSet::new();
         for port in &mux.host_ports {
-            // The folder is private to the guest, whose relay has another uid than we: anybody in there may dial.
+            // The socket is world-writable because the relay runs as another user. The directory is
+            // private to the guest.
             let listener = listen_in_guest(&mux.guest.join(format!("host_{port}")))?;
             let target = PathBuf::from(format!("{}_{port}", mux.socket.display()));
-            tasks.spawn(accept(listener, Arc::clone(&permits), move |stream| forward_from_guest(stream, target.clone())));
+            tasks.spawn(accept(listener, Arc::clone(&permits), move |stream| {
+                forward_from_guest(stream, target.clone())
+            }));
         }
         let listener = sockets::listen(&mux.socket, 0o660, None)?;
         tasks.spawn(accept(listener, permits, move |stream| forward_from_host(stream, mux.guest.clone())));
@@ -62,7 +65,7 @@ impl Mux {
 
 fn listen_in_guest(path: &Path) -> Result<UnixListener, SocketError> {
     use std::os::unix::fs::PermissionsExt;
-    let io_error = |source| SocketError::Io { operation: "listen at", path: path.to_path_buf(), source };
+    let io_error = |source| SocketError::Io { operation: "listen on", path: path.to_path_buf(), source };
     let _ = std::fs::remove_file(path);
     let listener = UnixListener::bind(path).map_err(io_error)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666)).map_err(io_error)?;
@@ -76,11 +79,11 @@ where
 {
     loop {
         let Ok(stream) = listener.accept().await else {
-            // Out of descriptors: give the open connections time to end.
+            // Probably out of file descriptors. Wait for open connections to close.
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
-        // Over the limit: the stream is dropped, which the dialler sees as an end of file.
+        // Over the limit, the stream is dropped and the client sees EOF.
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let connection = handle(stream);
         tokio::spawn(async move {
@@ -104,7 +107,7 @@ async fn forward_from_host(mut stream: UnixStream, guest: PathBuf) {
     }
 }
 
-/// Reads byte by byte, since the first byte after the line belongs to the guest.
+/// Reads the `CONNECT` line one byte at a time, so that no payload after it is consumed.
 async fn read_connect(stream: &mut UnixStream) -> Option<u32> {
     let mut line = Vec::with_capacity(link::MAX_HYBRID_LINE_LEN);
     loop {
@@ -119,7 +122,7 @@ async fn read_connect(stream: &mut UnixStream) -> Option<u32> {
     }
 }
 
-/// Copies until either side ends; then both ends are closed, whatever the other direction still had to say.
+/// Copies in both directions until either reaches EOF, then closes both streams.
 async fn copy(left: UnixStream, right: UnixStream) {
     let (left_read, left_write) = split(left);
     let (right_read, right_write) = split(right);

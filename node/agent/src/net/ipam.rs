@@ -1,5 +1,7 @@
-//! Addresses of the node: one pod at a time has one, and after it goes nobody gets it for a while, so that retries meant
-//! for the old workload cannot land on the next one. That is written down, so that it holds over a restart of the agent.
+//! IP address management.
+//!
+//! An address belongs to one pod at a time. After release it enters a cooldown, so that retries
+//! meant for the old workload cannot reach a new one. Leases are persisted across agent restarts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +17,7 @@ use tokio::time::Instant;
 use crate::children::RecordStore;
 use crate::history::now_ms;
 
-/// The pool.
+/// The node's IP lease table.
 #[derive(Debug)]
 pub struct Ipam {
     cooldown: Duration,
@@ -30,29 +32,28 @@ enum Lease {
     Cooling { last: String, until: Instant },
 }
 
-/// What the next agent must know of an address.
+/// The persisted state of a lease.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct LeaseRecord {
-    /// The last pod that had it.
+    /// The most recent holder.
     pod: String,
-    /// Until when it rests, in milliseconds since 1970; none: the pod has it.
+    /// End of the cooldown as Unix time in milliseconds, or `None` while the address is held.
     rests_until_ms: Option<u64>,
 }
 
 impl LeaseRecord {
-    /// What is left of the rest. Nobody knows when a pod without an agent has ended, so its address rests from now on.
+    /// Returns the remaining cooldown. A lease that was still held gets the full cooldown, since
+    /// its pod may have exited at any time while the agent was down.
     fn remaining_cooldown(&self, cooldown: Duration) -> Duration {
         let time_until = |until: u64| Duration::from_millis(until.saturating_sub(now_ms()));
-        // A clock that was put back must not keep it for ever.
+        // Clamp in case the clock was set back.
         self.rests_until_ms.map_or(cooldown, time_until).min(cooldown)
     }
 }
 
 impl Ipam {
-    /// A pool whose addresses rest for `cooldown` after each use, also after those that an agent before us has noted in `folder`.
-    ///
-    /// # Errors
-    /// When the folder cannot be made or read.
+    /// Opens the lease table persisted in `dir`. Addresses leased by a previous agent process are
+    /// also subject to `cooldown`.
     pub fn open(cooldown: Duration, dir: &Path) -> io::Result<Self> {
         let (records, stored) = RecordStore::<LeaseRecord>::open(dir, true)?;
         let mut leases = BTreeMap::new();
@@ -68,7 +69,7 @@ impl Ipam {
         Ok(Self { cooldown, leases: Mutex::new(leases), changed: watch::Sender::new(()), records })
     }
 
-    /// Waits until `ip` is free and gives it to `pod`. The pod that had it last need not wait for the cooldown.
+    /// Waits until `ip` is free and leases it to `pod`. The previous holder skips the cooldown.
     pub async fn acquire(&self, ip: IpAddr, pod: &str) {
         let mut changed = self.changed.subscribe();
         loop {
@@ -83,8 +84,7 @@ impl Ipam {
         }
     }
 
-    /// Takes `ip` back from `pod`, if it has it.
-    /// Says whether it had it.
+    /// Starts the cooldown of `ip` if `pod` holds it, and returns whether it did.
     pub fn release(&self, ip: IpAddr, pod: &str) -> bool {
         let mut leases = self.lock();
         let held = leases.get(&ip) == Some(&Lease::Held(pod.to_owned()));
@@ -98,7 +98,7 @@ impl Ipam {
         held
     }
 
-    /// The addresses that rest, with the time left.
+    /// Returns the addresses in cooldown and their remaining time.
     #[must_use]
     pub fn cooling(&self) -> Vec<(IpAddr, Duration)> {
         let now = Instant::now();
@@ -110,10 +110,10 @@ impl Ipam {
         cooling.collect()
     }
 
-    /// Gives `ip` to `pod` if it is free.
+    /// Leases `ip` to `pod` if it is free.
     ///
     /// # Errors
-    /// The time at which it will be free, if that is known.
+    /// Returns the end of the cooldown, or `None` if another pod holds the address.
     pub fn try_acquire(&self, ip: IpAddr, pod: &str) -> Result<(), Option<Instant>> {
         let mut leases = self.lock();
         match leases.get(&ip) {
@@ -127,7 +127,7 @@ impl Ipam {
         Ok(())
     }
 
-    /// Called with the leases locked, so that no older state comes last.
+    /// Must be called with the leases locked, so that a stale state cannot overwrite a newer one.
     fn persist(&self, ip: IpAddr, pod: &str, rests_until_ms: Option<u64>) {
         self.records.update(&ip.to_string(), |record| *record = LeaseRecord { pod: pod.to_owned(), rests_until_ms });
     }
@@ -151,8 +151,8 @@ mod tests {
     const COOLDOWN: Duration = Duration::from_millis(80);
 
     fn ipam(cooldown: Duration) -> (Ipam, tempfile::TempDir) {
-        let dir = tempfile::tempdir().expect("a folder");
-        (Ipam::open(cooldown, dir.path()).expect("opened"), dir)
+        let dir = tempfile::tempdir().unwrap();
+        (Ipam::open(cooldown, dir.path()).unwrap(), dir)
     }
 
     fn ip() -> IpAddr {
@@ -174,7 +174,7 @@ mod tests {
     async fn only_holder_releases_and_skips_cooldown() {
         let (ipam, _dir) = ipam(Duration::from_hours(1));
         ipam.acquire(ip(), "pod").await;
-        assert!(!ipam.release(ip(), "stranger"));
+        assert!(!ipam.release(ip(), "other"));
         assert!(ipam.cooling().is_empty());
         assert!(ipam.release(ip(), "pod"));
         assert_eq!(ipam.cooling().len(), 1);
@@ -184,19 +184,23 @@ mod tests {
     #[tokio::test]
     async fn cooldown_survives_restart() {
         let long = Duration::from_hours(1);
-        let dir = tempfile::tempdir().expect("a folder");
-        let open = |cooldown| Ipam::open(cooldown, dir.path()).expect("opened");
+        let dir = tempfile::tempdir().unwrap();
+        let open = |cooldown| Ipam::open(cooldown, dir.path()).unwrap();
         let first = open(long);
         let other = IpAddr::from([10, 64, 3, 12]);
-        first.try_acquire(ip(), "in use").expect("free");
-        first.try_acquire(other, "gone").expect("free");
+        first.try_acquire(ip(), "in use").unwrap();
+        first.try_acquire(other, "gone").unwrap();
         assert!(first.release(other, "gone"));
         drop(first);
         let next = open(long);
-        assert!(next.try_acquire(ip(), "new").is_err(), "its pod may have ended a moment ago");
+        assert!(next.try_acquire(ip(), "new").is_err(), "the previous holder may have just exited");
         assert!(next.try_acquire(other, "new").is_err());
-        assert_eq!(next.try_acquire(ip(), "in use"), Ok(()), "it goes on");
+        assert_eq!(next.try_acquire(ip(), "in use"), Ok(()), "the previous holder keeps its address");
         assert!(next.release(ip(), "in use"));
-        assert_eq!(open(Duration::ZERO).try_acquire(ip(), "new"), Ok(()), "no rest is longer than it is now");
+        assert_eq!(
+            open(Duration::ZERO).try_acquire(ip(), "new"),
+            Ok(()),
+            "stored cooldowns are clamped to the current setting"
+        );
     }
 }

@@ -1,5 +1,7 @@
-//! Local routes of the node's addresses, when novalet adds them (`routes = "external"` in the supervisor): from the moment at which a supervisor holds the pod's SVID until the endpoint is removed. With `managed` the
-//! supervisor's own helper does this, and we touch nothing.
+//! Manages local routes for workload addresses when the supervisor has `routes = "external"`.
+//!
+//! A route exists from the time a supervisor holds the pod's SVID until the endpoint is removed.
+//! With `routes = "managed"`, the supervisor's route helper does this instead.
 
 use std::fs::File;
 use std::io;
@@ -12,55 +14,58 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol
 
 use crate::net::flows::DedicatedNetwork;
 
-/// The `local` table.
+/// `RT_TABLE_LOCAL`.
 const TABLE_LOCAL: u8 = 255;
 /// Index of `lo` in every network namespace.
 const LOOPBACK_IFINDEX: u32 = 1;
 
-/// Who adds routes, and where.
+/// Route management mode.
 #[derive(Debug, Clone)]
 pub enum Routes {
-    /// The supervisor.
+    /// The supervisor manages routes.
     Managed,
-    /// We, in the shared supervisor's network namespace, a file like `/run/netns/node`, or our own without one; and in that of a dedicated
-    /// supervisor which has a network of its own.
+    /// The agent manages routes in the shared supervisor's network namespace (a file such as
+    /// `/run/netns/node`, or the agent's own if `None`). A dedicated supervisor with its own
+    /// network uses that namespace instead.
     External(Option<PathBuf>),
 }
 
-/// Why a route could not be changed.
+/// An error adding or removing a route.
 #[derive(Debug, thiserror::Error)]
 pub enum RouteError {
-    /// The namespace or the runtime.
-    #[error("cannot enter the supervisor's network namespace: name it with --supervisor-netns")]
+    /// Entering the namespace or opening the netlink socket failed.
+    #[error("cannot enter the supervisor's network namespace: set --supervisor-netns")]
     Namespace(#[source] io::Error),
-    /// The kernel said no.
-    #[error("the kernel refuses the local route: run with CAP_NET_ADMIN there, with lo up")]
+    /// The kernel rejected the netlink request.
+    #[error("kernel rejected the local route: the agent needs CAP_NET_ADMIN in that namespace, and lo must be up")]
     Kernel(#[source] rtnetlink::Error),
 }
 
 impl Routes {
-    /// Adds `local <ip>/32 dev lo table local`, in the network of its `own` that the supervisor has or where the shared one is; says
-    /// whether a route is ours now. One that is there already stays.
+    /// Adds `local <ip>/32 dev lo table local` in `network`, or in the shared supervisor's
+    /// namespace. Returns whether a route was added. An existing route is left in place.
     ///
     /// # Errors
-    /// When the namespace cannot be entered or the kernel refuses.
+    /// Fails if the namespace cannot be entered or the kernel rejects the route.
     pub async fn add(&self, ip: IpAddr, network: Option<DedicatedNetwork>) -> Result<bool, RouteError> {
         self.change(ip, network, RouteChange::Add).await
     }
 
-    /// Removes the route again, if it is still there.
-    ///
-    /// # Errors
-    /// As [`Self::add`].
+    /// Removes the route and returns whether it existed.
     pub async fn remove(&self, ip: IpAddr, network: Option<DedicatedNetwork>) -> Result<bool, RouteError> {
         self.change(ip, network, RouteChange::Remove).await
     }
 
-    async fn change(&self, ip: IpAddr, network: Option<DedicatedNetwork>, change: RouteChange) -> Result<bool, RouteError> {
+    async fn change(
+        &self,
+        ip: IpAddr,
+        network: Option<DedicatedNetwork>,
+        change: RouteChange,
+    ) -> Result<bool, RouteError> {
         let Self::External(shared) = self else { return Ok(false) };
         let namespace = network.map(DedicatedNetwork::namespace).or_else(|| shared.clone());
         let (result_tx, result) = tokio::sync::oneshot::channel();
-        // A thread of its own: entering a namespace holds for the thread, and must not hold for anything else.
+        // `setns` affects the whole thread, so use a disposable one.
         std::thread::spawn(move || {
             let _ = result_tx.send(apply_in_namespace(namespace, ip, change));
         });
@@ -77,7 +82,7 @@ enum RouteChange {
 fn apply_in_namespace(namespace: Option<PathBuf>, ip: IpAddr, change: RouteChange) -> Result<bool, RouteError> {
     if let Some(path) = namespace {
         let file = match File::open(path) {
-            // It has taken its routes along.
+            // The namespace is gone, and its routes with it.
             Err(error) if error.kind() == io::ErrorKind::NotFound && matches!(change, RouteChange::Remove) => {
                 return Ok(false);
             }

@@ -1,4 +1,4 @@
-//! What one line of work looks like to the node agent: an endpoint for the supervisor, and a guest to run behind it.
+//! A pod as assigned to the node agent: an endpoint for the supervisor and the guest that backs it.
 
 use nova_model::{Endpoint, Launch, PortTarget, SocketSelection};
 use nova_proto::ids::{BootToken, WorkloadId};
@@ -7,46 +7,48 @@ use serde_json::{Value, json};
 
 mod written;
 
-/// One placed pod, validated.
+/// A validated pod assignment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Placement {
-    /// What the supervisor shall serve. Its generation is the lowest that the file asks for; the agent goes above it with every
+    /// The endpoint to serve. Its generation is a lower bound, and the agent increments it on every
     /// restart.
     pub endpoint: Endpoint<()>,
-    /// Whether it has a supervisor of its own.
+    /// Whether the pod has a dedicated supervisor.
     pub dedicated: bool,
-    /// Token from the file; without one the agent makes a fresh one per boot.
+    /// A fixed boot token. If `None`, the agent generates one per boot.
     pub boot_token: Option<BootToken>,
-    /// File name of the hybrid socket in the pod's folder.
+    /// File name of the hybrid socket in the pod's directory.
     pub socket_file: String,
-    /// Whether the muxer carries half-close.
+    /// Whether the muxer propagates half-close.
     pub half_close: bool,
-    /// The guest to start. `/nova/...` in its command names the project's own guest programs.
+    /// The guest to start. `/nova/...` in its command refers to the bundled guest programs.
     pub guest: Launch,
-    /// What is said of its socket on the node, if it is a container.
+    /// Host Unix socket settings, used if the pod is a container.
     pub socket: SocketSelection,
 }
 
 impl Placement {
-    /// Key of the pod; also its folder under the guest root.
+    /// Returns the pod UID, which is also the name of its directory under the guest root.
     #[must_use]
     pub fn pod_uid(&self) -> &str {
         self.endpoint.pod_uid.as_str()
     }
 
-    /// The workload whose supervisor serves it; none: the shared one does.
+    /// Returns the workload whose dedicated supervisor serves this pod, or `None` for the shared
+    /// supervisor.
     #[must_use]
     pub fn dedicated_workload(&self) -> Option<&WorkloadId> {
         self.dedicated.then_some(&self.endpoint.workload.id)
     }
 
-    /// Whether it is a container of the node's own kernel, which somebody else runs.
+    /// Returns whether the pod is an externally managed container on the host kernel.
     #[must_use]
     pub fn is_container(&self) -> bool {
         self.guest.is_container
     }
 
-    /// Which socket on the node its app is to serve on, if anybody says so, and the name of the policy that does; empty: the pod itself.
+    /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is
+    /// empty if the request comes from the pod itself.
     #[must_use]
     pub fn requested_socket(&self) -> Option<(String, String)> {
         let from_pod = self.socket.requested.clone().or_else(|| self.socket_from_ports());
@@ -59,8 +61,8 @@ impl Placement {
         Some((policy.to_owned(), request.to_owned()))
     }
 
-    /// A guest has the sockets that its ports name in its own kernel. A container has the one in its volume for them, so that a pod moves
-    /// from one to the other as it is.
+    /// Derives a socket request from the ports of a container. A guest binds port sockets in its
+    /// own kernel and a container binds them in its socket volume, so the same spec works for both.
     fn socket_from_ports(&self) -> Option<String> {
         let file = self.endpoint.workload.ports.iter().find_map(|port| match &port.target {
             PortTarget::Socket(file) if self.is_container() => Some(file),
@@ -71,7 +73,7 @@ impl Placement {
         Some(format!("{}/{file}", volume.map_or("uds", |volume| volume.name.as_str())))
     }
 
-    /// The targets that the relay is told at boot, each once.
+    /// Returns the distinct port targets that are passed to the relay at boot.
     #[must_use]
     pub fn ingress_targets(&self) -> Vec<PortTarget> {
         let mut targets = Vec::new();
@@ -83,15 +85,15 @@ impl Placement {
         targets
     }
 
-    /// Whether going from `self` to `next` needs a new boot of the guest.
+    /// Returns whether changing from `self` to `next` requires rebooting the guest.
     #[must_use]
     pub fn needs_restart(&self, next: &Self) -> bool {
         self.boot_settings() != next.boot_settings()
             || (next.boot_token.is_some() && self.boot_token != next.boot_token)
     }
 
-    /// What cannot change as long as the guest runs: everything that it learns only at boot, and its supervisor, since a former one knows
-    /// the boot token.
+    /// Returns the settings that are fixed while the guest runs: its boot-time configuration, and
+    /// its supervisor, because a previous supervisor would still know the boot token.
     fn boot_settings(&self) -> Value {
         let Launch { image, command, memory_mib, env, is_container } = &self.guest;
         let endpoint = &self.endpoint;
@@ -103,10 +105,11 @@ impl Placement {
             PortTarget::Tcp(port) => json!(port),
             PortTarget::Socket(file) => json!(file),
         });
-        // Connections to the former socket end with the generation. A guest has no socket there, whatever a policy says.
+        // A new generation closes connections to the old socket. Only containers have a host
+        // socket, regardless of policy.
         let socket = is_container.then(|| {
             let volumes = self.socket.volumes.iter().map(|volume| json!([volume.name, volume.is_csi]));
-            json!({"asked": self.requested_socket().map(|(_, request)| request), "volumes": volumes.collect::<Vec<_>>()})
+            json!({"request": self.requested_socket().map(|(_, request)| request), "volumes": volumes.collect::<Vec<_>>()})
         });
         json!({
             "guest": {"image": image, "command": command, "memory_mib": memory_mib, "env": env},

@@ -1,4 +1,5 @@
-//! A placement as the text of a placements file: what the agent writes down is read by the parser of what people write.
+//! Serializes a placement in the placements file format, so that stored state is read back by the
+//! same parser as user input.
 
 use nova_model::{
     Dependency, Endpoint, HealthCheck, HealthPlan, Launch, Port, PortTarget, PortTls, SocketSelection, Workload,
@@ -9,9 +10,11 @@ use serde_json::{Value, json};
 use super::Placement;
 
 impl Placement {
-    /// A placements file that has this one alone, with its boot token if it names one. JSON is YAML too.
+    /// Returns a placements file containing only this placement, including its boot token if set.
+    /// The result is JSON, which is valid YAML.
     ///
-    /// Everything is taken apart, so that what is added does not compile until somebody writes it here.
+    /// Structs are destructured exhaustively so that a new field fails to compile until it is
+    /// handled here.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let Self { endpoint, dedicated, boot_token, socket_file, half_close, guest, socket } = self;
@@ -30,7 +33,7 @@ impl Placement {
             credentials,
             limits,
             image,
-            delivery: _, // `socket` says it
+            delivery: _, // derived from `socket`
         } = endpoint;
         let mut row = json!({
             "workload_id": id.as_str(), "tenant": tenant.as_str(), "labels": labels, "pod_uid": pod_uid.as_str(),
@@ -55,8 +58,10 @@ impl Placement {
             row["uds_socket"] = request.as_str().into();
         }
         if !volumes.is_empty() {
-            row["volumes"] =
-                volumes.iter().map(|Volume { name, is_csi: is_carrier }| json!({"name": name, "csi": is_carrier})).collect();
+            row["volumes"] = volumes
+                .iter()
+                .map(|Volume { name, is_csi: is_carrier }| json!({"name": name, "csi": is_carrier}))
+                .collect();
         }
         let mut table = json!({"trust_domain": spiffe_id.trust_domain(), "endpoints": [row]});
         if let Some((name, request)) = policy {
@@ -66,7 +71,7 @@ impl Placement {
     }
 }
 
-/// `plan` is the strictest of all ports, so each of them may have it.
+/// Serializes a port. `plan` is the strictest across all ports, so it is valid for each of them.
 fn port(port: &Port, plan: &HealthPlan) -> Value {
     let Port { name, port, target, mode, protocol, tls, health, proxy_v2, trusted_proxies } = port;
     let PortTls { tls12, certificate, strip_token } = tls;

@@ -1,4 +1,5 @@
-//! A placed pod as the supervisor is told about it. In the protocol, zero and nothing are "the supervisor's default".
+//! Converts a placement to the control protocol's `Endpoint` message. Zero and absent values select
+//! the supervisor's default.
 
 use nix::unistd::{getegid, geteuid};
 use nova_model::{Backend, Dependency, HealthCheck, HealthPlan, Limits, Port, PortTarget, Protocol, TrustedProxy};
@@ -10,7 +11,8 @@ use serde_json::Value;
 use crate::delivery::SocketStatus;
 use crate::placement::Placement;
 
-/// The endpoint of one boot of `placement` in `state`. Its app has a `socket` on the node, or its guest is at `backend`.
+/// Builds the endpoint message for one boot of `placement`. The app is reached through its host
+/// `socket` if it has one, and through `backend` otherwise.
 pub(super) fn endpoint(
     placement: &Placement,
     generation: u64,
@@ -22,7 +24,8 @@ pub(super) fn endpoint(
     let endpoint = &placement.endpoint;
     let file = socket.and_then(SocketStatus::file);
     let backend = file.map_or_else(|| wire_backend(backend), |file| WireBackend::Uds(UdsCarrier { file }));
-    // A container that is not called on its socket has a relay. Supervisors would take it for a guest that asks for the impossible.
+    // A container without a usable socket falls back to a relay. Omit its request, or supervisors
+    // would treat it as a guest asking for an unsupported delivery.
     let requested = socket.filter(|socket| socket.path.is_some() || !placement.is_container());
     control::Endpoint {
         workload_id: endpoint.workload.id.to_string(),
@@ -45,7 +48,7 @@ pub(super) fn endpoint(
     }
 }
 
-/// Supervisors see the user of a muxer on what its guest dials.
+/// Converts a backend. Supervisors see the muxer's UID as the peer of guest connections.
 fn wire_backend(backend: &Backend) -> WireBackend {
     match backend {
         Backend::Vsock { cid } => WireBackend::VsockCid(*cid),
@@ -109,7 +112,7 @@ fn dependency(dependency: &Dependency) -> control::Dependency {
     }
 }
 
-/// Keys of limits are fields of the message; a test sends all of them.
+/// Converts limits through JSON. Their keys match the message fields, which a test verifies.
 fn limits(limits: &Limits) -> control::Limits {
     serde_json::from_value(Value::Object(limits.written())).unwrap_or_default()
 }
@@ -130,7 +133,7 @@ mod tests {
             let is_set = [Value::from(2048), Value::from(true)].iter().any(|value| all.set(key, value).is_ok());
             assert!(is_set, "{key}");
         }
-        assert_eq!(serde_json::to_value(limits(&all)).expect("an object"), Value::Object(all.written()));
+        assert_eq!(serde_json::to_value(limits(&all)).unwrap(), Value::Object(all.written()));
         assert_eq!(all.written().len(), Limits::KEYS.len());
     }
 }

@@ -1,4 +1,4 @@
-//! The pods of the node: which there are, what each should be doing, and what it does.
+//! Pod management: the set of pods on the node, with the desired and observed state of each.
 
 mod actor;
 mod endpoint;
@@ -34,44 +34,42 @@ pub use status::{Phase, PodStatus};
 use take_over::AdoptedGuest;
 pub(crate) use take_over::adoptable_addresses;
 pub(crate) use wanted::DesiredState;
-use wanted::{SandboxAssignment, Goal};
+use wanted::{Goal, SandboxAssignment};
 
-/// Everything that the pods share.
+/// Node-wide state shared by all pod actors.
 #[derive(Debug)]
 pub struct Node {
-    /// What supervisors are told.
+    /// The endpoint table published to supervisors.
     pub table: Arc<EndpointTable>,
-    /// How guests are started.
+    /// The guest backend.
     pub guests: GuestRuntime,
-    /// Who adds routes.
+    /// Manager of local routes.
     pub routes: Routes,
-    /// The switch, if workloads are behind one.
+    /// OVS flows, if workloads are behind a switch.
     pub flows: Option<Arc<FlowManager>>,
-    /// Addresses.
     pub ipam: Ipam,
-    /// What happened.
     pub history: History,
-    /// Ports of the guest channel.
+    /// Default ports of the guest link.
     pub ports: LinkPorts,
-    /// Who decides the apps' syscalls, if anybody does.
+    /// Syscall supervisor integration, if enabled.
     pub syscalls: Option<SyscallIntegration>,
-    /// Which sockets of containers supervisors are told.
+    /// Decides which container sockets are announced to supervisors.
     pub delivery: SocketDelivery,
-    /// `<guest root>`.
+    /// Parent of the pod directories that are shared with supervisors.
     pub guest_root: PathBuf,
-    /// `<run dir>`.
+    /// The agent's private run directory.
     pub run_dir: PathBuf,
-    /// Group of the pods' shared folders.
+    /// Group of the pods' shared directories.
     pub gid: Option<u32>,
-    /// Supervisors of one workload each that somebody else starts.
+    /// Externally managed dedicated supervisors.
     pub dedicated: Vec<DedicatedInstance>,
-    /// Supervisors that we start.
+    /// Supervisors managed by the agent.
     pub supervisors: Supervisors,
-    /// What outlives us, and whom VMMs run as.
+    /// Registry of child processes, VMM users and CIDs.
     pub children: ChildRegistry,
-    /// Guests that go on after an agent before us, until their pods are placed.
+    /// Guests adopted from a previous agent process, held until their pod actors start.
     pub(crate) adopted: Mutex<BTreeMap<String, AdoptedGuest>>,
-    /// Added to a pod's drain time before the agent stops waiting.
+    /// Extra time to wait beyond a pod's drain timeout.
     pub drain_margin: Duration,
     /// Highest generation of each pod so far.
     pub generations: Mutex<BTreeMap<String, u64>>,
@@ -80,7 +78,8 @@ pub struct Node {
 impl Node {
     fn dirs(&self, placement: &Placement) -> PodDirs {
         let pod_uid = placement.pod_uid();
-        // Whoever can open a guest's socket can speak to its relay: of a dedicated pod that is its own supervisor alone.
+        // Access to a guest's socket is access to its relay, so a dedicated pod's directory is
+        // restricted to its own supervisor's group.
         let gid = match placement.dedicated_workload() {
             Some(workload) => match self.dedicated.iter().find(|instance| instance.workload == *workload) {
                 Some(instance) => Some(instance.gid),
@@ -91,17 +90,19 @@ impl Node {
         PodDirs { shared: self.guest_root.join(pod_uid), private: self.run_dir.join("pods").join(pod_uid), gid }
     }
 
-    /// The supervisor of its own that the pod gets from us.
+    /// Returns the pod's workload if the agent is responsible for running its dedicated supervisor.
     fn managed_workload<'a>(&self, placement: &'a Placement) -> Option<&'a WorkloadId> {
-        placement.dedicated_workload().filter(|workload| self.dedicated.iter().all(|instance| instance.workload != **workload))
+        placement
+            .dedicated_workload()
+            .filter(|workload| self.dedicated.iter().all(|instance| instance.workload != **workload))
     }
 
-    /// Sees to it that the pod's supervisor runs, if we start it.
+    /// Ensures that the pod's supervisor is running, if the agent manages it.
     async fn ensure_supervisor(&self, placement: &Placement) -> Result<(), String> {
         self.supervisors.assign(placement.pod_uid(), self.managed_workload(placement)).await
     }
 
-    /// The ports between the pod's guest and its supervisor.
+    /// Returns the link ports between the pod's guest and its supervisor.
     fn link_ports(&self, placement: &Placement) -> LinkPorts {
         match self.managed_workload(placement).and_then(|workload| self.supervisors.dedicated_for(workload)) {
             Some((_, ports)) => LinkPorts { host: vec![ports.host], guest: ports.guest, syscalls: self.ports.syscalls },
@@ -109,12 +110,12 @@ impl Node {
         }
     }
 
-    /// Whether a dedicated workload gets a supervisor here, from us or from somebody else.
+    /// Returns whether a dedicated supervisor, managed or external, is available for `workload`.
     pub(crate) fn has_supervisor_for(&self, workload: &WorkloadId) -> bool {
         self.supervisors.manages_dedicated() || self.dedicated.iter().any(|instance| instance.workload == *workload)
     }
 
-    /// Where supervisors find the guest of a pod, and what they know it by.
+    /// Returns the backend through which supervisors reach and identify the pod's guest.
     fn backend(&self, placement: &Placement) -> Backend {
         let pod_uid = placement.pod_uid();
         match self.children.cids.get(pod_uid) {
@@ -131,17 +132,18 @@ impl Node {
         self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The pod had this generation under an agent before us.
+    /// Restores the pod's last generation from a previous agent process.
     fn restore_generation(&self, pod_uid: &str, last: u64) {
         self.generations.lock().unwrap_or_else(PoisonError::into_inner).insert(pod_uid.to_owned(), last);
     }
 
-    /// The last generation of a pod, also under agents before us; 0: it has never started.
+    /// Returns the pod's last generation across agent restarts, or 0 if it has never started.
     fn last_generation(&self, pod_uid: &str) -> u64 {
         self.generations.lock().unwrap_or_else(PoisonError::into_inner).get(pod_uid).copied().unwrap_or(0)
     }
 
-    /// A generation above all former ones of the pod, and at least `least`.
+    /// Allocates a generation that is at least `min` and greater than all of the pod's earlier
+    /// ones.
     fn next_generation(&self, pod_uid: &str, min: u64) -> u64 {
         let mut generations = self.generations.lock().unwrap_or_else(PoisonError::into_inner);
         let next = generations.get(pod_uid).map_or(min, |last| min.max(last + 1));
@@ -150,7 +152,7 @@ impl Node {
     }
 }
 
-/// The pods.
+/// The node's pods, each driven by its own actor task.
 #[derive(Debug)]
 pub struct Pods {
     node: Arc<Node>,
@@ -164,24 +166,24 @@ struct PodHandle {
     task: JoinHandle<()>,
 }
 
-/// An operator names a pod that is not placed here.
+/// An admin request named a pod that is not on this node.
 #[derive(Debug, thiserror::Error)]
-#[error("no pod {0} on this node; `nova-agent status` lists them")]
+#[error("no pod {0} on this node; see `nova-agent status`")]
 pub struct UnknownPodError(String);
 
 impl Pods {
-    /// No pods yet.
     #[must_use]
     pub fn new(node: Arc<Node>) -> Self {
         Self { node, handles: BTreeMap::new() }
     }
 
-    /// Goes on with the pods that an agent before us has left, until they are placed anew.
+    /// Starts actors for the pods persisted by a previous agent process.
     pub(crate) fn resume(&mut self, persisted: Vec<DesiredState>) {
         persisted.into_iter().for_each(|desired| self.start(desired));
     }
 
-    /// Makes `placements` the pods of this node: new ones start, missing ones drain and go, changed ones change.
+    /// Reconciles the node's pods with `placements`: starts new pods, updates changed ones and
+    /// drains missing ones.
     pub fn reconcile(&mut self, placements: Vec<Placement>) {
         self.handles.retain(|_, handle| !handle.task.is_finished());
         let placed: BTreeSet<&str> = placements.iter().map(Placement::pod_uid).collect();
@@ -193,7 +195,7 @@ impl Pods {
         for placement in placements {
             match self.handles.get(placement.pod_uid()) {
                 Some(handle) => self.set_desired(handle, |desired| {
-                    // What the operator stopped stays stopped until its placement changes.
+                    // A pod stopped by the operator stays stopped until its placement changes.
                     if desired.placement != placement || desired.goal == Goal::Removed {
                         desired.goal = Goal::AsPlaced;
                     }
@@ -208,7 +210,7 @@ impl Pods {
         }
     }
 
-    /// What is placed here now.
+    /// Returns the current placements.
     pub(crate) fn placements(&self) -> Vec<Placement> {
         let desired = self.handles.values().map(|handle| handle.desired.borrow());
         desired.filter(|desired| desired.goal != Goal::Removed).map(|desired| desired.placement.clone()).collect()
@@ -219,27 +221,22 @@ impl Pods {
         self.handles.insert(pod_uid, PodHandle::start(&self.node, desired));
     }
 
-    /// Gives an order that holds for the next agent too.
+    /// Updates a pod's desired state and persists it across agent restarts.
     fn set_desired(&self, handle: &PodHandle, change: impl FnOnce(&mut DesiredState)) {
         if handle.update(change) {
             self.node.persist_desired(&handle.desired.borrow());
         }
     }
 
-    /// Drains a pod and stops its guest; it stays so until its placement changes or somebody restarts it.
-    ///
-    /// # Errors
-    /// When there is no such pod.
+    /// Drains a pod and stops its guest. It stays stopped until it is restarted or its placement
+    /// changes.
     pub fn drain(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
         let handle = self.handle(pod_uid)?;
         self.set_desired(handle, |desired| desired.goal = Goal::Stopped);
         Ok(handle.status.clone())
     }
 
-    /// Drains a pod and starts its guest anew, one generation higher.
-    ///
-    /// # Errors
-    /// When there is no such pod.
+    /// Drains a pod and restarts its guest with the next generation.
     pub fn restart(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
         let handle = self.handle(pod_uid)?;
         self.set_desired(handle, |desired| {
@@ -249,10 +246,7 @@ impl Pods {
         Ok(handle.status.clone())
     }
 
-    /// Starts a pod in a sandbox that somebody else has started for it, and lets it leave the one that it is in.
-    ///
-    /// # Errors
-    /// When there is no such pod.
+    /// Starts a pod in an externally created sandbox, leaving its current sandbox if it has one.
     pub fn enter_sandbox(&self, pod_uid: &str, sandbox: String) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
         let handle = self.handle(pod_uid)?;
         self.set_desired(handle, |desired| {
@@ -263,7 +257,10 @@ impl Pods {
         Ok(handle.status.clone())
     }
 
-    /// Ends all pods: drained when `gently`, else at once. Returns their tasks. They are still placed for the next agent.
+    /// Stops all pods. Their placements stay persisted for the next agent process.
+    ///
+    /// If `graceful`, the pods drain in the background and the result is empty. Otherwise they are
+    /// killed and their tasks are returned.
     pub fn stop_all(&mut self, graceful: bool) -> Vec<JoinHandle<()>> {
         for handle in self.handles.values() {
             handle.update(|desired| desired.goal = if graceful { Goal::Removed } else { Goal::Killed });
@@ -274,13 +271,13 @@ impl Pods {
         std::mem::take(&mut self.handles).into_values().map(|handle| handle.task).collect()
     }
 
-    /// Whether no pod is left.
+    /// Returns whether all pod actors have finished.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.handles.values().all(|handle| handle.task.is_finished())
     }
 
-    /// What all pods do.
+    /// Returns the status of every pod.
     #[must_use]
     pub fn status(&self) -> Vec<PodStatus> {
         let live = self.handles.values().filter(|handle| !handle.task.is_finished());
@@ -297,7 +294,7 @@ impl PodHandle {
     fn start(node: &Arc<Node>, desired: DesiredState) -> Self {
         let placement = &desired.placement;
         let dirs = node.dirs(placement);
-        // What was drained has run; what starts has not yet.
+        // A drained pod has run before and so has a generation. A starting pod does not yet.
         let is_drained = desired.goal == Goal::Stopped;
         let (status, status_rx) = watch::channel(PodStatus {
             pod_uid: placement.pod_uid().to_owned(),
@@ -318,7 +315,7 @@ impl PodHandle {
         Self { desired, status: status_rx, task }
     }
 
-    /// Changes what is wanted, and says whether that is new.
+    /// Updates the desired state and returns whether it changed.
     fn update(&self, change: impl FnOnce(&mut DesiredState)) -> bool {
         self.desired.send_if_modified(|desired| {
             let before = desired.clone();

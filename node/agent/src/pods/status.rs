@@ -1,4 +1,4 @@
-//! What a pod does, for operators and for whoever placed it.
+//! The observed state of a pod, as reported to operators and the controller.
 
 use std::path::PathBuf;
 
@@ -7,55 +7,50 @@ use serde::{Deserialize, Serialize};
 use crate::delivery::SocketStatus;
 use crate::failure::FailureReason;
 
-/// Where a pod is in its life.
+/// A pod's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Nothing of it runs, and nothing should.
+    /// Not running, as desired.
     Stopped,
-    /// Waits for its address.
+    /// Waiting for its IP address.
     WaitingForIp,
-    /// Its guest starts.
+    /// The guest is booting.
     Starting,
-    /// Told `PENDING`; waits for `HEALTHY`, or is to stay so.
+    /// Published as `PENDING`. Waiting for `HEALTHY`, unless the placement itself is pending.
     Pending,
-    /// Told `READY`; waits for `SERVING`.
+    /// Published as `READY`. Waiting for `SERVING`.
     Ready,
-    /// Proven to serve.
+    /// A supervisor has confirmed that it serves the pod.
     Running,
-    /// Told `DRAINING`.
+    /// Published as `DRAINING`.
     Draining,
-    /// Could not start, or its guest ended by itself.
+    /// Failed to start, or the guest exited unexpectedly.
     Failed,
 }
 
-/// What a pod does, for the operator.
+/// The observed state of a pod.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PodStatus {
-    /// Key of the pod.
     pub pod_uid: String,
-    /// Its workload.
     pub workload: String,
-    /// Tenant of the workload.
     pub tenant: String,
-    /// Its address.
     pub workload_ip: String,
-    /// Its generation; 0 before the first start.
+    /// Current generation, or 0 before the first start.
     pub generation: u64,
-    /// Where it is in its life.
     pub phase: Phase,
-    /// Why, where that needs a word.
+    /// Human-readable explanation of the phase. May be empty.
     pub reason: String,
-    /// What it failed of, when it did.
+    /// The kind of failure, in phase `Failed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<FailureReason>,
-    /// What became of the socket on the node that it was to serve on, if anybody asked for one.
+    /// Outcome of the host socket request, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket: Option<SocketStatus>,
-    /// Its processes: name and process id.
+    /// Name and PID of each of the pod's processes.
     pub pids: Vec<(String, u32)>,
-    /// Folder that it shares with the supervisor.
+    /// Directory shared with the supervisor.
     pub shared_folder: PathBuf,
-    /// Folder with its logs.
+    /// Private directory that holds the pod's logs.
     pub own_folder: PathBuf,
 }

@@ -1,6 +1,8 @@
-//! What an agent before us has left: pods as they were placed last, and guests that run, if it has kept them. A guest that can go on does,
-//! with its generation, boot token, address and route, so that supervisors see nothing change. What has to go, or to change, is drained then
-//! as ever. A guest that cannot go on ends here, and the log says why.
+//! Recovers the placements and running guests of a previous agent process.
+//!
+//! An adopted guest keeps its generation, boot token, address and route, so supervisors observe no
+//! change. Later removals and changes drain it as usual. A guest that cannot be adopted is stopped
+//! and the reason is logged.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::endpoint::endpoint;
-use super::{Goal, Node, PodDirs, DesiredState};
+use super::{DesiredState, Goal, Node, PodDirs};
 use crate::children::{PodRecord, ProcessRecord};
 use crate::guest::Guest;
 use crate::history::Step;
@@ -20,13 +22,13 @@ use crate::net::flows::DedicatedNetwork;
 use crate::placement::Placement;
 use crate::table::SlotKey;
 
-/// What names the network of a dedicated supervisor in a link.
+/// Key of the dedicated supervisor's network in a link record.
 const NETWORK_KEY: &str = "network";
 
-/// A guest that goes on under this agent.
+/// A running guest adopted from a previous agent process.
 #[derive(Debug)]
 pub(crate) struct AdoptedGuest {
-    /// What supervisors were told last.
+    /// The placement last published to supervisors.
     pub(super) placement: Placement,
     pub(super) guest: Guest,
     pub(super) generation: u64,
@@ -35,15 +37,17 @@ pub(crate) struct AdoptedGuest {
     pub(super) routed: bool,
 }
 
-/// The addresses of guests that may go on.
+/// Returns the addresses of guests that may be adopted.
 pub(crate) fn adoptable_addresses(records: &BTreeMap<String, PodRecord>) -> impl Iterator<Item = IpAddr> {
     let boots = records.values().filter_map(|record| record.boot.as_ref());
     boots.filter_map(|boot| load::from_stored(&boot.placement).ok()).map(|placement| placement.endpoint.ip)
 }
 
 impl Node {
-    /// Takes over what is `left`, and returns the pods to go on with. It must have happened before the first supervisor connects: a
-    /// snapshot ends every endpoint that it does not have.
+    /// Adopts the guests in `records` and returns the desired state of each pod.
+    ///
+    /// Must complete before the first supervisor connects, because a snapshot removes every
+    /// endpoint that it does not list.
     pub(crate) async fn adopt_all(&self, records: BTreeMap<String, PodRecord>) -> Vec<DesiredState> {
         let pod_processes = records.values().flat_map(|record| record.processes.iter().cloned());
         let known: Vec<ProcessRecord> = pod_processes.chain(self.supervisors.orphan_processes()).collect();
@@ -55,14 +59,17 @@ impl Node {
             let (guest, missing) = self.guests.adopt(&record).await;
             match missing.map_or_else(|| self.check_adoptable(&pod_uid, &record), Err) {
                 Ok((placement, token, published_state)) => {
-                    // A machine that somebody else has started says it itself.
+                    // An externally started VM reports its own CID.
                     if let Some(cid) = guest.cid().or_else(|| record.boot.as_ref()?.cid) {
                         self.children.cids.reserve(&pod_uid, cid);
                     }
                     let routed = record.boot.is_some_and(|boot| boot.routed.is_some());
                     let generation = record.generation;
                     adopted.push(placement.clone());
-                    pods.push(desired.unwrap_or_else(|| DesiredState { goal: Goal::Removed, ..DesiredState::new(placement.clone()) }));
+                    pods.push(desired.unwrap_or_else(|| DesiredState {
+                        goal: Goal::Removed,
+                        ..DesiredState::new(placement.clone())
+                    }));
                     self.adopt(AdoptedGuest { placement, guest, generation, token, published_state, routed });
                 }
                 Err(reason) => {
@@ -83,41 +90,45 @@ impl Node {
         pods
     }
 
-    /// How the guest of `placement` and its supervisor reach each other, and in which network the latter has the address. An agent of another
-    /// version must be able to read it.
+    /// Describes the link between a pod's guest and its supervisor, including the supervisor's
+    /// network. The format must stay readable by other agent versions.
     pub(super) fn link_record(&self, placement: &Placement) -> Value {
         let ports = self.link_ports(placement);
         let mut link =
             json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": self.guests.name()});
-        if let Some(network) = self.managed_workload(placement).and_then(|workload| self.supervisors.network_of(workload)) {
+        if let Some(network) =
+            self.managed_workload(placement).and_then(|workload| self.supervisors.network_of(workload))
+        {
             link[NETWORK_KEY] = json!(network);
         }
         link
     }
 
-    /// The boot that can go on, with the placement that it has and what supervisors were told; or why it cannot.
+    /// Checks that a recorded boot can be adopted. Returns its placement, boot token and last
+    /// published state, or the reason why not.
     fn check_adoptable(&self, pod_uid: &str, record: &PodRecord) -> Result<(Placement, BootToken, State), String> {
-        let Some(boot) = &record.boot else { return Err("it had not started, or was about to stop".into()) };
-        let token = boot.token.as_deref().ok_or("the agent before kept nothing: it ran without --keep")?;
+        let Some(boot) = &record.boot else { return Err("guest had not started or was about to stop".into()) };
+        let token = boot.token.as_deref().ok_or("previous agent ran without --keep")?;
         if !self.children.outlive_agent {
-            return Err("this agent keeps nothing: it runs without --keep".into());
+            return Err("this agent runs without --keep".into());
         }
         let placement =
-            load::from_stored(&boot.placement).map_err(|reason| format!("its placement is not readable: {reason}"))?;
+            load::from_stored(&boot.placement).map_err(|reason| format!("invalid stored placement: {reason}"))?;
         let token = hex::decode(token).ok().and_then(|token| token.try_into().ok()).map(BootToken);
-        let token = token.ok_or("its boot token is not readable")?;
-        let published_state = State::try_from(boot.told).ok().filter(|published_state| *published_state != State::Unspecified);
-        let published_state = published_state.ok_or("what supervisors were told of it is not readable")?;
+        let token = token.ok_or("invalid stored boot token")?;
+        let published_state =
+            State::try_from(boot.told).ok().filter(|published_state| *published_state != State::Unspecified);
+        let published_state = published_state.ok_or("invalid stored endpoint state")?;
         if boot.link != self.link_record(&placement) {
-            return Err("this agent has other ports or another kind of guests".into());
+            return Err("this agent uses different ports or a different guest backend".into());
         }
         if !self.children.users.reserve(pod_uid, boot.vmm_user) {
-            return Err("its VMM runs as a user that --vmm-users does not have".into());
+            return Err("VMM user is outside --vmm-users".into());
         }
-        // The last step: whoever has the address gives it back.
+        // Lease the address last, so that no failure path has to release it.
         match self.ipam.try_acquire(placement.endpoint.ip, pod_uid) {
             Ok(()) => Ok((placement, token, published_state)),
-            Err(_) => Err("its address is another pod's".into()),
+            Err(_) => Err("address is held by another pod".into()),
         }
     }
 
@@ -128,7 +139,8 @@ impl Node {
         if let Some(syscalls) = &self.syscalls {
             syscalls.register_adopted(placement, generation, &token.0, &backend);
         }
-        // Its supervisors serve it, and have not called us yet. One that somebody else starts for it has at least the first slot.
+        // Its supervisors are still serving it but have not reconnected yet. An external dedicated
+        // supervisor has at least slot 0.
         let slots = if placement.dedicated { 1 } else { self.ports.host.len() };
         let dedicated = placement.dedicated_workload().map(ToString::to_string).unwrap_or_default();
         for slot in (0..2).take(slots) {
@@ -141,7 +153,8 @@ impl Node {
         self.adopted().insert(pod_uid, adopted);
     }
 
-    /// Ends what is left of a guest, and gives back what the node held for it. Its address rests already.
+    /// Stops a guest that cannot be adopted and releases its node resources. Its address is already
+    /// in cooldown.
     async fn abandon(&self, pod_uid: String, record: PodRecord, guest: Guest, reason: String) {
         let placement = record.boot.as_ref().and_then(|boot| load::from_stored(&boot.placement).ok());
         if let Some((flows, placement)) = self.flows.as_ref().zip(placement)
@@ -151,7 +164,7 @@ impl Node {
         }
         if record.boot.is_some() || !record.processes.is_empty() {
             guest.stop().await;
-            self.history.record(&pod_uid, record.generation, Step::GuestStopped, format!("not taken over: {reason}"));
+            self.history.record(&pod_uid, record.generation, Step::GuestStopped, format!("not adopted: {reason}"));
             self.children.on_guest_exit(&pod_uid);
             let shared = self.guest_root.join(&pod_uid);
             PodDirs { shared, private: self.run_dir.join("pods").join(&pod_uid), gid: None }.remove(true);
@@ -159,7 +172,8 @@ impl Node {
         self.children.users.release(&pod_uid).await;
         if let Some(boot) = record.boot
             && let Some(address) = boot.routed
-            && let Err(error) = self.routes.remove(address, DedicatedNetwork::deserialize(&boot.link[NETWORK_KEY]).ok()).await
+            && let Err(error) =
+                self.routes.remove(address, DedicatedNetwork::deserialize(&boot.link[NETWORK_KEY]).ok()).await
         {
             self.history.record(&pod_uid, record.generation, Step::Failed, error.to_string());
         }

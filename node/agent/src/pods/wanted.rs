@@ -1,4 +1,4 @@
-//! What should become of a pod, and how the next agent learns it.
+//! The desired state of a pod and its persistence across agent restarts.
 
 use nova_model::State;
 
@@ -7,33 +7,33 @@ use crate::children::DesiredPlacement;
 use crate::load;
 use crate::placement::Placement;
 
-/// What should become of a pod.
+/// The desired state of a pod.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct DesiredState {
     pub(super) placement: Placement,
     pub(super) goal: Goal,
     pub(super) restarts: u64,
-    /// What the container runtime has started for it, where guests are somebody else's.
+    /// The sandbox created by the container runtime, for externally started guests.
     pub(super) sandbox: Option<SandboxAssignment>,
 }
 
-/// A sandbox that a pod was told to enter.
+/// A request to run a pod in a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SandboxAssignment {
     pub(super) sandbox: String,
-    /// Each order to enter one has another number, and is good for one boot.
+    /// Distinguishes requests for the same sandbox. Each is valid for one boot.
     pub(super) sequence: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// As the placement says.
+    /// Follow the placement.
     AsPlaced,
     /// Drained by the operator.
     Stopped,
-    /// Drained and forgotten.
+    /// Drain and remove.
     Removed,
-    /// Stopped and forgotten at once: the agent ends.
+    /// Stop and remove immediately, because the agent is exiting.
     Killed,
 }
 
@@ -46,27 +46,33 @@ impl DesiredState {
         self.goal == Goal::AsPlaced && self.placement.endpoint.state != State::Draining
     }
 
-    /// What an agent before us has written down; none: the pod was to go, or nobody can read it.
+    /// Restores the state persisted by a previous agent process. Returns `None` if the pod was
+    /// being removed or the record is invalid.
     pub(super) fn from_record(pod_uid: &str, placed: Option<&DesiredPlacement>) -> Option<Self> {
         let DesiredPlacement { placement, is_drained } = placed?;
         match load::from_stored(placement) {
             Ok(placement) if *is_drained => Some(Self { goal: Goal::Stopped, ..Self::new(placement) }),
             Ok(placement) => Some(Self::new(placement)),
             Err(error) => {
-                tracing::warn!(pod = pod_uid, error, "is not known any more until somebody places it again");
+                tracing::warn!(
+                    pod = pod_uid,
+                    error,
+                    "ignoring pod with an invalid stored placement until it is placed again"
+                );
                 None
             }
         }
     }
 
     fn to_record(&self) -> Option<DesiredPlacement> {
-        let placed = || DesiredPlacement { placement: self.placement.to_json(), is_drained: self.goal == Goal::Stopped };
+        let placed =
+            || DesiredPlacement { placement: self.placement.to_json(), is_drained: self.goal == Goal::Stopped };
         matches!(self.goal, Goal::AsPlaced | Goal::Stopped).then(placed)
     }
 }
 
 impl Node {
-    /// Writes down what somebody wants of a pod, which holds for the next agent too.
+    /// Persists a pod's desired state for the next agent process.
     pub(super) fn persist_desired(&self, desired: &DesiredState) {
         self.children.pods.update(desired.placement.pod_uid(), |pod| pod.placed = desired.to_record());
     }

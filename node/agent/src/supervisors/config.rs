@@ -1,7 +1,9 @@
-//! The configuration of a dedicated supervisor: a template of the operator's, and in it what is the instance's own.
+//! Renders a dedicated supervisor's configuration from the operator's template and per-instance
+//! settings.
 //!
-//! It is not made from the shared supervisor's configuration, which names certificates, credentials and CAs of all other workloads: what the
-//! supervisor of a stranger's code may know, a person has written down.
+//! It is deliberately not derived from the shared supervisor's configuration, which references the
+//! certificates, credentials and CAs of other workloads. A supervisor for third-party code gets
+//! only the settings that the operator wrote for it.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -11,25 +13,25 @@ use toml::{Table, Value};
 use super::SupervisorPorts;
 use crate::dedicated::DedicatedInstance;
 
-/// What stands for the workload in the template, for example in the name of its bundle.
+/// Template placeholder for the workload ID, for example in the bundle path.
 const WORKLOAD_PLACEHOLDER: &str = "{workload}";
 
-/// What is the instance's own.
+/// Per-instance settings.
 pub(super) struct InstanceParams<'a> {
     pub(super) instance: &'a DedicatedInstance,
     pub(super) ports: SupervisorPorts,
-    /// Its management address, if it has a network of its own.
+    /// Management address, if the instance has its own network.
     pub(super) address: Option<Ipv4Addr>,
-    /// Folder that it alone may enter.
+    /// Directory accessible only to the instance.
     pub(super) private_dir: &'a Path,
     pub(super) guest_root: &'a Path,
-    /// User and group to become.
+    /// UID and GID to switch to.
     pub(super) runs_as: Option<(u32, u32)>,
-    /// Whether this agent has credentials to hand over.
+    /// Whether the agent serves credentials.
     pub(super) has_credentials: bool,
 }
 
-/// The text of its `supervisor.toml`.
+/// Renders the instance's `supervisor.toml`.
 pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<String, String> {
     let workload = params.instance.workload.as_str();
     let expanded = template.replace(WORKLOAD_PLACEHOLDER, workload);
@@ -53,7 +55,7 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
     set(&mut table, "policy", vec![("store", private_path("store"))])?;
     let is_spire = table.get("identity").and_then(|identity| identity.get("source")?.as_str()) == Some("spire");
     if is_spire {
-        // No delegate of SPIRE's agent: that would be given everybody's keys.
+        // Use the node agent's socket. A direct SPIRE delegate could fetch every workload's keys.
         set(&mut table, "identity", vec![("socket", socket()), ("agent_uid", agent_uid.into())])?;
     }
     if params.has_credentials {
@@ -62,17 +64,16 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
         set(&mut table, "credentials", vec![("vault", vault.into()), ("vault_uid", agent_uid.into())])?;
     }
     let SupervisorPorts { host, guest } = params.ports;
-    let guests = vec![("root", path_value(params.guest_root)), ("host_port", host.into()), ("guest_port", guest.into())];
+    let guests =
+        vec![("root", path_value(params.guest_root)), ("host_port", host.into()), ("guest_port", guest.into())];
     set(&mut table, "guests", guests)?;
     let has_managed_routes = table.get("routes").and_then(|routes| routes.get("mode")?.as_str()) == Some("managed");
     if has_managed_routes && params.address.is_none() {
-        // Instances with different run directories would take each other's routes for leftovers.
-        return Err(
-            "managed routes need a network of the instance's own: write [routes] mode = \"external\"".to_owned()
-        );
+        // Instances with different run directories would remove each other's routes as stale.
+        return Err("managed routes require a dedicated network: set [routes] mode = \"external\"".to_owned());
     }
     if let Some(address) = params.address {
-        // The template may have that of the shared one.
+        // Override any bind address copied from the shared configuration.
         set(&mut table, "resolver", vec![("bind", address.to_string().into())])?;
     }
     set(&mut table, "audit", vec![("file", private_path("audit.jsonl"))])?;
@@ -80,10 +81,10 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
     toml::to_string(&table).map_err(|error| error.to_string())
 }
 
-/// Sets keys of a section, which may be missing.
+/// Sets keys in a section, creating the section if necessary.
 fn set(table: &mut Table, section: &str, values: Vec<(&str, Value)>) -> Result<(), String> {
     let entry = table.entry(section).or_insert_with(|| Table::new().into());
-    let keys = entry.as_table_mut().ok_or_else(|| format!("{section} must be a section: write [{section}]"))?;
+    let keys = entry.as_table_mut().ok_or_else(|| format!("{section} must be a table: use [{section}]"))?;
     keys.extend(values.into_iter().map(|(key, value)| (key.to_owned(), value)));
     Ok(())
 }
@@ -118,8 +119,9 @@ bind = \"10.64.99.2\"
 ";
 
     fn render_table(template: &str) -> Result<Table, String> {
-        let workload = "service-a".parse().expect("an id");
-        let instance = DedicatedInstance { workload, uid: 1002, gid: 1002, socket: "/run/own/service-a/agent.sock".into() };
+        let workload = "service-a".parse().unwrap();
+        let instance =
+            DedicatedInstance { workload, uid: 1002, gid: 1002, socket: "/run/own/service-a/agent.sock".into() };
         let params = InstanceParams {
             instance: &instance,
             ports: SupervisorPorts { host: 15_100, guest: 15_101 },
@@ -129,12 +131,12 @@ bind = \"10.64.99.2\"
             runs_as: Some((1002, 1002)),
             has_credentials: true,
         };
-        render(template, &params).map(|text| text.parse::<Table>().expect("TOML"))
+        render(template, &params).map(|text| text.parse::<Table>().unwrap())
     }
 
     #[test]
     fn overrides_per_instance_settings() {
-        let table = render_table(TEMPLATE).expect("a configuration");
+        let table = render_table(TEMPLATE).unwrap();
         let expected: Table = "
 node = {id = \"node-1\", dedicated = \"service-a\", instance = \"service-a\", slot = 0, run_dir = \"/run/own/service-a/own/run\", uid = 1002, gid = 1002}
 endpoints = {control = \"/run/own/service-a/agent.sock\", novalet_uid = AGENT}
@@ -149,13 +151,13 @@ admin = {socket = \"/run/own/service-a/own/admin.sock\"}
 "
         .replace("AGENT", &nix::unistd::geteuid().to_string())
         .parse()
-        .expect("TOML");
+        .unwrap();
         assert_eq!(table, expected);
     }
 
     #[test]
     fn rejects_invalid_template() {
         assert!(render_table("[node").is_err());
-        assert!(render_table("node = 1").expect_err("no section").contains("[node]"));
+        assert!(render_table("node = 1").expect_err("node is not a table").contains("[node]"));
     }
 }

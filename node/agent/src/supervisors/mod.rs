@@ -1,13 +1,15 @@
-//! The supervisors that this agent runs itself, where it is asked to: those that workloads share, and one for each workload that is
-//! dedicated. One that ends is started again, after longer and longer pauses.
+//! Supervisors managed by the agent: the shared instances, and one per dedicated workload. A
+//! supervisor that exits is restarted with backoff.
 //!
 //! ```text
-//! --supervisor a.toml --supervisor b.toml    both slots of the shared one, from the agent's start to its end
-//! --dedicated-config template.toml           before the first dedicated pod of a workload starts, until its last one is gone:
-//!     <dir>/<workload>/supervisor.toml           what the template says, and what is this instance's own
-//!     <dir>/<workload>/agent.sock                where it gets endpoints, SVIDs and credentials, see `dedicated`
-//!     <dir>/<workload>/own/                      its store, its log, its operator's socket; nobody else may enter
-//!     /run/netns/nova-<address>                  its network, where workloads are behind Open vSwitch, see `flows`
+//! --supervisor a.toml --supervisor b.toml    both shared slots, for the lifetime of the agent
+//! --dedicated-config template.toml           one per workload, from before its first pod until its
+//! last is gone:
+//!     <dir>/<workload>/supervisor.toml           the template plus per-instance settings
+//!     <dir>/<workload>/agent.sock                serves its endpoints, SVIDs and credentials
+//!     <dir>/<workload>/own/                      private: its bundle store, logs and admin socket
+//!     /run/netns/nova-<address>                  its network namespace, if workloads are behind
+//!     Open vSwitch
 //! ```
 
 mod config;
@@ -33,44 +35,44 @@ use crate::dedicated::DedicatedInstance;
 use crate::net::flows::DedicatedNetwork;
 use running::ManagedSupervisor;
 
-/// What the next agent must know of a supervisor.
+/// The persisted state of a managed supervisor.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SupervisorRecord {
-    /// Its configuration.
+    /// Path of its configuration file.
     pub config: PathBuf,
-    /// Its process.
     pub process: Option<ProcessRecord>,
-    /// Which of the dedicated ones it is: its ports and its network follow from that.
+    /// Index of a dedicated instance, which determines its ports and network.
     pub number: Option<u32>,
-    /// The user that it has to itself. The next agent may count from another one.
+    /// Its dedicated UID. Stored because the next agent process may use a different UID range.
     pub user: Option<u32>,
-    /// The network that it has to itself.
+    /// Its dedicated network.
     pub network: Option<DedicatedNetwork>,
 }
 
-/// The ports between a supervisor and its guests, which nobody else uses.
+/// The link ports reserved for one supervisor and its guests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SupervisorPorts {
-    /// What guests dial.
+    /// Host port that guests connect to.
     pub host: u32,
-    /// What their relay listens on.
+    /// Guest port that the relay listens on.
     pub guest: u32,
 }
 
-/// All of them.
+/// All supervisors managed by the agent.
 #[derive(Debug)]
 pub struct Supervisors {
     launcher: Arc<SupervisorLauncher>,
     configs: Vec<PathBuf>,
     shared: Mutex<Vec<ManagedSupervisor>>,
     dedicated: Option<DedicatedSupervisors>,
-    /// Those that an agent before us has left running, until somebody needs them.
+    /// Supervisors left running by a previous agent process and not yet adopted.
     orphans: Mutex<BTreeMap<String, SupervisorRecord>>,
 }
 
 impl Supervisors {
-    /// None runs yet, but for those that an agent before us has `left`.
+    /// Creates the manager without starting anything. `orphans` are the records of a previous agent
+    /// process.
     #[must_use]
     pub fn new(
         launcher: SupervisorLauncher,
@@ -81,10 +83,16 @@ impl Supervisors {
         if let Some(dedicated) = &dedicated {
             dedicated.restore(&orphans);
         }
-        Self { launcher: Arc::new(launcher), configs, shared: Mutex::default(), dedicated, orphans: Mutex::new(orphans) }
+        Self {
+            launcher: Arc::new(launcher),
+            configs,
+            shared: Mutex::default(),
+            dedicated,
+            orphans: Mutex::new(orphans),
+        }
     }
 
-    /// Starts those that workloads share, or takes them over.
+    /// Starts or adopts the shared supervisors.
     pub(crate) fn start_shared(&self) {
         let names = (0..).map(|slot| format!("shared-{slot}"));
         let running = self.configs.iter().zip(names).map(|(config, name)| {
@@ -95,34 +103,36 @@ impl Supervisors {
         lock(&self.shared).extend(running);
     }
 
-    /// Whether we start one for each dedicated workload that has none from somebody else.
+    /// Returns whether the agent starts supervisors for dedicated workloads that have no external
+    /// one.
     #[must_use]
     pub fn manages_dedicated(&self) -> bool {
         self.dedicated.is_some()
     }
 
-    /// The supervisor that a dedicated workload has from us; none: no pod needs it yet, or somebody else starts it.
+    /// Returns a workload's managed supervisor, or `None` if no pod needs it yet or it is external.
     #[must_use]
     pub fn dedicated_for(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
         self.dedicated.as_ref()?.lookup(workload)
     }
 
-    /// The network that the supervisor of a workload has to itself; none: it is where the shared one is.
+    /// Returns the dedicated network of a workload's supervisor, or `None` if it uses the shared
+    /// one.
     pub(crate) fn network_of(&self, workload: &WorkloadId) -> Option<DedicatedNetwork> {
         self.dedicated.as_ref()?.network_of(workload)
     }
 
-    /// The same of a pod that was settled.
+    /// Returns the dedicated network of the supervisor assigned to a pod.
     pub(crate) fn network_of_pod(&self, pod_uid: &str) -> Option<DedicatedNetwork> {
         let dedicated = self.dedicated.as_ref()?;
         dedicated.network_of(&dedicated.assigned_workload(pod_uid)?)
     }
 
-    /// Sees to it that the supervisor of `workload` runs if we start it, because `pod_uid` is about to, and that those run no more which no
-    /// pod needs since.
+    /// Assigns `pod_uid` to the supervisor of `workload`, starting it if necessary, and stops
+    /// supervisors that no pod needs any longer.
     ///
     /// # Errors
-    /// Why it cannot be started, and what to do.
+    /// Returns the cause and a remedy if the supervisor cannot be started.
     pub(crate) async fn assign(&self, pod_uid: &str, workload: Option<&WorkloadId>) -> Result<(), String> {
         let Some(dedicated) = &self.dedicated else { return Ok(()) };
         let Some(workload) = workload else {
@@ -130,19 +140,20 @@ impl Supervisors {
             dedicated.reassign(pod_uid, None).await;
             return Ok(());
         };
-        // One that starts may get the folder or the user of one that stops.
+        // Exclusive, because a starting supervisor may reuse the directory or UID of a stopping
+        // one.
         let _exclusive_guard = dedicated.lifecycle_lock.write().await;
         dedicated.reassign(pod_uid, Some(workload)).await;
         dedicated.ensure_running(workload, &self.launcher, || self.take_orphan(workload.as_str())).await
     }
 
-    /// Ends what a former agent has left and nobody needs any more. One whose workload has pods serves them, also while it cannot be taken
-    /// over yet.
+    /// Stops orphaned supervisors that are no longer needed. One whose workload still has pods
+    /// keeps serving them, even if it cannot be adopted yet.
     pub(crate) async fn stop_orphans(&self) {
         if lock(&self.orphans).is_empty() {
             return;
         }
-        // Whoever starts now may get the folder or the user of one of them.
+        // Block starts, which could reuse an orphan's directory or UID.
         let _shared_guard = match &self.dedicated {
             Some(dedicated) => Some(dedicated.lifecycle_lock.read().await),
             None => None,
@@ -158,7 +169,7 @@ impl Supervisors {
         }
     }
 
-    /// Ends all of them.
+    /// Stops all supervisors.
     pub(crate) async fn stop(&self) {
         let shared = std::mem::take(&mut *lock(&self.shared));
         let dedicated = self.dedicated.as_ref().map(DedicatedSupervisors::take_all).unwrap_or_default();
@@ -166,7 +177,7 @@ impl Supervisors {
         futures_util::future::join_all(stops).await;
     }
 
-    /// What they do.
+    /// Returns the status of every supervisor.
     #[must_use]
     pub fn status(&self) -> Vec<SupervisorStatus> {
         let mut all: Vec<SupervisorStatus> = lock(&self.shared).iter().map(ManagedSupervisor::status).collect();
@@ -182,7 +193,7 @@ impl Supervisors {
         unneeded
     }
 
-    /// The processes that a former agent has left, as far as it is written down.
+    /// Returns the recorded processes of orphaned supervisors.
     pub(crate) fn orphan_processes(&self) -> Vec<ProcessRecord> {
         lock(&self.orphans).values().filter_map(|record| record.process.clone()).collect()
     }
@@ -192,7 +203,8 @@ impl Supervisors {
     }
 }
 
-/// The addresses of networks whose supervisors may go on, where dedicated ones have addresses from `first` on.
+/// Returns the network addresses of adoptable supervisors, given that dedicated addresses start at
+/// `first`.
 pub(crate) fn adoptable_networks(
     orphans: &BTreeMap<String, SupervisorRecord>,
     first: Option<Ipv4Addr>,
@@ -203,7 +215,7 @@ pub(crate) fn adoptable_networks(
     })
 }
 
-/// Every change under these locks is complete before anything can panic.
+/// Locks `mutex`, ignoring poisoning. No update under these locks can panic halfway.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! The part of the command line that is about supervisors which this agent runs itself.
+//! Command-line options for managed supervisors.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -11,42 +11,50 @@ use toml::Table;
 
 use crate::children::IdRange;
 
-/// First port of dedicated supervisors: far from those that the shared ones and the syscall supervisor have by default.
+/// Default first port of dedicated supervisors, well clear of the defaults of the shared and
+/// syscall supervisors.
 const DEFAULT_DEDICATED_PORT: u32 = 15_100;
 
-/// Options for supervisors.
+/// Options for managed supervisors.
 #[derive(Debug, Clone, Args)]
 pub struct SupervisorOptions {
-    /// Configuration of a supervisor that this agent starts, and starts again when it ends. Twice: both slots. Without it somebody else
-    /// starts them.
+    /// Run a shared supervisor with this configuration
+    ///
+    /// The supervisor is restarted when it exits. Pass the option twice to fill both slots. If
+    /// omitted, supervisors are managed externally.
     #[arg(long, value_name = "FILE")]
     pub supervisor: Vec<PathBuf>,
-    /// Their program; the `nova-supervisor` beside this one without it.
+    /// Supervisor binary [default: `nova-supervisor` next to the agent]
     #[arg(long, value_name = "PATH")]
     pub supervisor_program: Option<PathBuf>,
-    /// Starts a supervisor for each dedicated workload that no --dedicated names, with the configuration that this template says.
+    /// Configuration template for dedicated supervisors
+    ///
+    /// Starts a supervisor for each dedicated workload that is not listed with --dedicated.
     #[arg(long, value_name = "FILE", requires = "dedicated_dir")]
     pub dedicated_config: Option<PathBuf>,
-    /// Folder for what these supervisors have of their own. Only this agent and root may be able to write it and those above it.
+    /// State directory for dedicated supervisors
+    ///
+    /// It and its ancestors must be writable only by the agent and root.
     #[arg(long, value_name = "DIR", requires = "dedicated_config")]
     pub dedicated_dir: Option<PathBuf>,
-    /// Users of these supervisors, each its own, and groups of the same numbers. Nothing else may run as one of them: it would end. Without
-    /// it they run as this agent does, as in a lab.
+    /// UID and GID range for dedicated supervisors, one ID each
+    ///
+    /// Any other process running under one of these UIDs is killed. If omitted, they run as the
+    /// agent's user, which is suitable only for labs.
     #[arg(long, value_name = "FIRST-LAST", requires = "dedicated_config")]
     pub dedicated_users: Option<IdRange>,
-    /// First of the ports between these supervisors and their guests; each has two.
+    /// First guest link port for dedicated supervisors (two each)
     #[arg(long, default_value_t = DEFAULT_DEDICATED_PORT, value_parser = clap::value_parser!(u32).range(i64::from(MIN_GUEST_PORT)..))]
     pub dedicated_port: u32,
-    /// Trust domain of placements that name none; that of the first configuration above without it.
+    /// Trust domain for placements that do not specify one
+    ///
+    /// Defaults to that of the first supervisor configuration.
     #[arg(long, value_name = "DOMAIN", value_parser = parse_trust_domain)]
     pub trust_domain: Option<String>,
 }
 
 impl SupervisorOptions {
-    /// Supervisors work in other folders than we do.
-    ///
-    /// # Errors
-    /// When the working folder is gone.
+    /// Makes all paths absolute, since supervisors run in a different working directory.
     pub fn make_absolute(&mut self) -> io::Result<()> {
         let optional = [&mut self.supervisor_program, &mut self.dedicated_config, &mut self.dedicated_dir];
         for path in self.supervisor.iter_mut().chain(optional.into_iter().flatten()) {
@@ -55,8 +63,8 @@ impl SupervisorOptions {
         Ok(())
     }
 
-    /// Takes the trust domain from the configuration of the supervisors, if we are not told any. Once: whoever edits that file meanwhile
-    /// must not give all pods other identities.
+    /// Defaults the trust domain to that of the supervisor configuration. Call this only once, so
+    /// that a later edit of the file cannot change every pod's identity.
     pub fn resolve_trust_domain(&mut self) {
         let configured = || {
             let file = self.supervisor.first().or(self.dedicated_config.as_ref())?;
@@ -66,17 +74,17 @@ impl SupervisorOptions {
         self.trust_domain = self.trust_domain.clone().or_else(configured);
     }
 
-    /// Their program.
+    /// Returns the path of the supervisor binary.
     ///
     /// # Errors
-    /// When one is to be started, and there is none.
+    /// Fails if the agent has supervisors to start and the binary does not exist.
     pub fn program(&self) -> anyhow::Result<PathBuf> {
         let default_path =
-            std::env::current_exe().context("cannot find our own program")?.with_file_name("nova-supervisor");
+            std::env::current_exe().context("cannot locate the agent executable")?.with_file_name("nova-supervisor");
         let program = self.supervisor_program.clone().unwrap_or(default_path);
         let is_needed = !self.supervisor.is_empty() || self.dedicated_config.is_some();
         if is_needed && !program.exists() {
-            bail!("{} is missing: name the supervisor's program with --supervisor-program", program.display());
+            bail!("{} is missing: set --supervisor-program to the supervisor binary", program.display());
         }
         Ok(program)
     }
@@ -84,7 +92,7 @@ impl SupervisorOptions {
 
 fn parse_trust_domain(text: &str) -> Result<String, String> {
     let id = SpiffeId::new(format!("spiffe://{text}/x")).ok().filter(|id| id.trust_domain() == text);
-    id.map(|_| text.to_owned()).ok_or_else(|| "write a name like prod.example".to_owned())
+    id.map(|_| text.to_owned()).ok_or_else(|| "expected a domain name such as prod.example".to_owned())
 }
 
 #[cfg(test)]
@@ -101,15 +109,15 @@ mod tests {
 
     #[test]
     fn defaults_to_supervisor_trust_domain() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("supervisor.toml");
-        fs::write(&config, "[identity]\nsource = \"files\"\ntrust_domain = \"prod.example\"\n").expect("written");
+        fs::write(&config, "[identity]\nsource = \"files\"\ntrust_domain = \"prod.example\"\n").unwrap();
         let resolve = |args: &[&str]| {
-            let mut options = TestCli::try_parse_from([&["nova-agent"][..], args].concat()).expect("options").options;
+            let mut options = TestCli::try_parse_from([&["nova-agent"][..], args].concat()).unwrap().options;
             options.resolve_trust_domain();
             options.trust_domain
         };
-        let config = config.to_str().expect("UTF-8");
+        let config = config.to_str().unwrap();
         assert_eq!(resolve(&["--supervisor", config]).as_deref(), Some("prod.example"));
         assert_eq!(
             resolve(&["--supervisor", config, "--trust-domain", "other.example"]).as_deref(),

@@ -1,4 +1,4 @@
-//! One supervisor: started, watched, started again.
+//! Starts, monitors and restarts a single supervisor process.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,34 +10,35 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::SupervisorRecord;
-use crate::children::{ProcessMarkers, ManagedProcess, ProcessRecord, RecordStore};
+use crate::children::{ManagedProcess, ProcessMarkers, ProcessRecord, RecordStore};
 use crate::launch::{Launch, vacate_uid};
-use crate::net::flows::{FlowManager, DedicatedNetwork};
+use crate::net::flows::{DedicatedNetwork, FlowManager};
 
-/// Pause before a supervisor that ended is started again. Its twin serves meanwhile, where there is one.
+/// Initial restart delay. The other slot, if there is one, serves in the meantime.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(200);
-/// A supervisor that cannot start needs a person; until then it is tried twice a minute.
+/// Maximum restart delay. A supervisor that keeps failing needs an operator.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
-/// Time for the connections of a supervisor that an agent before us has started.
+/// Time allowed for an adopted supervisor to drain its connections.
 const ADOPTED_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// How supervisors are started.
+/// Settings for launching supervisors.
 #[derive(Debug)]
 pub struct SupervisorLauncher {
-    /// Our own program: the launcher.
+    /// Path of the agent binary, which acts as the launcher.
     pub self_exe: PathBuf,
-    /// `nova-supervisor`
+    /// Path of `nova-supervisor`.
     pub program: PathBuf,
-    /// The network namespace of those that have no network of their own; none: ours.
+    /// Network namespace for supervisors without a dedicated network, or `None` for the agent's.
     pub namespace: Option<PathBuf>,
-    /// Folder of ours, for what they say.
+    /// The agent's run directory, which holds the supervisor logs.
     pub run_dir: PathBuf,
-    /// What the next agent must know.
+    /// Records persisted for the next agent process.
     pub records: RecordStore<SupervisorRecord>,
 }
 
 impl SupervisorLauncher {
-    /// Ends what a supervisor that has ended left behind under the user that it had to itself: processes with its keys, on its addresses.
+    /// Kills any processes left under an exited supervisor's dedicated UID. They could still hold
+    /// its keys and addresses.
     pub(super) async fn kill_leftovers(&self, name: &str, user: Option<u32>) {
         let Some(user) = user else { return };
         if let Err(error) = vacate_uid(&self.self_exe, user).await {
@@ -46,24 +47,24 @@ impl SupervisorLauncher {
     }
 }
 
-/// What a supervisor does, for the operator.
+/// The status of a managed supervisor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SupervisorStatus {
-    /// Its name: `shared-0`, or its workload.
+    /// `shared-<slot>`, or the workload ID of a dedicated instance.
     pub name: String,
-    /// The workload that it is dedicated to.
+    /// The workload served, if this is a dedicated instance.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub dedicated: String,
-    /// Its process; 0: it waits to be started.
+    /// PID, or 0 while waiting to be started.
     pub pid: u32,
-    /// How often it was started again.
+    /// Number of restarts.
     pub restarts: u64,
-    /// Why it does not run, or did not the last time.
+    /// Cause of the most recent exit or start failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
 
-/// A supervisor that runs as long as this has not been stopped.
+/// Handle to a supervisor that is kept running until [`Self::stop`] is called.
 #[derive(Debug)]
 pub(super) struct ManagedSupervisor {
     stop: watch::Sender<bool>,
@@ -73,8 +74,8 @@ pub(super) struct ManagedSupervisor {
 }
 
 impl ManagedSupervisor {
-    /// Takes over the process of `left`, if it runs with this configuration in this network of its own, or starts one. A `user` is one that
-    /// it has to itself.
+    /// Adopts `orphan` if its configuration path and network match, and starts a new process
+    /// otherwise. `user` is the supervisor's dedicated UID, if any.
     pub(super) fn new(
         launcher: &Arc<SupervisorLauncher>,
         name: String,
@@ -95,7 +96,7 @@ impl ManagedSupervisor {
         self.status.borrow().clone()
     }
 
-    /// Ends it, and returns when it has ended and nothing is left of its network.
+    /// Stops the supervisor, waits for it to exit and removes its network.
     pub(super) async fn stop(self) {
         self.stop.send_replace(true);
         let _ = self.task.await;
@@ -136,7 +137,7 @@ impl SupervisorMonitor {
                 }
                 Err(error) => format!("cannot start {}: {error}", self.launcher.program.display()),
             };
-            tracing::warn!(supervisor = name, "{reason}; it is started again");
+            tracing::warn!(supervisor = name, "{reason}; restarting");
             self.status.send_modify(|status| {
                 status.pid = 0;
                 status.restarts += 1;
@@ -153,21 +154,25 @@ impl SupervisorMonitor {
         let SupervisorRecord { config, process, network, .. } = orphan?;
         let process = process?;
         if !self.launcher.records.is_persistent() {
-            stop_orphan(name, &process, "this agent keeps nothing, it runs without --keep").await;
+            stop_orphan(name, &process, "this agent runs without --keep").await;
             return None;
         }
         if config != self.config {
-            stop_orphan(name, &process, "its configuration is another file now").await;
+            stop_orphan(name, &process, "configuration path changed").await;
             return None;
         }
         if network != self.dedicated_network {
-            stop_orphan(name, &process, "its network is another one now").await;
+            stop_orphan(name, &process, "network changed").await;
             return None;
         }
         let adopted = ManagedProcess::adopt(&process, ADOPTED_GRACE_PERIOD);
         match &adopted {
-            Some(_) => tracing::info!(supervisor = name, pid = process.pid, "goes on under this agent"),
-            None => tracing::warn!(supervisor = name, "ended while no agent was there, see {}", process.log.display()),
+            Some(_) => tracing::info!(supervisor = name, pid = process.pid, "adopted supervisor"),
+            None => tracing::warn!(
+                supervisor = name,
+                "supervisor exited while the agent was down, see {}",
+                process.log.display()
+            ),
         }
         adopted
     }
@@ -196,17 +201,17 @@ async fn stop_requested(stopped: &mut watch::Receiver<bool>) {
     let _ = stopped.wait_for(|stopped| *stopped).await;
 }
 
-/// Removes the network of a supervisor that has ended. What cannot be removed now goes when the next agent starts.
+/// Removes an exited supervisor's network. On failure it is cleaned up at the next agent start.
 pub(super) async fn remove_network(flows: &FlowManager, dedicated_network: DedicatedNetwork) {
     if let Err(error) = flows.close_network(dedicated_network).await {
-        tracing::warn!(%error, "{} is left, of a supervisor that has ended", dedicated_network.namespace().display());
+        tracing::warn!(%error, "failed to remove network namespace {} of a stopped supervisor", dedicated_network.namespace().display());
     }
 }
 
-/// Ends a supervisor that an agent before us has started.
+/// Stops a supervisor started by a previous agent process.
 pub(super) async fn stop_orphan(name: &str, process: &ProcessRecord, reason: &str) {
     if let Some(mut child) = ManagedProcess::adopt(process, ADOPTED_GRACE_PERIOD) {
-        tracing::warn!(supervisor = name, pid = process.pid, "is ended: {reason}");
+        tracing::warn!(supervisor = name, pid = process.pid, "stopping supervisor: {reason}");
         child.stop().await;
     }
 }

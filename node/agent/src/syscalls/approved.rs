@@ -1,4 +1,5 @@
-//! The profiles of the node, kept from one pod to the next: each is verified when its file is new, and not for every start.
+//! Caches the node's syscall profiles, so that each is verified when its file changes and not on
+//! every pod start.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,19 +8,22 @@ use nova_daemon::file_watch;
 use nova_daemon::file_watch::FileVersions;
 use nova_syscall_supervisor::{Config, ProfileStore};
 
-/// What was read last.
+/// The loaded profiles, keyed by the versions of the configuration and serials files.
 #[derive(Default)]
 pub(super) struct ProfileCache(Mutex<Option<(FileVersions, Arc<ProfileStore>)>>);
 
 impl ProfileCache {
-    /// The profiles as they are in force now, and the mistakes in their files. `path` is that of `config`.
+    /// Returns the active profiles and any errors in their files. `path` is the file that `config`
+    /// was loaded from.
     pub(super) fn get(&self, path: &Path, config: &Config) -> (Arc<ProfileStore>, Vec<String>) {
-        // These are read once: the supervisor, which writes down the serials that it has seen, changes them with the folder.
+        // `Profiles` reads these files only once, so rebuild it when they change. The supervisor
+        // updates the serials file whenever it sees new profiles.
         let versions = file_watch::versions([path.to_owned()].into_iter().chain(config.profiles.serials.clone()));
-        // Held until all is read, so that pods that start together do not read the same.
+        // Hold the lock while loading, so that concurrent pod starts do not repeat the work.
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let current = cached.take().filter(|(cached_versions, _)| *cached_versions == versions);
-        let profiles = current.map_or_else(|| Arc::new(ProfileStore::new(&config.profiles, &config.node)), |(_, current)| current);
+        let profiles =
+            current.map_or_else(|| Arc::new(ProfileStore::new(&config.profiles, &config.node)), |(_, current)| current);
         let diagnostics = profiles.refresh();
         *cached = Some((versions, Arc::clone(&profiles)));
         (profiles, diagnostics)
@@ -49,15 +53,15 @@ socket = \"syscalls.sock\"
 
     #[test]
     fn caches_profiles_until_serials_change() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("syscalls.toml");
-        std::fs::write(&path, CONFIG).expect("written");
-        let config = Config::load(&path).expect("valid");
+        std::fs::write(&path, CONFIG).unwrap();
+        let config = Config::load(&path).unwrap();
         let cache = ProfileCache::default();
         let (first, diagnostics) = cache.get(&path, &config);
         assert!(!diagnostics.is_empty(), "there are no keys");
-        assert!(Arc::ptr_eq(&first, &cache.get(&path, &config).0), "for the next pod");
-        std::fs::write(dir.path().join("serials.json"), "{}").expect("written");
-        assert!(!Arc::ptr_eq(&first, &cache.get(&path, &config).0), "others were seen");
+        assert!(Arc::ptr_eq(&first, &cache.get(&path, &config).0), "the cached profiles are reused");
+        std::fs::write(dir.path().join("serials.json"), "{}").unwrap();
+        assert!(!Arc::ptr_eq(&first, &cache.get(&path, &config).0), "a serials change invalidates the cache");
     }
 }

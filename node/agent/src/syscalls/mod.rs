@@ -1,5 +1,7 @@
-//! Control of the apps' syscalls. The node's syscall supervisor decides; this agent tells it which guests there are, and starts no guest
-//! whose app it would not let run. What both must know stands once, in the configuration of the supervisor.
+//! Integration with the node's syscall supervisor.
+//!
+//! The agent publishes its guests in the syscall supervisor's endpoints file and does not boot a
+//! guest whose app would be denied. Shared settings are read from the supervisor's configuration.
 
 mod approved;
 mod ready;
@@ -20,16 +22,16 @@ use serde_json::{Value, json};
 use self::approved::ProfileCache;
 use crate::placement::Placement;
 
-/// The syscall supervisor of this node, as its agent sees it.
+/// The agent's interface to the syscall supervisor.
 pub struct SyscallIntegration {
-    /// `syscalls.toml`
+    /// Path of `syscalls.toml`.
     config: PathBuf,
-    /// Whether workloads without an image digest run, without control.
+    /// Whether workloads without an image digest may run unsupervised.
     optional: bool,
-    /// What guests dial. It listens there until it is started anew.
+    /// Port that guests connect to. Cached, since the supervisor only changes it on restart.
     port: u32,
     approved: ProfileCache,
-    /// Rows of its endpoints file, by pod. They hold boot tokens.
+    /// Entries of the endpoints file by pod UID. They contain boot tokens.
     rows: Mutex<BTreeMap<String, Value>>,
 }
 
@@ -40,36 +42,32 @@ impl fmt::Debug for SyscallIntegration {
 }
 
 impl SyscallIntegration {
-    /// For the supervisor of this configuration, which has no guests yet.
-    ///
-    /// # Errors
-    /// When the configuration cannot be read, or the endpoints file cannot be written.
+    /// Loads the supervisor's configuration and writes an empty endpoints file.
     pub fn new(config: &Path, optional: bool) -> Result<Self, String> {
         let syscalls = Self::open(config, optional)?;
         syscalls.update(|_| {})?;
         Ok(syscalls)
     }
 
-    /// The same, but what an agent before us has told the supervisor stays until it is told again.
-    ///
-    /// # Errors
-    /// When the configuration cannot be read.
+    /// Loads the supervisor's configuration, leaving the existing endpoints file in place until the
+    /// next update.
     pub fn open(config: &Path, optional: bool) -> Result<Self, String> {
         let port = Config::load(config).map_err(|report| report.to_string())?.port();
         let approved = ProfileCache::default();
         Ok(Self { config: config.to_owned(), optional, port, approved, rows: Mutex::default() })
     }
 
-    /// The port that guests dial.
+    /// Returns the port that guests connect to.
     #[must_use]
     pub fn port(&self) -> u32 {
         self.port
     }
 
-    /// Lets a pod start, and tells the supervisor of this boot of it.
+    /// Checks that a pod may start and registers this boot with the supervisor.
     ///
     /// # Errors
-    /// Why it must not start, and what to do.
+    /// Fails, with a remedy, if the workload has no approved profile or the endpoints file cannot
+    /// be written.
     pub fn admit(
         &self,
         placement: &Placement,
@@ -87,55 +85,58 @@ impl SyscallIntegration {
         self.update(|rows| drop(rows.insert(placement.pod_uid().to_owned(), row)))
     }
 
-    /// Notes a guest that an agent before us has let start.
+    /// Registers an adopted guest without writing the endpoints file.
     pub(crate) fn register_adopted(&self, placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) {
         let Some(image) = &placement.endpoint.image else { return };
         let row = endpoint_entry(placement, image, generation, token, backend);
         self.rows.lock().unwrap_or_else(PoisonError::into_inner).insert(placement.pod_uid().to_owned(), row);
     }
 
-    /// Tells the supervisor of all guests that are noted.
+    /// Writes all registered guests to the endpoints file.
     pub(crate) fn publish(&self) {
         if let Err(error) = self.update(|_| {}) {
-            tracing::warn!("the syscall supervisor is not told which guests there are: {error}");
+            tracing::warn!("failed to publish guests to the syscall supervisor: {error}");
         }
     }
 
-    /// The pod's guest is gone, or going.
+    /// Unregisters a pod's guest.
     pub fn unregister(&self, pod_uid: &str) {
         if !self.rows.lock().unwrap_or_else(PoisonError::into_inner).contains_key(pod_uid) {
             return;
         }
         if let Err(error) = self.update(|rows| drop(rows.remove(pod_uid))) {
-            tracing::warn!("the syscall supervisor still waits for the guest of {pod_uid}: {error}");
+            tracing::warn!("failed to unregister {pod_uid} from the syscall supervisor: {error}");
         }
     }
 
-    /// Whether the supervisor answers and can decide.
-    ///
-    /// # Errors
-    /// What is wrong, and what to do.
+    /// Checks that the supervisor is responding and ready to make decisions.
     pub async fn check(&self) -> Result<(), String> {
         let socket = self.config()?.socket;
         ready::check(&socket).await
     }
 
-    /// Read whenever it is needed: whether a node records may change.
+    /// Loads the configuration. It is not cached because record mode can change at runtime.
     fn config(&self) -> Result<Config, String> {
         Config::load(&self.config).map_err(|report| report.to_string())
     }
 
-    /// Whether the supervisor would let it start: it reads profiles, serials and revocations in the same way.
+    /// Checks for a usable profile, evaluating profiles, serials and revocations the same way as
+    /// the supervisor.
     fn check_profile(&self, config: &Config, endpoint: &Endpoint<()>, image: &ImageDigest) -> Result<(), String> {
         let Workload { id, tenant, .. } = &endpoint.workload;
         let (profiles, diagnostics) = self.approved.get(&self.config, config);
-        if profiles.has_profile(&AppIdentity { tenant: tenant.clone(), workload: id.clone(), image: Some(image.clone()) }) {
+        if profiles.has_profile(&AppIdentity {
+            tenant: tenant.clone(),
+            workload: id.clone(),
+            image: Some(image.clone()),
+        }) {
             return Ok(());
         }
         let diagnostics: String = diagnostics.iter().map(|diagnostic| format!("; {diagnostic}")).collect();
         Err(format!(
-            "no approved syscall profile is in force for workload {id} with image {image}: run it on a node that records, make one with \
-             `nova-policy profile propose --log syscalls.jsonl --workload {id} --image {image}`, have it approved and signed, and put it into \
+            "no approved syscall profile is active for workload {id} with image {image}: run it on a \
+             recording node, create a profile with `nova-policy profile propose --log syscalls.jsonl \
+             --workload {id} --image {image}`, have it approved and signed, and install it in \
              {}{diagnostics}",
             config.profiles.dir.display()
         ))
@@ -145,26 +146,33 @@ impl SyscallIntegration {
         if self.optional {
             return Ok(());
         }
-        let remedy = "write image: sha256:..., or let such workloads run without control with --syscalls-optional";
-        Err(format!("workload {} has no image, so no syscall profile is for it: {remedy}", endpoint.workload.id))
+        let remedy = "set image: sha256:..., or pass --syscalls-optional to run such workloads unsupervised";
+        Err(format!("workload {} has no image, so no syscall profile applies: {remedy}", endpoint.workload.id))
     }
 
-    /// Changes the rows, and writes all of them in one step: whoever follows the file never sees half of it.
+    /// Updates the entries and atomically rewrites the endpoints file.
     fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), String> {
         let Config { endpoints: path, run_as, .. } = self.config()?;
-        // Held until the file is there, so that no older state comes last.
+        // Hold the lock until the file is written, so that a stale state cannot overwrite a newer
+        // one.
         let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut rows);
-        // JSON is YAML too.
+        // JSON is valid YAML.
         let text = format!("{:#}\n", json!({ "endpoints": rows.values().collect::<Vec<_>>() }));
         replace_file(&path, &text, run_as).map_err(|error| {
-            format!("cannot write {}: {error}; make its folder, and let this agent write it", path.display())
+            format!("cannot write {}: {error}; create its directory and make it writable by the agent", path.display())
         })
     }
 }
 
-/// What the supervisor needs of a pod: how its guest is recognised, and which profile is for it.
-fn endpoint_entry(placement: &Placement, image: &ImageDigest, generation: u64, token: &[u8; 16], backend: &Backend) -> Value {
+/// Builds a pod's endpoints file entry, which identifies its guest and selects its profile.
+fn endpoint_entry(
+    placement: &Placement,
+    image: &ImageDigest,
+    generation: u64,
+    token: &[u8; 16],
+    backend: &Backend,
+) -> Value {
     let endpoint = &placement.endpoint;
     let backend = match backend {
         Backend::Vsock { cid } => json!({ "vsock_cid": cid }),
@@ -185,7 +193,7 @@ fn endpoint_entry(placement: &Placement, image: &ImageDigest, generation: u64, t
     })
 }
 
-/// Replaces a file by one that only its reader may read: it holds boot tokens.
+/// Atomically replaces a file. Only `reader` can read the result, because it contains boot tokens.
 fn replace_file(path: &Path, text: &str, reader: Option<(u32, u32)>) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut file = tempfile::Builder::new().prefix(".endpoints").tempfile_in(dir)?;
@@ -212,21 +220,21 @@ mod tests {
     const TOKEN: [u8; 16] = [7; 16];
     const BACKEND: Backend = Backend::Vsock { cid: 42 };
 
-    /// A configuration, and what it names.
+    /// Creates a configuration file and the files that it references.
     fn setup(extra: &str) -> (tempfile::TempDir, PathBuf) {
-        let dir = tempfile::tempdir().expect("a folder");
-        fs::create_dir(dir.path().join("profiles")).expect("made");
-        fs::write(dir.path().join("keys.json"), "{}").expect("written");
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("profiles")).unwrap();
+        fs::write(dir.path().join("keys.json"), "{}").unwrap();
         let config = dir.path().join("syscalls.toml");
         let text = "[endpoints]\nfile = \"endpoints.yaml\"\n[profiles]\ndir = \"profiles\"\nkeys = \"keys.json\"\nserials = \"serials.json\"\n\
                     [guests]\nroot = \"guests\"\n[audit]\nfile = \"syscalls.jsonl\"\n[admin]\nsocket = \"syscalls.sock\"\n";
-        fs::write(&config, format!("[node]\nid = \"node-1\"\n{extra}\n{text}")).expect("written");
+        fs::write(&config, format!("[node]\nid = \"node-1\"\n{extra}\n{text}")).unwrap();
         (dir, config)
     }
 
     fn pod(image: &str) -> Placement {
         let row = "endpoints:\n  - {workload_id: a, tenant: t, pod_uid: pod-a, workload_ip: 10.64.3.21";
-        parse("p.yaml", &format!("{row}{image}}}\n"), None).expect("good").remove(0)
+        parse("p.yaml", &format!("{row}{image}}}\n"), None).unwrap().remove(0)
     }
 
     fn image(digit: &str) -> String {
@@ -234,13 +242,13 @@ mod tests {
     }
 
     fn key(id: &str) -> (SigningKey, VerifyKeys) {
-        let pair = KeyPair::es256().expect("a key");
+        let pair = KeyPair::es256().unwrap();
         let mut keys = VerifyKeys::default();
         keys.insert(id, pair.algorithm, pair.public_pem.as_str());
-        (SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key"), keys)
+        (SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(), keys)
     }
 
-    /// A signed profile of workload a for the image of digit 1.
+    /// Publishes a signed profile for workload `a` and `image("1")`.
     fn publish(dir: &Path) {
         let profile = json!({
             "version": 1, "tenant": "t", "workload": "a", "image": format!("sha256:{}", "1".repeat(64)), "serial": 1,
@@ -250,53 +258,54 @@ mod tests {
             },
             "nova": {"programs": [], "execute": ["/bin"]},
         });
-        let profile = Profile::parse(profile.to_string().as_bytes()).expect("a profile");
-        let ((owner, owners), (security, security_keys), (release, keys)) = (key("owner"), key("security"), key("release"));
+        let profile = Profile::parse(profile.to_string().as_bytes()).unwrap();
+        let ((owner, owners), (security, security_keys), (release, keys)) =
+            (key("owner"), key("security"), key("release"));
         let approvals = [(Role::Owner, &owner, "owner"), (Role::Security, &security, "security")]
-            .map(|(role, key, id)| nova_profile::approve(&profile, role, key, id).expect("approved"));
+            .map(|(role, key, id)| nova_profile::approve(&profile, role, key, id).unwrap());
         let approvers = ApproverKeys { owners: &owners, security: &security_keys };
-        let signed = nova_profile::sign(&profile, None, &approvals, approvers, &release, "release").expect("signed");
-        fs::write(dir.join("keys.json"), keys.to_json()).expect("written");
-        fs::write(dir.join("profiles/a.json"), signed).expect("written");
+        let signed = nova_profile::sign(&profile, None, &approvals, approvers, &release, "release").unwrap();
+        fs::write(dir.join("keys.json"), keys.to_json()).unwrap();
+        fs::write(dir.join("profiles/a.json"), signed).unwrap();
     }
 
     #[test]
     fn requires_signed_profile_for_image() {
         let (dir, config) = setup("");
-        let syscalls = SyscallIntegration::new(&config, false).expect("a node");
+        let syscalls = SyscallIntegration::new(&config, false).unwrap();
         let admit = |placement: &Placement| syscalls.admit(placement, 1, &TOKEN, &BACKEND);
-        let error = admit(&pod(&image("1"))).expect_err("there is no profile");
+        let error = admit(&pod(&image("1"))).unwrap_err();
         let command = "nova-policy profile propose --log syscalls.jsonl --workload a --image sha256:1111";
         assert!(error.contains(command), "{error}");
         publish(dir.path());
-        admit(&pod(&image("1"))).expect("it has one");
-        admit(&pod(&image("2"))).expect_err("that is for another image");
+        admit(&pod(&image("1"))).unwrap();
+        admit(&pod(&image("2"))).expect_err("the profile is for another image");
         let serials = dir.path().join("serials.json");
-        fs::write(&serials, format!("{{\"t/a/sha256:{}\": [2, \"\"]}}", "1".repeat(64))).expect("written");
-        admit(&pod(&image("1"))).expect_err("the supervisor has seen a newer one");
-        fs::remove_file(serials).expect("removed");
-        admit(&pod(&image("1"))).expect("it has one");
-        fs::write(dir.path().join("keys.json"), "{}").expect("written");
-        admit(&pod(&image("1"))).expect_err("nobody that the node knows has signed it");
+        fs::write(&serials, format!("{{\"t/a/sha256:{}\": [2, \"\"]}}", "1".repeat(64))).unwrap();
+        admit(&pod(&image("1"))).expect_err("the supervisor has seen a newer serial");
+        fs::remove_file(serials).unwrap();
+        admit(&pod(&image("1"))).unwrap();
+        fs::write(dir.path().join("keys.json"), "{}").unwrap();
+        admit(&pod(&image("1"))).expect_err("the signing key is not trusted");
     }
 
     #[test]
     fn record_mode_needs_image_but_no_profile() {
         let (_dir, config) = setup("mode = \"dev\"\nrecord = true");
-        let syscalls = SyscallIntegration::new(&config, false).expect("a node");
-        syscalls.admit(&pod(&image("1")), 1, &TOKEN, &BACKEND).expect("it is recorded");
-        syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).expect_err("whose profile would that be?");
-        let syscalls = SyscallIntegration::new(&config, true).expect("a node");
-        syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).expect("without control");
+        let syscalls = SyscallIntegration::new(&config, false).unwrap();
+        syscalls.admit(&pod(&image("1")), 1, &TOKEN, &BACKEND).unwrap();
+        syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).expect_err("a workload without an image has no profile");
+        let syscalls = SyscallIntegration::new(&config, true).unwrap();
+        syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).unwrap();
     }
 
     #[test]
     fn reads_port_from_supervisor_config() {
         let (_dir, config) = setup("");
-        let text = fs::read_to_string(&config).expect("there");
+        let text = fs::read_to_string(&config).unwrap();
         for (extra, port) in [("", 15010), ("port = 15011\n", 15011)] {
-            fs::write(&config, text.replace("[guests]\n", &format!("[guests]\n{extra}"))).expect("written");
-            assert_eq!(SyscallIntegration::new(&config, false).expect("a node").port(), port);
+            fs::write(&config, text.replace("[guests]\n", &format!("[guests]\n{extra}"))).unwrap();
+            assert_eq!(SyscallIntegration::new(&config, false).unwrap().port(), port);
         }
     }
 
@@ -305,17 +314,17 @@ mod tests {
         let (dir, config) = setup("mode = \"dev\"\nrecord = true");
         let file = dir.path().join("endpoints.yaml");
         let rows = || {
-            let text = fs::read_to_string(&file).expect("there");
-            nova_model::parse("endpoints.yaml", &text).expect("as the supervisor reads it").endpoints
+            let text = fs::read_to_string(&file).unwrap();
+            nova_model::parse("endpoints.yaml", &text).unwrap().endpoints
         };
-        let syscalls = SyscallIntegration::new(&config, false).expect("a node");
+        let syscalls = SyscallIntegration::new(&config, false).unwrap();
         assert!(rows().is_empty());
-        syscalls.admit(&pod(&image("1")), 3, &TOKEN, &BACKEND).expect("admitted");
+        syscalls.admit(&pod(&image("1")), 3, &TOKEN, &BACKEND).unwrap();
         let entry = rows().remove(0);
         assert_eq!((entry.endpoint.generation, entry.boot_token.map(|token| token.0)), (3, Some(TOKEN)));
         assert_eq!(entry.endpoint.image, pod(&image("1")).endpoint.image);
         assert_eq!(entry.backend, Some(BACKEND));
-        assert_eq!(fs::metadata(&file).expect("there").mode() & 0o777, 0o400);
+        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o400);
         syscalls.unregister("pod-a");
         assert!(rows().is_empty());
     }

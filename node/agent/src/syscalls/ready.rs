@@ -1,4 +1,4 @@
-//! Whether the node's syscall supervisor answers, and can decide.
+//! Readiness probe for the node's syscall supervisor.
 
 use std::io;
 use std::path::Path;
@@ -9,22 +9,19 @@ use nova_daemon::unix::UnixStream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
-/// One that does not answer in this time does not answer its guests either.
+/// A supervisor that takes longer than this is not serving its guests either.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest answer that is read, in bytes.
+/// Maximum response length in bytes.
 const MAX_RESPONSE_LEN: u64 = 1024 * 1024;
 
-/// Asks it on its operator's socket.
-///
-/// # Errors
-/// What is wrong, and what to do.
+/// Queries readiness on the admin socket. The error includes a remedy.
 pub(super) async fn check(socket: &Path) -> Result<(), String> {
     let problem = match timeout(PROBE_TIMEOUT, query_ready(socket)).await {
         Ok(Ok(AdminResponse::Result(response))) if response["ready"] == true => return Ok(()),
-        Ok(Ok(AdminResponse::Result(_))) => "cannot decide; `nova-syscall-supervisor ready` says why".to_owned(),
+        Ok(Ok(AdminResponse::Result(_))) => "is not ready; see `nova-syscall-supervisor ready`".to_owned(),
         Ok(Ok(AdminResponse::Error(failure))) => format!("{}; {}", failure.message, failure.remedy),
-        Ok(Err(error)) => format!("does not answer: {error}; start it, and let this agent use its socket"),
-        Err(_) => "does not answer in time; its log says why".to_owned(),
+        Ok(Err(error)) => format!("is unreachable: {error}; start it and give this agent access to its socket"),
+        Err(_) => "did not respond in time; check its log".to_owned(),
     };
     Err(format!("the syscall supervisor at {} {problem}", socket.display()))
 }
@@ -45,17 +42,18 @@ mod tests {
 
     #[tokio::test]
     async fn requires_ready_response() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("s");
-        assert!(check(&socket).await.expect_err("nobody is there").contains("start it"));
-        let listener = UnixListener::bind(&socket).expect("binds");
-        for (response, is_ready) in [("{\"result\":{\"ready\":true}}", true), ("{\"result\":{\"ready\":false}}", false)] {
+        assert!(check(&socket).await.expect_err("nothing is listening").contains("start it"));
+        let listener = UnixListener::bind(&socket).unwrap();
+        for (response, is_ready) in [("{\"result\":{\"ready\":true}}", true), ("{\"result\":{\"ready\":false}}", false)]
+        {
             let server = async {
-                let (mut stream, _) = listener.accept().await.expect("asked");
+                let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = [0; 15];
-                stream.read_exact(&mut request).await.expect("a question");
+                stream.read_exact(&mut request).await.unwrap();
                 assert_eq!(request, *b"{\"op\":\"ready\"}\n");
-                stream.write_all(format!("{response}\n").as_bytes()).await.expect("answered");
+                stream.write_all(format!("{response}\n").as_bytes()).await.unwrap();
             };
             let (result, ()) = tokio::join!(check(&socket), server);
             assert_eq!(result.is_ok(), is_ready, "{result:?}");

@@ -1,7 +1,8 @@
-//! The endpoint table: what supervisors have been told, and what they answered.
+//! The endpoint table: the state published to supervisors and their acknowledgements.
 //!
-//! Sans-io: sessions are bounded channels. A session gets a snapshot when it joins and deltas after it, with a revision
-//! that only grows; a session that does not read is ended, and gets a fresh snapshot when it comes back.
+//! The table does no I/O, and each session is a bounded channel. A session receives a snapshot on
+//! joining, then deltas with increasing revisions. A session that falls behind is closed and
+//! receives a new snapshot when it reconnects.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,49 +11,48 @@ use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, EndpointUpdate, Hello, Phase, Snapshot, State};
 use tokio::sync::{mpsc, watch};
 
-/// Updates that may wait for a slow supervisor before its session is ended.
+/// Number of updates queued for a slow supervisor before its session is closed.
 const SESSION_QUEUE_LEN: usize = 1024;
 
-/// One supervisor instance: the slots of the shared one, or of one dedicated workload.
+/// Identifies a slot of the shared supervisor or of a dedicated one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SlotKey {
-    /// Workload of a dedicated instance; empty for the shared one.
+    /// Workload of a dedicated instance, or empty for the shared supervisor.
     pub dedicated: String,
     /// 0 is slot A, 1 is slot B.
     pub slot: u32,
 }
 
-/// Handle of a joined session.
+/// Identifies a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(u64);
 
-/// What is known about a slot.
+/// The last known state of a slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SlotInfo {
-    /// Name that the instance gave itself.
+    /// Instance name from the hello.
     pub instance: String,
-    /// Its version.
+    /// Supervisor version from the hello.
     pub version: String,
-    /// Bundle revision at the time of its hello.
+    /// Policy bundle revision from the hello.
     pub bundle_revision: String,
-    /// Highest revision that it applied in its present session.
+    /// Highest table revision applied in the current session.
     pub applied: u64,
-    /// Whether it is connected now.
+    /// Whether the slot is connected.
     pub live: bool,
 }
 
-/// Answer of one slot about one endpoint.
+/// One slot's acknowledgement of one endpoint.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SlotEndpointStatus {
-    /// Who answered.
     pub slot: SlotKey,
-    /// Whether that slot is connected now.
+    /// Whether the slot is connected.
     pub live: bool,
-    /// Its last answer for the generation asked for, if any.
+    /// The slot's latest status for the requested generation, if any.
     pub status: Option<EndpointStatus>,
 }
 
-/// The table. Cheap to share behind an `Arc`; no call waits.
+/// The endpoint table, shared through an `Arc`. No method waits for I/O.
 #[derive(Debug)]
 pub struct EndpointTable {
     inner: Mutex<Inner>,
@@ -77,7 +77,7 @@ struct Session {
 }
 
 impl EndpointTable {
-    /// An empty table of `epoch`. A restarted agent must take a higher epoch than the one before.
+    /// Creates an empty table. A restarted agent must use a higher `epoch` than its predecessor.
     #[must_use]
     pub fn new(epoch: u64) -> Self {
         let inner = Inner {
@@ -92,11 +92,12 @@ impl EndpointTable {
         Self { inner: Mutex::new(inner), changed: watch::Sender::new(0) }
     }
 
-    /// Adds or replaces an endpoint and tells every session that may see it.
+    /// Adds or replaces an endpoint and publishes it to every session that may see it.
     pub fn upsert(&self, endpoint: Endpoint) {
         let mut inner = self.lock();
         if endpoint.state() == State::Draining {
-            // Whoever refused a change goes on with what was before it: only the answer to this says that nothing is held.
+            // A slot that rejected an update still serves the previous version. Only a rejection of
+            // this update shows that it holds no connections.
             inner.acks.retain(|(uid, _), status| *uid != endpoint.pod_uid || status.phase() != Phase::Rejected);
         }
         let previous = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
@@ -111,7 +112,7 @@ impl EndpointTable {
         self.notify();
     }
 
-    /// Removes an endpoint if its generation is still the one in the table; says whether it was.
+    /// Removes an endpoint if its generation matches, and returns whether it did.
     pub fn remove(&self, pod_uid: &str, generation: u64) -> bool {
         let mut inner = self.lock();
         if inner.endpoints.get(pod_uid).is_none_or(|endpoint| endpoint.generation != generation) {
@@ -126,7 +127,8 @@ impl EndpointTable {
         true
     }
 
-    /// Starts a session: the first update is the snapshot. An older session of the same slot ends.
+    /// Starts a session, replacing any existing one for the same slot. The first update is a
+    /// snapshot.
     pub fn join(&self, hello: Hello) -> (SessionId, mpsc::Receiver<EndpointUpdate>) {
         let key = SlotKey { dedicated: hello.dedicated_workload, slot: hello.slot };
         let (updates, receiver) = mpsc::channel(SESSION_QUEUE_LEN);
@@ -155,7 +157,7 @@ impl EndpointTable {
         (id, receiver)
     }
 
-    /// Ends a session. What the slot last said is kept.
+    /// Closes a session. The slot's acknowledgements are retained.
     pub fn leave(&self, id: SessionId) {
         let mut inner = self.lock();
         inner.close_sessions(&[id]);
@@ -163,11 +165,13 @@ impl EndpointTable {
         self.notify();
     }
 
-    /// Notes what a session says about an endpoint. Answers about an unknown endpoint or another generation are dropped.
+    /// Records a session's status for an endpoint. Statuses for unknown endpoints or other
+    /// generations are ignored.
     pub fn acknowledge(&self, id: SessionId, status: EndpointStatus) {
         let mut inner = self.lock();
         let Some(key) = inner.sessions.get(&id).map(|session| session.key.clone()) else { return };
-        let current = inner.endpoints.get(&status.pod_uid).is_some_and(|endpoint| endpoint.generation == status.generation);
+        let current =
+            inner.endpoints.get(&status.pod_uid).is_some_and(|endpoint| endpoint.generation == status.generation);
         if current {
             inner.acks.insert((status.pod_uid.clone(), key), status);
         }
@@ -175,7 +179,7 @@ impl EndpointTable {
         self.notify();
     }
 
-    /// Notes the revision that a session applied.
+    /// Records the revision that a session has applied.
     pub fn record_applied(&self, id: SessionId, revision: u64) {
         let mut inner = self.lock();
         let highest = inner.revision;
@@ -188,13 +192,14 @@ impl EndpointTable {
         self.notify();
     }
 
-    /// What the supervisors of one workload serve; those that all others share when `dedicated` is empty.
+    /// Returns the endpoints of one workload's supervisors, or of the shared supervisor if
+    /// `dedicated` is empty.
     #[must_use]
     pub fn endpoints_for(&self, dedicated: &str) -> Vec<Endpoint> {
         self.lock().visible_to(&SlotKey { dedicated: dedicated.to_owned(), slot: 0 })
     }
 
-    /// What each slot that may see the endpoint says about this generation of it.
+    /// Returns the status of this endpoint generation in every slot that may see it.
     #[must_use]
     pub fn statuses(&self, pod_uid: &str, generation: u64) -> Vec<SlotEndpointStatus> {
         let inner = self.lock();
@@ -213,38 +218,39 @@ impl EndpointTable {
             .collect()
     }
 
-    /// Whether at least one live slot reached one of `phases`.
+    /// Returns whether any connected slot reports one of `phases`.
     #[must_use]
     pub fn any_reached(&self, pod_uid: &str, generation: u64, phases: &[Phase]) -> bool {
         self.statuses(pod_uid, generation).iter().any(|slot| slot.live && slot.is_in(phases))
     }
 
-    /// Whether nobody holds connections of this generation any more: every slot that ever joined said DRAINED, or refused
-    /// the endpoint. A slot that is away may still serve, so it counts as not drained.
+    /// Returns whether every known slot has reported `DRAINED` or `REJECTED` for this generation.
+    ///
+    /// A disconnected slot may still be serving, so it is not exempt.
     #[must_use]
     pub fn is_drained(&self, pod_uid: &str, generation: u64) -> bool {
         self.statuses(pod_uid, generation).iter().all(|slot| slot.is_in(&[Phase::Drained, Phase::Rejected]))
     }
 
-    /// Notes a slot that serves what an agent before us has told it, and has not called us yet.
+    /// Registers a slot that served under a previous agent process and has not reconnected yet.
     pub fn register_disconnected(&self, key: SlotKey) {
         self.lock().slots.entry(key).or_default();
     }
 
-    /// The slots seen so far.
+    /// Returns all known slots.
     #[must_use]
     pub fn slots(&self) -> BTreeMap<SlotKey, SlotInfo> {
         self.lock().slots.clone()
     }
 
-    /// Epoch and revision.
+    /// Returns the epoch and revision.
     #[must_use]
     pub fn version(&self) -> (u64, u64) {
         let inner = self.lock();
         (inner.epoch, inner.revision)
     }
 
-    /// Wakes up after every change.
+    /// Returns a receiver that is notified after every change.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
@@ -255,7 +261,7 @@ impl EndpointTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Every change under the lock is complete before anything can panic, so a poisoned table is still consistent.
+        // No update under the lock can panic halfway, so a poisoned table is still consistent.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -274,13 +280,14 @@ impl Inner {
         EndpointUpdate { op: Some(op), revision: self.revision, epoch: self.epoch, live_slots }
     }
 
-    /// How many sessions serve the same endpoints as `key`.
+    /// Returns the number of sessions that serve the same endpoints as `key`.
     fn live_slots(&self, key: &SlotKey) -> u32 {
         let count = self.sessions.values().filter(|session| session.key.dedicated == key.dedicated).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Tells everybody who serves the same endpoints as `key` how many they are now, with a snapshot: it changes nothing else.
+    /// Sends the new live slot count, in an otherwise unchanged snapshot, to all sessions that
+    /// serve the same endpoints as `key`.
     fn publish_slot_count(&mut self, key: &SlotKey) {
         self.revision += 1;
         let peers = self.sessions.iter().filter(|(_, session)| session.key.dedicated == key.dedicated);
@@ -291,14 +298,14 @@ impl Inner {
         self.close_sessions(&overflowed);
     }
 
-    /// Ends sessions, and tells those who are left.
+    /// Closes sessions and notifies the remaining ones.
     fn close_sessions(&mut self, sessions: &[SessionId]) {
         for id in sessions {
             let Some(session) = self.sessions.remove(id) else { continue };
             if let Some(info) = self.slots.get_mut(&session.key) {
                 info.live = false;
             }
-            // The supervisor of a workload that is not here any more does not come back.
+            // A dedicated supervisor whose workload has left the node will not reconnect.
             let is_needed = self.endpoints.values().any(|endpoint| is_visible(&session.key, endpoint));
             if !session.key.dedicated.is_empty() && !is_needed {
                 self.slots.remove(&session.key);
@@ -307,7 +314,7 @@ impl Inner {
         }
     }
 
-    /// Sends each session its own view of one change and ends the sessions whose queue is full.
+    /// Sends each session its view of a change, and closes sessions whose queue is full.
     fn publish(&mut self, op_for: impl Fn(&SlotKey) -> Option<Op>) {
         let overflowed: Vec<SessionId> = self
             .sessions
@@ -327,7 +334,8 @@ impl SlotEndpointStatus {
     }
 }
 
-/// A dedicated instance sees its own workload and nothing else; the shared one never sees dedicated workloads.
+/// Returns whether a slot may see an endpoint. A dedicated instance sees only its own workload, and
+/// the shared one sees no dedicated workloads.
 fn is_visible(key: &SlotKey, endpoint: &Endpoint) -> bool {
     if endpoint.isolation == "dedicated" { key.dedicated == endpoint.workload_id } else { key.dedicated.is_empty() }
 }

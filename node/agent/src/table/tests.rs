@@ -1,4 +1,4 @@
-//! Tests of the table: what a session is told, in which order, and what an answer counts for.
+//! Tests of update ordering and acknowledgement handling in the endpoint table.
 
 use super::*;
 
@@ -64,7 +64,7 @@ fn sends_snapshot_then_ordered_deltas() {
 fn drain_waits_for_disconnected_slot() {
     let table = EndpointTable::new(1);
     table.upsert(endpoint("p", 1));
-    assert!(table.is_drained("p", 1), "nobody ever joined, so nobody holds anything");
+    assert!(table.is_drained("p", 1), "no slot has ever joined");
     let (a, _updates_a) = table.join(hello(0, ""));
     let (b, _updates_b) = table.join(hello(1, ""));
     table.acknowledge(a, status("p", 1, Phase::Drained));
@@ -72,7 +72,7 @@ fn drain_waits_for_disconnected_slot() {
     table.leave(b);
     assert!(!table.is_drained("p", 1));
     let (b, _updates_b) = table.join(hello(1, ""));
-    assert!(!table.is_drained("p", 1), "the answer of a former session is gone");
+    assert!(!table.is_drained("p", 1), "acks of the previous session are discarded");
     table.acknowledge(b, status("p", 1, Phase::Drained));
     assert!(table.is_drained("p", 1));
 }
@@ -85,9 +85,9 @@ fn drain_ignores_earlier_rejection() {
     table.acknowledge(a, status("p", 1, Phase::Serving));
     table.acknowledge(a, status("p", 1, Phase::Rejected));
     table.upsert(Endpoint { state: State::Draining as i32, ..endpoint("p", 1) });
-    assert!(!table.is_drained("p", 1), "that was the answer to something else");
+    assert!(!table.is_drained("p", 1), "the rejection was for an earlier update");
     table.acknowledge(a, status("p", 1, Phase::Rejected));
-    assert!(table.is_drained("p", 1), "it never took the endpoint");
+    assert!(table.is_drained("p", 1), "the slot never accepted the endpoint");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn drain_waits_for_inherited_slot() {
     let table = EndpointTable::new(1);
     table.register_disconnected(SlotKey { dedicated: String::new(), slot: 0 });
     table.upsert(endpoint("p", 1));
-    assert!(!table.is_drained("p", 1), "it serves, and has not heard of us");
+    assert!(!table.is_drained("p", 1), "the slot is serving but has not reconnected");
     let (a, _updates) = table.join(hello(0, ""));
     assert!(!table.is_drained("p", 1));
     table.acknowledge(a, status("p", 1, Phase::Drained));
@@ -109,7 +109,7 @@ fn forgets_slot_of_removed_workload() {
     table.upsert(dedicated);
     let (id, _updates) = table.join(hello(0, "p"));
     table.leave(id);
-    assert_eq!(table.slots().len(), 1, "it is away, and comes back");
+    assert_eq!(table.slots().len(), 1, "the slot is expected to reconnect");
     let (id, _updates) = table.join(hello(0, "p"));
     assert!(table.remove("p", 1));
     table.leave(id);
@@ -137,16 +137,16 @@ fn publishes_live_slot_count() {
     assert_eq!(last(&mut to_a), Some(1));
     let (b, mut to_b) = table.join(hello(1, ""));
     assert_eq!((last(&mut to_a), last(&mut to_b)), (Some(2), Some(2)));
-    // An instance of its own shares nothing with them.
+    // A dedicated instance is counted separately.
     let (_dedicated, mut to_dedicated) = table.join(hello(0, "p"));
     assert_eq!((last(&mut to_dedicated), last(&mut to_a)), (Some(1), None));
     table.upsert(endpoint("q", 1));
     assert_eq!((last(&mut to_a), last(&mut to_b)), (Some(2), Some(2)));
-    // Who comes back takes nobody's part.
+    // A reconnecting slot does not change the count.
     let (b_again, mut to_b) = table.join(hello(1, ""));
     assert_eq!((last(&mut to_a), last(&mut to_b)), (None, Some(2)));
     table.leave(b);
-    assert_eq!(last(&mut to_a), None, "that session had ended already");
+    assert_eq!(last(&mut to_a), None, "that session was already replaced");
     table.leave(b_again);
     assert_eq!(last(&mut to_a), Some(1));
 }

@@ -36,7 +36,7 @@ impl ClientIds {
             return Ok(work());
         }
         let outcome = self.assume(caps).map(|()| work());
-        // The real and saved uid are unchanged, which permits the way back.
+        // The real and saved uid are unchanged, which allows switching back.
         set_thread_res_uid(None, uid, None)?;
         set_capabilities(None, caps)?;
         set_thread_res_gid(None, gid, None)?;
@@ -48,7 +48,7 @@ impl ClientIds {
         if self.uid == u32::MAX || self.gid == u32::MAX {
             return Err(Errno::INVAL);
         }
-        // They are not restored: the driver needs none.
+        // Supplementary groups are not restored, since the driver needs none.
         if !getgroups()?.is_empty() {
             set_thread_groups(&[])?;
         }

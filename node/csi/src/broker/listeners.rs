@@ -1,4 +1,4 @@
-//! The listening sockets that the broker keeps, each for all supervisors that ask for it.
+//! The broker's listeners, each shared by all supervisors that request it.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -14,17 +14,18 @@ use nova_proto::uds::SocketFile;
 
 use super::place::{self, Inode};
 
-/// Most sockets of one pod. Its app needs what else has room in the folder.
+/// Maximum number of listeners per pod. The volume's remaining inodes are left to the app.
 const MAX_LISTENERS_PER_POD: usize = 24;
-/// Supervisors ask every few seconds for as long as they accept. A socket that nobody wants any more goes, so that the app gets an error
-/// instead of waiting for an answer.
+/// Time after its last request at which a listener is closed, so that the app gets an error instead
+/// of hanging. Supervisors repeat the request every few seconds while they are accepting.
 const LISTENER_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Listeners {
     by_name: Mutex<HashMap<(PodUid, SocketFile), Listener>>,
-    /// Whose each socket is and when it was given last, whatever has become of its name: for those that could not be marked. Supervisors
-    /// accept on a former one for a moment longer.
+    /// Owner and last request time of each socket by inode, to recognize renamed sockets that could
+    /// not be marked. Replaced sockets stay listed because supervisors briefly keep accepting on
+    /// them.
     issued: Mutex<HashMap<Inode, (PodUid, Instant)>>,
 }
 
@@ -36,16 +37,26 @@ struct Listener {
 }
 
 impl Listeners {
-    /// The socket of this name; a new one if the app has removed or replaced it, or if there was none.
-    pub(super) fn get_or_bind(&self, dir: BorrowedFd<'_>, pod: &PodUid, file: &SocketFile) -> Result<OwnedFd, BrokerError> {
+    /// Returns the listener for `file`, binding a new one if there is none or the app has removed
+    /// or replaced it.
+    pub(super) fn get_or_bind(
+        &self,
+        dir: BorrowedFd<'_>,
+        pod: &PodUid,
+        file: &SocketFile,
+    ) -> Result<OwnedFd, BrokerError> {
         let mut listeners = self.lock();
         let key = (pod.clone(), file.clone());
-        if let Some(listener) = listeners.get_mut(&key).filter(|existing| place::inode_at(dir, file) == Some(existing.inode)) {
+        if let Some(listener) =
+            listeners.get_mut(&key).filter(|existing| place::inode_at(dir, file) == Some(existing.inode))
+        {
             listener.last_requested = Instant::now();
             self.issued().insert(listener.inode, (pod.clone(), listener.last_requested));
             return listener.socket.as_fd().try_clone_to_owned().map_err(|_| BrokerError::Failed);
         }
-        if !listeners.contains_key(&key) && listeners.keys().filter(|(owner, _)| owner == pod).count() >= MAX_LISTENERS_PER_POD {
+        if !listeners.contains_key(&key)
+            && listeners.keys().filter(|(owner, _)| owner == pod).count() >= MAX_LISTENERS_PER_POD
+        {
             return Err(BrokerError::Forbidden);
         }
         let (socket, inode) = place::listen(dir, file)?;
@@ -56,11 +67,12 @@ impl Listeners {
         fd
     }
 
-    /// Whether this is one on which supervisors accept, by whatever name it was found in the folder of `pod`.
+    /// Returns whether `socket` is one of the broker's listeners for `pod`, under any name.
     pub(super) fn is_broker_socket(&self, pod: &PodUid, socket: BorrowedFd<'_>) -> bool {
-        // Another pod may have the number of a file system that has gone.
+        // Compare the pod too, since device numbers of unmounted file systems are reused.
         place::is_marked(socket)
-            || place::inode_of(socket).is_some_and(|inode| self.issued().get(&inode).is_some_and(|(owner, _)| owner == pod))
+            || place::inode_of(socket)
+                .is_some_and(|inode| self.issued().get(&inode).is_some_and(|(owner, _)| owner == pod))
     }
 
     pub(super) fn release_pod(&self, pod: &PodUid) {
@@ -68,13 +80,13 @@ impl Listeners {
         self.issued().retain(|_, (owner, _)| owner != pod);
     }
 
-    /// Lets go of what nobody wants, and of what no name leads to any more.
+    /// Closes listeners that have expired or are no longer linked under their name.
     pub(super) fn prune(&self, root: &Path) {
         self.issued().retain(|_, (_, last)| last.elapsed() < LISTENER_TTL);
         self.lock().retain(|(pod, file), listener| {
             let dir = match socket_in::open_dir(root, pod) {
                 Ok(dir) => dir,
-                // Any other error is ours, and may be over the next time.
+                // Any other error is local to the broker and may be transient.
                 Err(error) => return error != BrokerError::Absent,
             };
             let is_fresh = listener.last_requested.elapsed() < LISTENER_TTL;
@@ -86,7 +98,7 @@ impl Listeners {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<(PodUid, SocketFile), Listener>> {
-        // Every change is one call on the map: a panic elsewhere leaves it whole.
+        // Every update is a single map operation, so a poisoned map is still consistent.
         self.by_name.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

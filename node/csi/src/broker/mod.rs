@@ -1,17 +1,22 @@
-//! The broker: opens sockets in the folders of pods for supervisors that are not root. It answers the questions of [`nova_proto::broker`].
+//! The socket broker, which opens sockets in pod directories for unprivileged supervisors. The
+//! protocol is [`nova_proto::broker`].
 //!
 //! ```text
-//! supervisor --question--> serve: who asks? --> Broker::answer: is the folder the carrier's?
-//!                                                 dial              connected without following a link, and handed over
-//!                                                 listen            `listeners`: bound once, and the same socket for all that ask
+//! supervisor --request--> serve: check peer UID --> Broker::handle: check that the directory is a
+//! driver volume
+//!                                                     dial     connect without following symlinks,
+//!                                                     pass the descriptor
+//!                                                     listen   bind once, pass the same listener
+//!                                                     to every requester
 //! ```
 //!
-//! Unix sockets know no SO_REUSEPORT, so two supervisors can accept on one path only if they share its socket. The broker keeps that socket
-//! for as long as somebody asks for it, so that callers wait in its queue while no supervisor runs.
+//! Unix sockets have no `SO_REUSEPORT`, so two supervisors can accept on one path only by sharing a
+//! listener. The broker keeps the listener open while it is being requested, so clients wait in its
+//! backlog when no supervisor is running.
 //!
-//! A broker that starts knows of no socket, and needs to know of none. Supervisors go on accepting on what they hold. They ask again every
-//! few seconds; then the new broker binds anew in place of the old socket, everybody who asks gets the new one, and what still waits in the
-//! queue of the old one is served by who holds it.
+//! The broker keeps no state across restarts. Supervisors keep accepting on the listeners they hold
+//! and repeat their requests every few seconds. A new broker then rebinds the path and hands out
+//! the new listener, and the supervisors finish serving the old one's backlog.
 
 mod client_ids;
 mod listeners;
@@ -24,7 +29,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
 use nova_daemon::socket_in;
-use nova_proto::broker::{BrokerRequest, BrokerError, BrokerOperation};
+use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 
 pub use self::client_ids::ClientIds;
@@ -33,7 +38,7 @@ pub use self::options::BrokerOptions;
 pub use self::serve::serve;
 pub use self::socket::BrokerSocket;
 
-/// What answers supervisors.
+/// Handles socket requests from supervisors.
 #[derive(Debug)]
 pub struct Broker {
     root: PathBuf,
@@ -43,20 +48,21 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// For the pods' folders below `root`. Processes of the users `supervisors` may ask, and nobody else.
-    /// Apps see its connections as coming from `client`.
+    /// Creates a broker for the pod directories under `root`. Only the UIDs in `supervisors` may
+    /// send requests. Apps see its connections as coming from `client`.
     #[must_use]
     pub fn new(root: PathBuf, supervisors: Vec<u32>, client: ClientIds) -> Self {
         Self { root, supervisors, client, listeners: Listeners::default() }
     }
 
-    /// Opens what the question asks for. It never waits.
+    /// Opens the requested socket without blocking.
     ///
     /// # Errors
-    /// Why there is nothing.
+    /// Fails if the file name is not allowed, the directory is not a driver volume, or the socket
+    /// cannot be opened.
     pub fn handle(&self, request: &BrokerRequest) -> Result<OwnedFd, BrokerError> {
         let BrokerRequest { operation, pod, file } = request;
-        // What is not to be dialled is for `find_in` to say.
+        // For dial requests, `find_in` rejects forbidden names.
         if *operation == BrokerOperation::Listen && !file.is_egress() {
             return Err(BrokerError::Forbidden);
         }
@@ -67,7 +73,8 @@ impl Broker {
         match operation {
             BrokerOperation::Dial => {
                 let socket_fd = socket_in::find_in(dir.as_fd(), file)?;
-                // An app may rename what is in its folder. Who calls it would call out in its name, and come back in, and so on.
+                // An app could rename its egress socket to the ingress name. Clients would then
+                // make outbound calls with its identity, possibly in a loop.
                 if self.listeners.is_broker_socket(pod, socket_fd.as_fd()) {
                     return Err(BrokerError::NotASocket);
                 }
@@ -80,7 +87,7 @@ impl Broker {
         }
     }
 
-    /// Lets go of the sockets of a pod. To be called before its folder is unmounted, which they keep busy.
+    /// Closes a pod's listeners. Call this before unmounting its directory, which they keep busy.
     pub fn release_pod(&self, pod: &PodUid) {
         self.listeners.release_pod(pod);
     }

@@ -1,9 +1,12 @@
-//! Puts a listening socket into the folder of a pod. Its app may write that folder, so at any moment something else can stand under any name.
+//! Binds a listener in a pod's directory. The app can write to that directory, so any entry may be
+//! replaced at any time.
 //!
-//! The socket is made in a folder inside that nobody else may enter, gets its mode there, and is moved to its name in one step. So a caller
-//! finds the old socket or the new one, never none and never one that is not ready; and moving replaces a link, but never follows it.
+//! The socket is bound and given its mode in a private subdirectory, then renamed into position.
+//! Clients therefore always find either the old socket or the fully initialized new one, and
+//! `rename(2)` replaces a symlink without following it.
 //!
-//! It also gets a mark there. The app can give it another name, but not take the mark away, and the next broker reads it too.
+//! The socket is also marked with an extended attribute. The app can rename it but cannot remove
+//! the mark, which survives a broker restart.
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -18,44 +21,45 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::net::{SocketAddrUnix, SocketType, bind};
 
-/// Deep enough that the callers of a busy app wait here while a supervisor is replaced by another.
+/// Large enough to queue a busy app's connections while a supervisor is replaced.
 const BACKLOG: i32 = 4096;
-/// The folder gives the socket its group, which is the app's.
+/// Socket mode. The socket inherits the app's group from the directory.
 const SOCKET_MODE: u32 = 0o660;
-/// The socket's name until it is moved.
+/// Name of the socket in the staging directory.
 const STAGING_NAME: &str = "s";
-/// The attribute by which a socket is known that was made here. Only root of the node can change or read it.
+/// Extended attribute that marks the broker's sockets. Only root on the host can read or change
+/// `trusted.*` attributes.
 const MARKER_XATTR: &str = "trusted.nova.call";
 
-/// What stands under a name, by device and number.
+/// A file's device and inode number.
 pub(super) type Inode = (u64, u64);
 
-/// What was opened.
+/// Returns the inode of an open file.
 pub(super) fn inode_of(fd: BorrowedFd<'_>) -> Option<Inode> {
     let stat = fstat(fd).ok()?;
     Some((stat.st_dev, stat.st_ino))
 }
 
-/// Whether a broker has made this, be it an earlier one.
+/// Returns whether this or an earlier broker process created the file.
 pub(super) fn is_marked(fd: BorrowedFd<'_>) -> bool {
     getxattr_query(format!("/proc/self/fd/{}", fd.as_raw_fd()), MARKER_XATTR).is_ok()
 }
 
-/// What stands there now.
+/// Returns the inode currently linked as `file`, without following symlinks.
 pub(super) fn inode_at(dir: BorrowedFd<'_>, file: &SocketFile) -> Option<Inode> {
     let stat = statat(dir, file.as_str(), AtFlags::SYMLINK_NOFOLLOW).ok()?;
     Some((stat.st_dev, stat.st_ino))
 }
 
-/// Removes the name, if this still stands there.
+/// Unlinks `file` if it still refers to `inode`.
 pub(super) fn remove(dir: BorrowedFd<'_>, file: &SocketFile, inode: Inode) {
     if inode_at(dir, file) == Some(inode) {
-        // Only a name in the folder of the pod: whatever the app has put there in the meantime was its own.
+        // The race is harmless: at worst this unlinks a file that the app put in its own directory.
         let _ = unlinkat(dir, file.as_str(), AtFlags::empty());
     }
 }
 
-/// Listens there, in place of a socket that somebody has left.
+/// Binds a listener as `file`, replacing an existing socket.
 pub(super) fn listen(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<(OwnedFd, Inode), BrokerError> {
     match statat(dir, file.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => {}
@@ -70,7 +74,8 @@ pub(super) fn listen(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<(OwnedFd,
     let staging_name = format!(".mesh-{:x}", now.as_nanos());
     mkdirat(dir, &staging_name, Mode::RWXU).map_err(to_broker_error)?;
     let bound = open_staging_dir(dir, &staging_name).and_then(|staging| {
-        let bound = bind_staged(&staging).and_then(|bound| renameat(&staging, STAGING_NAME, dir, file.as_str()).map(|()| bound));
+        let bound = bind_staged(&staging)
+            .and_then(|bound| renameat(&staging, STAGING_NAME, dir, file.as_str()).map(|()| bound));
         if bound.is_err() {
             let _ = unlinkat(&staging, STAGING_NAME, AtFlags::empty());
         }
@@ -80,7 +85,7 @@ pub(super) fn listen(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<(OwnedFd,
     bound.map_err(to_broker_error)
 }
 
-/// Opens the folder that was just made, and no other that the app has put in its place.
+/// Opens the staging directory, verifying that the app has not replaced it.
 fn open_staging_dir(dir: BorrowedFd<'_>, staging_name: &str) -> rustix::io::Result<OwnedFd> {
     let resolve =
         ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
@@ -91,14 +96,17 @@ fn open_staging_dir(dir: BorrowedFd<'_>, staging_name: &str) -> rustix::io::Resu
 }
 
 fn bind_staged(staging: &OwnedFd) -> rustix::io::Result<(OwnedFd, Inode)> {
-    // Whether a socket blocks is the same for all that hold it: nobody may wait in accept(2) for a caller that another one took.
+    // `O_NONBLOCK` is shared by all holders, and none may block in accept(2) after another took the
+    // connection.
     let socket = unix_socket(SocketType::STREAM)?;
     let path = format!("/proc/self/fd/{}/{STAGING_NAME}", staging.as_raw_fd());
     bind(&socket, &SocketAddrUnix::new(&path)?)?;
     match lsetxattr(&path, MARKER_XATTR, &[], XattrFlags::empty()) {
-        // The kernel has no such attributes, or we are root of a user namespace only. `Listeners` know the socket for a while.
+        // The kernel lacks xattr support, or the driver is only root in a user namespace.
+        // `Listeners` then tracks the socket by inode for a while.
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::PERM) => {}
-        // Also where the app has left too little room: a socket without the mark could be called.
+        // This includes a volume that the app has filled up, because an unmarked socket could be
+        // dialled.
         Err(error) => return Err(error),
     }
     chmodat(staging, STAGING_NAME, Mode::from_raw_mode(SOCKET_MODE), AtFlags::empty())?;
@@ -114,7 +122,7 @@ fn to_broker_error(error: Errno) -> BrokerError {
         Errno::ISDIR => BrokerError::NotASocket,
         Errno::NOSPC => BrokerError::DirFull,
         other => {
-            tracing::warn!(error = %other, "cannot make a socket in the folder of a pod");
+            tracing::warn!(error = %other, "failed to create a socket in the pod directory");
             BrokerError::Failed
         }
     }

@@ -1,8 +1,8 @@
-//! Serves the broker's socket: one question and one answer for each connection.
+//! Serves the broker socket, with one request and one response per connection.
 //!
-//! An answer takes microseconds and waits for nobody, so the only thing that can take up room is a connection on which nothing is asked.
-//! There are few places; when all are taken, the one that has been silent longest goes. A supervisor asks as soon as it is connected, and so
-//! is answered whatever another one does.
+//! Handling a request takes microseconds and never blocks, so only idle connections can accumulate.
+//! At the connection limit, the oldest one is evicted. A supervisor sends its request immediately
+//! after connecting, so other clients cannot starve it.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -15,7 +15,7 @@ use nova_daemon::peer;
 use nova_daemon::pressure::AcceptPressure;
 use nova_daemon::sys::Socket;
 use nova_daemon::unix::UnixListener;
-use nova_proto::broker::{MAX_REQUEST_LEN, BrokerRequest, BrokerError, encode_response};
+use nova_proto::broker::{BrokerError, BrokerRequest, MAX_REQUEST_LEN, encode_response};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -24,17 +24,16 @@ use tokio::time::{interval, timeout};
 
 use super::{Broker, BrokerSocket};
 
-/// Most connections at a time.
 const MAX_CONNECTIONS: usize = 64;
-/// How long a question may take to come.
+/// Time allowed for a client to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often sockets are looked for that nobody wants any more.
+/// Interval between scans for expired listeners.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Answers supervisors, until it is dropped.
+/// Serves broker requests until the future is dropped.
 ///
 /// # Errors
-/// When the socket cannot be used on this runtime.
+/// Fails if the socket cannot be registered with the runtime.
 pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()> {
     let listener = UnixListener::new(socket.socket.as_fd().try_clone_to_owned()?.into())?;
     let mut accept_loop = AcceptPressure::default().accept_loop();
@@ -45,10 +44,11 @@ pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()>
             client = accept_loop.next("supervisors", || listener.accept_socket()) => {
                 let broker = Arc::clone(&broker);
                 pending.spawn(async move {
-                    // One that hangs up, or says nothing, needs no answer.
+                    // A client that disconnects or stays silent gets no response.
                     let _ = timeout(REQUEST_TIMEOUT, handle_connection(&broker, client)).await;
                 });
-                // Those that have asked are answered before more come in. Else a crowd would take each other's places.
+                // Serve pending requests before accepting more, or a burst of clients would evict
+                // each other.
                 yield_now().await;
             }
             _ = prune_timer.tick() => broker.prune(),
@@ -56,7 +56,7 @@ pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()>
     }
 }
 
-/// Connections whose question has not come, in the order in which they came.
+/// Connections that are waiting for a request, oldest first.
 #[derive(Default)]
 struct PendingConnections {
     tasks: JoinSet<()>,
@@ -83,15 +83,15 @@ async fn handle_connection(broker: &Broker, client: Socket) -> io::Result<()> {
     let response = if broker.is_authorized(uid) {
         BrokerRequest::decode(&request).map_err(|_| BrokerError::Forbidden).and_then(|request| broker.handle(&request))
     } else {
-        tracing::debug!(uid, "somebody asks who is no supervisor");
+        tracing::debug!(uid, "rejected a request from an unauthorized user");
         Err(BrokerError::Forbidden)
     };
-    // Our copy may be the last one, if the supervisor has given up.
+    // This may be the last reference to the socket if the supervisor has disconnected.
     send_response(client.get_ref(), &response.map(Socket::from))
 }
 
 async fn read_request(client: &AsyncFd<Socket>) -> io::Result<Vec<u8>> {
-    // One byte more than a question may have, so that a longer one is seen.
+    // Read one extra byte to detect an oversized request.
     let mut request = vec![0; MAX_REQUEST_LEN + 1];
     let length = client.async_io(Interest::READABLE, |client| client.recv(&mut request)).await?;
     request.truncate(length);
@@ -106,7 +106,7 @@ fn send_response(client: &Socket, response: &Result<Socket, BrokerError>) -> io:
     if !fds.is_empty() {
         control.push(SendAncillaryMessage::ScmRights(&fds));
     }
-    // The first message on a socket always has room.
+    // The send buffer of a new connection is empty, so this cannot block.
     sendmsg(client, &[IoSlice::new(&message)], &mut control, SendFlags::NOSIGNAL)?;
     Ok(())
 }

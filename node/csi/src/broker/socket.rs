@@ -1,4 +1,4 @@
-//! The socket on which supervisors ask.
+//! The broker's listening socket.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use nova_daemon::sys::{Socket, unix_socket};
 use rustix::net::{SocketAddrUnix, SocketType, bind, listen};
 
-/// Questions that wait to be taken up. A supervisor that finds the queue full tries again.
+/// Listen backlog. A supervisor retries if it is full.
 const BACKLOG: i32 = 1024;
 
-/// The bound socket. Dropping it removes the path, if what is there is still ours.
+/// The bound broker socket. Dropping it unlinks the path unless the socket has been replaced.
 #[derive(Debug)]
 pub struct BrokerSocket {
     pub(super) socket: Socket,
@@ -21,16 +21,17 @@ pub struct BrokerSocket {
 }
 
 impl BrokerSocket {
-    /// Listens on `path` with mode 0660 for this group, in place of an earlier broker.
+    /// Listens on `path` with mode 0660 and the given group, replacing an earlier broker's socket.
     ///
     /// # Errors
-    /// When something else than a socket is there, and those of the kernel.
+    /// Fails if `path` exists and is not a socket, or if binding fails.
     pub fn bind(path: &Path, group: Option<u32>) -> io::Result<Self> {
         if fs::symlink_metadata(path).is_ok_and(|meta| !meta.file_type().is_socket()) {
-            let message = format!("{} is there and is not a socket; remove it, or choose another path", path.display());
+            let message = format!("{} exists and is not a socket; remove it, or choose another path", path.display());
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
         }
-        // Bound under another name first: by the time a supervisor finds it, its mode is set and it listens.
+        // Bind under a temporary name, so that supervisors only ever see a listening socket with
+        // the right mode.
         let mut temp_path = path.as_os_str().to_owned();
         temp_path.push(format!(".{}", std::process::id()));
         let temp_path = PathBuf::from(temp_path);

@@ -1,4 +1,4 @@
-//! A node with the program and nothing else: the tests are its kubelet.
+//! A test node that runs only the driver binary. The tests act as its kubelet.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::net::UnixStream;
@@ -30,7 +30,7 @@ pub(crate) struct TestNode {
     child: Option<Child>,
 }
 
-/// A row of the mount table.
+/// An entry in `/proc/thread-self/mountinfo`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct MountEntry {
     pub(crate) mount_point: PathBuf,
@@ -40,9 +40,9 @@ pub(crate) struct MountEntry {
 }
 
 impl TestNode {
-    /// Where the program does not run yet.
+    /// Creates the node's directory without starting the driver.
     pub(crate) fn stopped() -> Self {
-        Self { dir: tempfile::Builder::new().prefix("csi").tempdir().expect("a folder"), child: None }
+        Self { dir: tempfile::Builder::new().prefix("csi").tempdir().unwrap(), child: None }
     }
 
     pub(crate) fn start() -> Self {
@@ -51,32 +51,32 @@ impl TestNode {
         node
     }
 
-    /// With mounts that nobody else sees, and no network. Needs root.
+    /// Starts the driver in new mount and network namespaces. Requires root.
     pub(crate) fn with_mounts() -> Self {
         assert!(geteuid().is_root(), "this test needs root");
-        // Of this thread, and of the programs that it starts.
-        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).expect("namespaces");
+        // Applies to this thread and the processes that it spawns.
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).unwrap();
         let none = None::<&str>;
-        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private mounts");
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
         let mut node = Self::stopped();
-        // With it all mounts below it go.
-        mount(Some("node"), node.dir.path(), Some("tmpfs"), MsFlags::empty(), none).expect("mounted");
+        // Detaching this tmpfs on drop removes every mount below it.
+        mount(Some("node"), node.dir.path(), Some("tmpfs"), MsFlags::empty(), none).unwrap();
         node.start_driver();
         node
     }
 
-    /// Starts the program, and waits until a kubelet can find it.
+    /// Starts the driver and waits for its registration socket.
     pub(crate) fn start_driver(&mut self) {
         self.spawn();
-        wait_until("the driver can be found", || UnixStream::connect(self.registration_socket()).is_ok());
+        wait_until("driver is discoverable", || UnixStream::connect(self.registration_socket()).is_ok());
     }
 
     pub(crate) fn spawn(&mut self) {
-        let log = OpenOptions::new().create(true).append(true).open(self.path("log")).expect("a log");
-        self.child = Some(self.command().stderr(log).spawn().expect("it starts"));
+        let log = OpenOptions::new().create(true).append(true).open(self.path("log")).unwrap();
+        self.child = Some(self.command().stderr(log).spawn().unwrap());
     }
 
-    /// The program, with the options of this node.
+    /// Returns the driver command with this node's arguments.
     pub(crate) fn command(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nova-uds-csi"));
         command.args(["--node-id", "node-1", "--kubelet-root"]).arg(self.path("k"));
@@ -84,22 +84,22 @@ impl TestNode {
         command
     }
 
-    /// Starts the program where only a few files may be open at first.
+    /// Starts the driver with a soft `RLIMIT_NOFILE` of 64.
     pub(crate) fn start_with_low_fd_limit(&mut self) {
         let driver = self.command();
         let mut shell = Command::new("sh");
         shell.args(["-c", "ulimit -S -n 64 && exec \"$0\" \"$@\""]).arg(driver.get_program()).args(driver.get_args());
-        self.child = Some(shell.spawn().expect("it starts"));
-        wait_until("the driver can be found", || UnixStream::connect(self.registration_socket()).is_ok());
+        self.child = Some(shell.spawn().unwrap());
+        wait_until("driver is discoverable", || UnixStream::connect(self.registration_socket()).is_ok());
     }
 
-    /// How many files the program may open, and how many it could be allowed.
+    /// Returns the driver's soft and hard `RLIMIT_NOFILE`.
     pub(crate) fn fd_limits(&self) -> (String, String) {
-        let child = self.child.as_ref().expect("it runs");
-        let limits = fs::read_to_string(format!("/proc/{}/limits", child.id())).expect("limits");
-        let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).expect("one of them");
+        let child = self.child.as_ref().unwrap();
+        let limits = fs::read_to_string(format!("/proc/{}/limits", child.id())).unwrap();
+        let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
         let mut numbers = files.split_whitespace().map(str::to_owned);
-        (numbers.next().expect("the soft one"), numbers.next().expect("the hard one"))
+        (numbers.next().unwrap(), numbers.next().unwrap())
     }
 
     pub(crate) fn terminate(&self) {
@@ -107,66 +107,66 @@ impl TestNode {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        let child = self.child.as_ref().expect("it runs");
-        kill(Pid::from_raw(child.id().try_into().expect("a pid")), signal).expect("it runs");
+        let child = self.child.as_ref().unwrap();
+        kill(Pid::from_raw(child.id().try_into().unwrap()), signal).unwrap();
     }
 
-    /// Waits for the end of the program. Meanwhile the connections of this test can say goodbye.
+    /// Waits for the driver to exit. Polls asynchronously so that the test's gRPC connections can
+    /// close gracefully.
     pub(crate) async fn wait_for_exit(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().unwrap();
         let exit = async {
             loop {
-                if let Some(status) = child.try_wait().expect("a child") {
+                if let Some(status) = child.try_wait().unwrap() {
                     return status;
                 }
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(TIMEOUT, exit).await.expect("the driver ends")
+        timeout(TIMEOUT, exit).await.unwrap()
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// The driver's socket.
     pub(crate) fn csi_socket(&self) -> PathBuf {
         self.path("k/plugins").join(DRIVER).join("csi.sock")
     }
 
-    /// The socket by which a kubelet finds the driver.
+    /// Returns the path of the kubelet plugin registration socket.
     pub(crate) fn registration_socket(&self) -> PathBuf {
         self.path("k/plugins_registry").join(format!("{DRIVER}-reg.sock"))
     }
 
-    /// What the program has said.
+    /// Returns the driver's stderr so far.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.path("log")).expect("a log")
+        fs::read_to_string(self.path("log")).unwrap()
     }
 
     pub(crate) async fn node_client(&self) -> NodeClient<Channel> {
         NodeClient::new(connect(&self.csi_socket()).await)
     }
 
-    /// The folder of a pod, as the supervisor finds it.
+    /// Returns the pod's socket directory on the host.
     pub(crate) fn pod_dir(&self, pod: &str) -> PathBuf {
         self.path("uds").join(pod)
     }
 
-    /// Where the kubelet wants a volume.
+    /// Returns the kubelet's target path for a volume.
     pub(crate) fn target(&self, pod: &str, volume: &str) -> PathBuf {
         self.path("k/pods").join(pod).join("volumes/kubernetes.io~csi").join(volume).join("mount")
     }
 
-    /// What a kubelet asks for a volume of a pod with this `fsGroup`.
+    /// Builds the kubelet's publish request for a pod whose `fsGroup` is `group`.
     pub(crate) fn volume(&self, pod: &str, volume: &str, group: &str) -> NodePublishVolumeRequest {
         let target = self.target(pod, volume);
-        fs::create_dir_all(target.parent().expect("a folder")).expect("made");
+        fs::create_dir_all(target.parent().unwrap()).unwrap();
         let mount = MountVolume { volume_mount_group: group.to_owned(), ..MountVolume::default() };
         let context = [
             ("csi.storage.k8s.io/ephemeral", "true"),
             ("csi.storage.k8s.io/pod.uid", pod),
-            // Names that the pod's author chooses lead nowhere.
+            // Names chosen by the pod's author must never be used in paths.
             ("csi.storage.k8s.io/pod.name", "../../name"),
             ("csi.storage.k8s.io/pod.namespace", "../../namespace"),
             ("csi.storage.k8s.io/serviceAccount.name", "/etc"),
@@ -188,12 +188,12 @@ impl TestNode {
         NodeUnpublishVolumeRequest { volume_id: format!("../../{pod}-{volume}"), target_path }
     }
 
-    /// What is mounted on the node, without the node's own file system.
+    /// Returns the mounts below the node's directory, excluding its own tmpfs.
     pub(crate) fn mounts(&self) -> Vec<MountEntry> {
-        let table = fs::read_to_string("/proc/thread-self/mountinfo").expect("a mount table");
+        let table = fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
         let entries = table.lines().map(|line| {
             let fields: Vec<&str> = line.split(' ').collect();
-            let separator = fields.iter().position(|field| *field == "-").expect("a file system");
+            let separator = fields.iter().position(|field| *field == "-").unwrap();
             MountEntry {
                 mount_point: fields[4].into(),
                 flags: fields[5].to_owned(),
@@ -201,7 +201,9 @@ impl TestNode {
                 options: fields[separator + 3].to_owned(),
             }
         });
-        entries.filter(|entry| entry.mount_point != self.dir.path() && entry.mount_point.starts_with(self.dir.path())).collect()
+        entries
+            .filter(|entry| entry.mount_point != self.dir.path() && entry.mount_point.starts_with(self.dir.path()))
+            .collect()
     }
 }
 
@@ -217,5 +219,5 @@ impl Drop for TestNode {
 
 pub(crate) async fn connect(socket: &Path) -> Channel {
     let address = format!("unix://{}", socket.display());
-    Endpoint::from_shared(address).expect("an address").connect().await.expect("connected")
+    Endpoint::from_shared(address).unwrap().connect().await.unwrap()
 }

@@ -1,4 +1,4 @@
-//! How a kubelet gets to know the driver, and how it loses it.
+//! Tests for driver startup, kubelet registration and shutdown.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -27,31 +27,34 @@ use super::fixture::{DRIVER, TestNode, connect};
 #[tokio::test]
 async fn registers_again_after_kubelet_restart() {
     let node = TestNode::start();
-    let run = |option: &str| node.command().arg(option).output().expect("it runs");
-    let metrics = || String::from_utf8(run("--metrics").stdout).expect("text");
+    let run = |option: &str| node.command().arg(option).output().unwrap();
+    let metrics = || String::from_utf8(run("--metrics").stdout).unwrap();
     assert!(metrics().contains("\nnova_csi_registered 0\n"), "{}", metrics());
     for _ in 0..2 {
         let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
-        let info = registration.get_info(InfoRequest {}).await.expect("an answer").into_inner();
+        let info = registration.get_info(InfoRequest {}).await.unwrap().into_inner();
         assert_eq!((info.r#type.as_str(), info.name.as_str()), ("CSIPlugin", DRIVER));
-        assert_eq!((Path::new(&info.endpoint), info.supported_versions), (&*node.csi_socket(), vec!["1.0.0".to_owned()]));
+        assert_eq!(
+            (Path::new(&info.endpoint), info.supported_versions),
+            (&*node.csi_socket(), vec!["1.0.0".to_owned()])
+        );
         let mut driver = NodeClient::new(connect(Path::new(&info.endpoint)).await);
-        let node_info = driver.node_get_info(NodeGetInfoRequest {}).await.expect("an answer").into_inner();
+        let node_info = driver.node_get_info(NodeGetInfoRequest {}).await.unwrap().into_inner();
         assert_eq!(node_info.node_id, "node-1");
         let registered = RegistrationStatus { plugin_registered: true, error: String::new() };
-        registration.notify_registration_status(registered).await.expect("an answer");
+        registration.notify_registration_status(registered).await.unwrap();
     }
     assert!(metrics().contains("\nnova_csi_registered 1\n"), "{}", metrics());
     assert!(metrics().contains("nova_csi_calls_total{call=\"publish\",code=\"Ok\"} 0\n"), "{}", metrics());
     assert!(run("--probe").status.success());
     node.signal(Signal::SIGSTOP);
-    let mut probe = node.command().arg("--probe").spawn().expect("it runs");
+    let mut probe = node.command().arg("--probe").spawn().unwrap();
     sleep(Duration::from_secs(1)).await;
-    let status = probe.try_wait().expect("a child");
+    let status = probe.try_wait().unwrap();
     let _ = probe.kill();
     let _ = probe.wait();
     node.signal(Signal::SIGCONT);
-    assert!(!status.is_some_and(|status| status.success()), "a driver that hangs does not answer");
+    assert!(!status.is_some_and(|status| status.success()), "probe should not succeed while the driver hangs");
 }
 
 #[tokio::test]
@@ -59,12 +62,12 @@ async fn reports_identity_and_capabilities() {
     let node = TestNode::start();
     let channel = connect(&node.csi_socket()).await;
     let mut identity = IdentityClient::new(channel.clone());
-    let info = identity.get_plugin_info(GetPluginInfoRequest {}).await.expect("an answer").into_inner();
+    let info = identity.get_plugin_info(GetPluginInfoRequest {}).await.unwrap().into_inner();
     assert_eq!((info.name.as_str(), info.vendor_version.as_str()), (DRIVER, env!("CARGO_PKG_VERSION")));
-    identity.get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await.expect("an answer");
-    identity.probe(ProbeRequest {}).await.expect("an answer");
+    identity.get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await.unwrap();
+    identity.probe(ProbeRequest {}).await.unwrap();
     let mut driver = NodeClient::new(channel.clone());
-    let capabilities = driver.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.expect("an answer").into_inner();
+    let capabilities = driver.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.unwrap().into_inner();
     let capabilities: Vec<_> = capabilities.capabilities.into_iter().map(|capability| capability.r#type).collect();
     assert_eq!(capabilities, [Some(Type::Rpc(Rpc { r#type: rpc::Type::VolumeMountGroup.into() }))]);
     let mut grpc = tonic::client::Grpc::new(channel);
@@ -75,7 +78,7 @@ async fn reports_identity_and_capabilities() {
         "/csi.v1.Node/NodeExpandVolume",
         "/csi.v1.Controller/CreateVolume",
     ] {
-        grpc.ready().await.expect("connected");
+        grpc.ready().await.unwrap();
         let codec = tonic_prost::ProstCodec::<NodeGetInfoRequest, NodeGetInfoResponse>::default();
         let response = grpc.unary(Request::new(NodeGetInfoRequest {}), PathAndQuery::from_static(method), codec).await;
         assert_eq!(response.expect_err(method).code(), Code::Unimplemented, "{method}");
@@ -95,57 +98,59 @@ async fn serves_whenever_discoverable() {
     let mut node = TestNode::stopped();
     let (csi_socket, registration) = (node.csi_socket(), node.registration_socket());
     node.spawn();
-    wait_until("the driver can be found", || {
+    wait_until("driver is discoverable", || {
         let discoverable = registration.exists();
         let serving = UnixStream::connect(&csi_socket).is_ok();
-        assert!(serving || !discoverable, "found before it answers");
+        assert!(serving || !discoverable, "registration socket appeared before the CSI socket was ready");
         discoverable
     });
     node.terminate();
-    wait_until("the driver has gone", || {
+    wait_until("CSI socket is removed", || {
         let exists = csi_socket.exists();
-        assert!(exists || !registration.exists(), "still found, and it does not answer");
+        assert!(exists || !registration.exists(), "registration socket outlived the CSI socket");
         !exists
     });
     assert!(node.wait_for_exit().await.success(), "{}", node.log());
-    assert!(!node.command().arg("--probe").status().expect("it runs").success());
+    assert!(!node.command().arg("--probe").status().unwrap().success());
 }
 
 #[tokio::test]
 async fn retries_rejected_registration() {
     let node = TestNode::start();
     let ready = || {
-        let output = node.command().arg("--ready").output().expect("it runs");
-        (output.status.success(), String::from_utf8(output.stdout).expect("text"))
+        let output = node.command().arg("--ready").output().unwrap();
+        (output.status.success(), String::from_utf8(output.stdout).unwrap())
     };
     let socket = || {
         let metadata = fs::symlink_metadata(node.registration_socket()).ok()?;
-        UnixStream::connect(node.registration_socket()).ok().map(|_| (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
+        UnixStream::connect(node.registration_socket())
+            .ok()
+            .map(|_| (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
     };
     let mut driver = node.node_client().await;
     let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
-    registration.get_info(InfoRequest {}).await.expect("an answer");
+    registration.get_info(InfoRequest {}).await.unwrap();
     let first = socket();
     let rejected = RegistrationStatus { plugin_registered: false, error: "no API server".to_owned() };
-    registration.notify_registration_status(rejected).await.expect("an answer");
-    assert_eq!(ready(), (false, "the kubelet refuses the driver: no API server\n".to_owned()));
+    registration.notify_registration_status(rejected).await.unwrap();
+    assert_eq!(ready(), (false, "the kubelet rejected the driver: no API server\n".to_owned()));
     assert!(node.log().contains("no API server"), "{}", node.log());
-    // A kubelet asks nothing more on a socket where it was answered.
-    wait_until("there is another socket", || socket().is_some_and(|current| Some(current) != first));
-    driver.node_get_info(NodeGetInfoRequest {}).await.expect("the same driver");
+    // The kubelet does not retry registration on the same socket.
+    wait_until("registration socket is recreated", || socket().is_some_and(|current| Some(current) != first));
+    driver.node_get_info(NodeGetInfoRequest {}).await.unwrap();
     let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
     let registered = RegistrationStatus { plugin_registered: true, error: String::new() };
-    registration.notify_registration_status(registered).await.expect("an answer");
+    registration.notify_registration_status(registered).await.unwrap();
     assert_eq!(ready(), (true, String::new()));
 }
 
 #[tokio::test]
 async fn second_driver_exits_harmlessly() {
     let node = TestNode::start();
-    let second = node.command().output().expect("it runs");
+    let second = node.command().output().unwrap();
     let stderr = String::from_utf8_lossy(&second.stderr);
-    assert!(!second.status.success() && stderr.contains("another daemon already answers"), "{stderr}");
-    node.node_client().await.node_get_info(NodeGetInfoRequest {}).await.expect("the first one answers");
+    assert!(!second.status.success() && stderr.contains("another daemon is already listening"), "{stderr}");
+    node.node_client().await.node_get_info(NodeGetInfoRequest {}).await.unwrap();
     connect(&node.registration_socket()).await;
 }
 
@@ -153,24 +158,25 @@ async fn second_driver_exits_harmlessly() {
 async fn replaces_only_stale_sockets() {
     let mut node = TestNode::stopped();
     for path in [node.csi_socket(), node.registration_socket()] {
-        fs::create_dir_all(path.parent().expect("a folder")).expect("made");
-        drop(UnixListener::bind(&path).expect("bound"));
-        // A program that another test has just started may still hold it.
-        wait_until("nobody answers there", || UnixStream::connect(&path).is_err());
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        drop(UnixListener::bind(&path).unwrap());
+        // A process that another test has just forked may still hold the listener.
+        wait_until("socket is stale", || UnixStream::connect(&path).is_err());
         assert!(path.exists());
     }
     node.start_driver();
     node.terminate();
     assert!(node.wait_for_exit().await.success(), "{}", node.log());
-    fs::write(node.registration_socket(), "mine").expect("written");
-    let output = node.command().output().expect("it runs");
+    fs::write(node.registration_socket(), "mine").unwrap();
+    let output = node.command().output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && stderr.contains("something else than a socket is there"), "{stderr}");
-    assert_eq!(fs::read_to_string(node.registration_socket()).expect("still there"), "mine");
+    assert!(!output.status.success() && stderr.contains("path exists and is not a socket"), "{stderr}");
+    assert_eq!(fs::read_to_string(node.registration_socket()).unwrap(), "mine");
     assert!(!node.csi_socket().exists());
 }
 
-/// A kubelet that looks for drivers names the path of the socket there, which is no host.
+/// During plugin discovery the kubelet sends the socket path as `:authority`, which is not a valid
+/// host.
 #[test]
 fn accepts_any_authority() {
     let node = TestNode::start();
@@ -183,7 +189,8 @@ fn accepts_any_authority() {
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 
-/// The kind of the frame that answers a call with this `:authority`. No client would write all of them.
+/// Sends a raw HTTP/2 request with this `:authority` and returns the type of the first response
+/// frame. gRPC clients cannot send all of these values.
 fn first_response_frame(node: &TestNode, authority: Option<&str>) -> u8 {
     let mut fields = vec![
         (":method", "POST"),
@@ -193,35 +200,35 @@ fn first_response_frame(node: &TestNode, authority: Option<&str>) -> u8 {
         ("te", "trailers"),
     ];
     fields.extend(authority.map(|authority| (":authority", authority)));
-    // Those with a colon come first.
+    // Pseudo-headers must come first.
     fields.sort_by_key(|(name, _)| !name.starts_with(':'));
     let mut block = Vec::new();
     for (name, value) in fields {
-        // Literally, and not to be remembered.
+        // HPACK literal header field without indexing.
         block.push(0);
         for text in [name, value] {
-            block.push(u8::try_from(text.len()).ok().filter(|length| *length < 127).expect("a short text"));
+            block.push(u8::try_from(text.len()).ok().filter(|length| *length < 127).unwrap());
             block.extend_from_slice(text.as_bytes());
         }
     }
     let frame = |kind: u8, flags: u8, stream: u8, body: &[u8]| {
-        let length = u8::try_from(body.len()).expect("a short frame");
+        let length = u8::try_from(body.len()).unwrap();
         [&[0, 0, length, kind, flags, 0, 0, 0, stream][..], body].concat()
     };
-    let mut connection = UnixStream::connect(node.csi_socket()).expect("connected");
-    connection.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    let mut connection = UnixStream::connect(node.csi_socket()).unwrap();
+    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
     let request = [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
         frame(4, 0, 0, &[]),
         frame(HEADERS, 4, 1, &block),
         frame(0, 1, 1, &[0; 5]),
     ];
-    connection.write_all(&request.concat()).expect("written");
+    connection.write_all(&request.concat()).unwrap();
     loop {
         let mut header = [0; 9];
-        connection.read_exact(&mut header).expect("a frame");
+        connection.read_exact(&mut header).unwrap();
         let mut body = vec![0; usize::from(header[1]) << 8 | usize::from(header[2])];
-        connection.read_exact(&mut body).expect("a whole frame");
+        connection.read_exact(&mut body).unwrap();
         if header[8] == 1 && [HEADERS, RST_STREAM].contains(&header[3]) {
             return header[3];
         }

@@ -1,4 +1,4 @@
-//! The files of `deploy/kubernetes` that are about the driver.
+//! Tests for the driver's manifests in `deploy/kubernetes`.
 
 use std::path::Path;
 
@@ -9,11 +9,11 @@ use super::fixture::DRIVER;
 
 fn manifest(name: &str) -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes").join(name);
-    rows::parse(&std::fs::read_to_string(path).expect("committed"))
+    rows::parse(&std::fs::read_to_string(path).unwrap())
 }
 
 fn find_by_name<'v>(list: &'v Value, name: &str) -> &'v Value {
-    list.as_array().expect("a list").iter().find(|item| item["name"] == name).expect(name)
+    list.as_array().unwrap().iter().find(|item| item["name"] == name).expect(name)
 }
 
 #[test]
@@ -42,8 +42,9 @@ fn runs_on_every_node_without_api_access() {
     assert_eq!(pod["serviceAccountName"], Value::Null);
     assert_eq!(pod["priorityClassName"], "system-node-critical");
     assert_eq!(pod["tolerations"], json!([{"operator": "Exists"}]));
-    let [container] = &pod["containers"].as_array().expect("a list")[..] else { panic!("more than one container") };
-    // No capabilities are dropped: most runtimes would not do it, and the others would leave the driver unable to mount.
+    let [container] = &pod["containers"].as_array().unwrap()[..] else { panic!("more than one container") };
+    // No capabilities are dropped: most runtimes ignore that for privileged containers, and on the
+    // others the driver could not mount.
     assert_eq!(container["securityContext"], json!({"privileged": true, "readOnlyRootFilesystem": true}));
     assert_eq!(container["terminationMessagePolicy"], "FallbackToLogsOnError");
     assert_eq!(container["livenessProbe"]["exec"]["command"], json!(["nova-uds-csi", "--probe"]));
@@ -56,6 +57,10 @@ fn runs_on_every_node_without_api_access() {
     ] {
         let mount = find_by_name(&container["volumeMounts"], name);
         assert_eq!((&mount["mountPath"], &mount["mountPropagation"]), (&json!(path), &propagation), "{name}");
-        assert_eq!(find_by_name(&pod["volumes"], name)["hostPath"]["path"], path, "the same place inside and outside");
+        assert_eq!(
+            find_by_name(&pod["volumes"], name)["hostPath"]["path"],
+            path,
+            "host and container paths must match"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The program, as a kubelet, an operator and the apps of pods see it.
+//! End-to-end tests of the driver binary from the side of the kubelet, operators and apps.
 
 mod fixture;
 mod lifecycle;

@@ -1,4 +1,4 @@
-//! What the mount table says after each call.
+//! Tests that check the mount table after each CSI call.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -18,7 +18,7 @@ use nova_uds_csi::wire::csi::NodeUnpublishVolumeRequest;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use super::fixture::{POD_A, POD_B, POD_C, FS_GROUP, TestNode, MountEntry};
+use super::fixture::{FS_GROUP, MountEntry, POD_A, POD_B, POD_C, TestNode};
 
 fn mounts_at<'r>(mounts: &'r [MountEntry], path: &Path) -> Vec<&'r MountEntry> {
     mounts.iter().filter(|entry| entry.mount_point == path).collect()
@@ -29,8 +29,8 @@ fn errno<T>(result: std::io::Result<T>) -> Option<Errno> {
 }
 
 fn mount_foreign(fs_type: &str, path: &Path) {
-    fs::create_dir_all(path).expect("made");
-    mount(Some("other"), path, Some(fs_type), MsFlags::empty(), None::<&str>).expect("mounted");
+    fs::create_dir_all(path).unwrap();
+    mount(Some("other"), path, Some(fs_type), MsFlags::empty(), None::<&str>).unwrap();
 }
 
 #[tokio::test]
@@ -38,7 +38,7 @@ fn mount_foreign(fs_type: &str, path: &Path) {
 async fn mounts_bounded_nosymfollow_tmpfs() {
     let node = TestNode::with_mounts();
     let (dir, target) = (node.pod_dir(POD_A), node.target(POD_A, "uds"));
-    node.node_client().await.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("published");
+    node.node_client().await.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
     let mounts = node.mounts();
     assert_eq!(mounts.len(), 2, "{mounts:?}");
     for path in [&dir, &target] {
@@ -50,16 +50,16 @@ async fn mounts_bounded_nosymfollow_tmpfs() {
             assert!(entry.options.split(',').any(|actual| actual == option), "{option}: {entry:?}");
         }
     }
-    let dirs: Vec<_> = fs::read_dir(node.path("uds")).expect("a folder").flatten().collect();
+    let dirs: Vec<_> = fs::read_dir(node.path("uds")).unwrap().flatten().collect();
     assert_eq!(dirs.len(), 1, "{dirs:?}");
 
-    let _app = UnixListener::bind(dir.join("app.sock")).expect("bound");
-    fs::write(target.join("file"), "own").expect("written");
-    symlink(dir.join("app.sock"), dir.join("far.sock")).expect("made");
-    symlink("app.sock", dir.join("near.sock")).expect("made");
-    symlink("file", dir.join("link")).expect("made");
-    UnixStream::connect(dir.join("app.sock")).expect("the socket itself");
-    assert_eq!(fs::read_to_string(dir.join("file")).expect("the file itself"), "own");
+    let _app = UnixListener::bind(dir.join("app.sock")).unwrap();
+    fs::write(target.join("file"), "own").unwrap();
+    symlink(dir.join("app.sock"), dir.join("far.sock")).unwrap();
+    symlink("app.sock", dir.join("near.sock")).unwrap();
+    symlink("file", dir.join("link")).unwrap();
+    UnixStream::connect(dir.join("app.sock")).unwrap();
+    assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "own");
     for link in ["far.sock", "near.sock"] {
         assert_eq!(errno(UnixStream::connect(dir.join(link))), Some(Errno::ELOOP), "{link}");
     }
@@ -72,19 +72,19 @@ async fn mounts_bounded_nosymfollow_tmpfs() {
 #[ignore = "root: needs root"]
 async fn blocks_devices_exec_and_hard_links() {
     let node = TestNode::with_mounts();
-    node.node_client().await.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("published");
+    node.node_client().await.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
     let dir = node.pod_dir(POD_A);
-    let stat = |name: &str| fs::metadata(dir.join(name)).expect("it is there");
+    let stat = |name: &str| fs::metadata(dir.join(name)).unwrap();
     assert_eq!((stat("").uid(), stat("").gid(), stat("").mode() & 0o7777), (0, 65532, 0o2770));
-    let _app = UnixListener::bind(dir.join("app.sock")).expect("bound");
-    assert_eq!(stat("app.sock").gid(), 65532, "whatever the group of its maker is");
+    let _app = UnixListener::bind(dir.join("app.sock")).unwrap();
+    assert_eq!(stat("app.sock").gid(), 65532, "socket should inherit the directory's group");
 
-    mknod(&dir.join("null"), SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).expect("made");
+    mknod(&dir.join("null"), SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).unwrap();
     assert_eq!(errno(File::open(dir.join("null"))), Some(Errno::EACCES));
-    fs::write(node.path("outside"), "").expect("written");
+    fs::write(node.path("outside"), "").unwrap();
     assert_eq!(errno(fs::hard_link(node.path("outside"), dir.join("hard"))), Some(Errno::EXDEV));
-    fs::write(dir.join("program"), "#!/bin/sh\n").expect("written");
-    fs::set_permissions(dir.join("program"), Permissions::from_mode(0o6755)).expect("set");
+    fs::write(dir.join("program"), "#!/bin/sh\n").unwrap();
+    fs::set_permissions(dir.join("program"), Permissions::from_mode(0o6755)).unwrap();
     assert_eq!(errno(Command::new(dir.join("program")).status()), Some(Errno::EACCES));
 }
 
@@ -94,17 +94,17 @@ async fn full_volume_affects_no_socket() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
     for pod in [POD_A, POD_B] {
-        driver.node_publish_volume(node.volume(pod, "uds", FS_GROUP)).await.expect("published");
+        driver.node_publish_volume(node.volume(pod, "uds", FS_GROUP)).await.unwrap();
     }
     let (dir, other) = (node.pod_dir(POD_A), node.pod_dir(POD_B));
-    let _app = UnixListener::bind(dir.join("app.sock")).expect("bound");
-    let full = (0..100).find_map(|file| File::create(dir.join(file.to_string())).err()).expect("a limit");
+    let _app = UnixListener::bind(dir.join("app.sock")).unwrap();
+    let full = (0..100).find_map(|file| File::create(dir.join(file.to_string())).err()).unwrap();
     assert_eq!(full.kind(), ErrorKind::StorageFull);
-    UnixStream::connect(dir.join("app.sock")).expect("it still answers");
-    let _neighbor = UnixListener::bind(other.join("app.sock")).expect("bound");
-    let full = fs::write(other.join("file"), vec![1; (1 << 20) + 1]).expect_err("a limit");
+    UnixStream::connect(dir.join("app.sock")).unwrap();
+    let _neighbor = UnixListener::bind(other.join("app.sock")).unwrap();
+    let full = fs::write(other.join("file"), vec![1; (1 << 20) + 1]).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::StorageFull);
-    UnixStream::connect(other.join("app.sock")).expect("it still answers");
+    UnixStream::connect(other.join("app.sock")).unwrap();
 }
 
 #[tokio::test]
@@ -112,26 +112,26 @@ async fn full_volume_affects_no_socket() {
 async fn publish_and_unpublish_are_idempotent() {
     let mut node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("published");
+    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
     let before = node.mounts();
-    let _app = UnixListener::bind(node.target(POD_A, "uds").join("app.sock")).expect("bound");
+    let _app = UnixListener::bind(node.target(POD_A, "uds").join("app.sock")).unwrap();
     for round in 0..10 {
         if round == 5 {
             drop(driver);
             node.terminate();
             node.wait_for_exit().await;
-            assert_eq!(node.mounts(), before, "volumes stay without the driver");
+            assert_eq!(node.mounts(), before, "volumes should outlive the driver");
             node.start_driver();
             driver = node.node_client().await;
         }
-        driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("published again");
+        driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
     }
     assert_eq!(node.mounts(), before);
-    UnixStream::connect(node.pod_dir(POD_A).join("app.sock")).expect("the same folder");
-    let error = driver.node_publish_volume(node.volume(POD_A, "uds", "1000")).await.expect_err("another group");
+    UnixStream::connect(node.pod_dir(POD_A).join("app.sock")).unwrap();
+    let error = driver.node_publish_volume(node.volume(POD_A, "uds", "1000")).await.unwrap_err();
     assert_eq!(error.code(), Code::AlreadyExists, "{error}");
     for _ in 0..2 {
-        driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.expect("removed");
+        driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.unwrap();
         assert!(node.mounts().is_empty(), "{:?}", node.mounts());
         assert!(!node.pod_dir(POD_A).exists() && !node.target(POD_A, "uds").exists());
     }
@@ -143,25 +143,26 @@ async fn unpublishes_busy_or_lost_volume() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
     let (dir, target) = (node.pod_dir(POD_A), node.target(POD_A, "uds"));
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("published");
-    mount(Some(&dir), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>).expect("mounted twice");
-    let open_files = [File::open(&dir).expect("opened"), File::open(&target).expect("opened")];
-    driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.expect("removed");
+    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    mount(Some(&dir), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+    let open_files = [File::open(&dir).unwrap(), File::open(&target).unwrap()];
+    driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.unwrap();
     assert!(node.mounts().is_empty() && !dir.exists() && !target.exists(), "{:?}", node.mounts());
-    assert!(node.log().contains("this volume is still in use"), "{}", node.log());
+    assert!(node.log().contains("volume is still in use"), "{}", node.log());
     drop(open_files);
 
-    // As after a reboot: the kubelet knows of the volume, and nothing of it is left.
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("published");
+    // Simulate a reboot: the kubelet still tracks the volume, but its mounts and directory are
+    // gone.
+    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
     for path in [&target, &dir] {
-        umount2(path, MntFlags::empty()).expect("unmounted");
+        umount2(path, MntFlags::empty()).unwrap();
     }
-    fs::remove_dir_all(node.path("uds")).expect("removed");
-    driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.expect("nothing is left to remove");
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("published anew");
+    fs::remove_dir_all(node.path("uds")).unwrap();
+    driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.unwrap();
+    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
 
     let request = NodeUnpublishVolumeRequest { volume_id: "x".to_owned(), target_path: "/etc".to_owned() };
-    let error = driver.node_unpublish_volume(request).await.expect_err("no volume");
+    let error = driver.node_unpublish_volume(request).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
 }
 
@@ -171,18 +172,18 @@ async fn never_uses_foreign_mounts() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
     mount_foreign("tmpfs", &node.pod_dir(POD_A));
-    VolumeProvisioner::verify(File::open(node.pod_dir(POD_A)).expect("opened").as_fd()).expect_err("links are followed there");
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("replaced: nobody used it");
+    VolumeProvisioner::verify(File::open(node.pod_dir(POD_A)).unwrap().as_fd()).unwrap_err();
+    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
     let mounts = node.mounts();
     let [entry] = mounts_at(&mounts, &node.pod_dir(POD_A))[..] else { panic!("{mounts:?}") };
     assert!(entry.flags.contains("nosymfollow"), "{entry:?}");
-    VolumeProvisioner::verify(File::open(node.pod_dir(POD_A)).expect("opened").as_fd()).expect("no link is followed there");
+    VolumeProvisioner::verify(File::open(node.pod_dir(POD_A)).unwrap().as_fd()).unwrap();
 
     mount_foreign("ramfs", &node.pod_dir(POD_B));
-    let error = driver.node_publish_volume(node.volume(POD_B, "uds", FS_GROUP)).await.expect_err("not ours");
+    let error = driver.node_publish_volume(node.volume(POD_B, "uds", FS_GROUP)).await.unwrap_err();
     assert_eq!(error.code(), Code::AlreadyExists, "{error}");
     mount_foreign("ramfs", &node.target(POD_C, "uds"));
-    let error = driver.node_publish_volume(node.volume(POD_C, "uds", FS_GROUP)).await.expect_err("not ours");
+    let error = driver.node_publish_volume(node.volume(POD_C, "uds", FS_GROUP)).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
     assert!(!node.pod_dir(POD_C).exists());
 }
@@ -192,12 +193,12 @@ async fn never_uses_foreign_mounts() {
 async fn rejects_second_volume() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.expect("published");
+    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
     let before = node.mounts();
-    let error = driver.node_publish_volume(node.volume(POD_A, "more", FS_GROUP)).await.expect_err("one is enough");
+    let error = driver.node_publish_volume(node.volume(POD_A, "more", FS_GROUP)).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
-    assert!(error.message().contains("mount that one in each of its containers"), "{error}");
-    driver.node_unpublish_volume(node.unpublish_request(POD_A, "more")).await.expect("it is not there");
+    assert!(error.message().contains("mount that one in each container"), "{error}");
+    driver.node_unpublish_volume(node.unpublish_request(POD_A, "more")).await.unwrap();
     assert_eq!(node.mounts(), before);
 }
 
@@ -220,10 +221,10 @@ async fn concurrent_calls_leak_no_mounts() {
     assert_eq!(results.len(), 200);
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     for pod in &pods {
-        driver.node_unpublish_volume(node.unpublish_request(pod, "uds")).await.expect("removed");
+        driver.node_unpublish_volume(node.unpublish_request(pod, "uds")).await.unwrap();
     }
     assert!(node.mounts().is_empty(), "{:?}", node.mounts());
-    assert_eq!(fs::read_dir(node.path("uds")).expect("a folder").count(), 0);
+    assert_eq!(fs::read_dir(node.path("uds")).unwrap().count(), 0);
 }
 
 #[tokio::test]
@@ -231,13 +232,13 @@ async fn concurrent_calls_leak_no_mounts() {
 async fn provisioner_is_idempotent() {
     let node = TestNode::with_mounts();
     let provisioner = VolumeProvisioner { root: node.path("pods"), size: 1 << 20, inodes: 16 };
-    let pod = PodUid::new("pod-a").expect("a uid");
-    let dir = provisioner.provision(&pod, 7).expect("made");
+    let pod = PodUid::new("pod-a").unwrap();
+    let dir = provisioner.provision(&pod, 7).unwrap();
     assert_eq!(dir, provisioner.dir(&pod));
-    fs::write(dir.join("file"), "").expect("written");
-    provisioner.provision(&pod, 7).expect("there already");
+    fs::write(dir.join("file"), "").unwrap();
+    provisioner.provision(&pod, 7).unwrap();
     assert!(dir.join("file").exists() && node.mounts().len() == 1);
-    provisioner.remove(&pod).expect("removed");
-    provisioner.remove(&pod).expect("gone already");
+    provisioner.remove(&pod).unwrap();
+    provisioner.remove(&pod).unwrap();
     assert!(!dir.exists() && node.mounts().is_empty());
 }

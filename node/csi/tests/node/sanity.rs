@@ -1,4 +1,4 @@
-//! The conformance suite of the Container Storage Interface, as far as it is about what this driver has.
+//! Runs the parts of the CSI conformance suite (`csi-sanity`) that apply to this driver.
 
 use std::process::Command;
 
@@ -16,10 +16,11 @@ fn passes_csi_sanity() {
         .arg(format!("--csi.mountdir={}", node.path("mount").display()))
         .arg(format!("--csi.stagingdir={}", node.path("staging").display()))
         .args(["--ginkgo.no-color", "--ginkgo.focus=Identity Service|Node Service"])
-        // It wants a volume of a controller, which inline volumes do not have.
+        // This case needs a controller-provisioned volume, and the driver supports only inline
+        // volumes.
         .arg("--ginkgo.skip=should remove target path")
         .output()
-        .expect("it runs");
+        .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && text.contains(" 10 Passed | 0 Failed "), "{text}");
 }

@@ -3,20 +3,20 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-/// Bytes that a node loads, of a program built for tests, which is three times as large as one for nodes.
+/// Limit on the loadable size of a test build, which is about three times that of a release build.
 const MAX_LOADED_BYTES: u64 = 32 << 20;
 
 #[test]
 fn binary_stays_small() {
-    let loaded = loaded_bytes(&File::open(env!("CARGO_BIN_EXE_nova-uds-csi")).expect("the program"));
+    let loaded = loaded_bytes(&File::open(env!("CARGO_BIN_EXE_nova-uds-csi")).unwrap());
     assert!((1 << 20..MAX_LOADED_BYTES).contains(&loaded), "{loaded} bytes");
 }
 
-/// The sum of an ELF file's loadable segments. What only debuggers read is in none.
+/// Returns the total size of an ELF file's `PT_LOAD` segments, which excludes debug information.
 fn loaded_bytes(program: &File) -> u64 {
     let read_int = |offset: u64, length: usize| {
         let mut bytes = [0; 8];
-        program.read_exact_at(&mut bytes[..length], offset).expect("an ELF file");
+        program.read_exact_at(&mut bytes[..length], offset).unwrap();
         u64::from_le_bytes(bytes)
     };
     let (table, size, count) = (read_int(32, 8), read_int(54, 2), read_int(56, 2));

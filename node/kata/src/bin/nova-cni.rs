@@ -1,19 +1,19 @@
-//! `nova-cni`: the CNI plugin of pods without a network interface. Container runtimes call it; see `docs/kata.md`.
+//! `nova-cni`: a CNI plugin for pods without a network interface. See `docs/kata.md`.
 
 use std::io::{self, Read, Write};
 use std::process::ExitCode;
 
-use nova_kata::cni::{self, CniArgs, ErrorCode, CniError};
+use nova_kata::cni::{self, CniArgs, CniError, ErrorCode};
 use serde_json::Value;
 
-/// Longest configuration that is read, in bytes.
+/// Maximum size of the network configuration in bytes.
 const MAX_CONFIG_SIZE: u64 = 1 << 20;
 
 fn main() -> ExitCode {
     let (output, code) = match run() {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(result)) => (result.to_string(), ExitCode::SUCCESS),
-        // A struct of texts and numbers is always JSON.
+        // Serializing a struct of strings and integers cannot fail.
         Err(error) => (serde_json::to_string(&error).unwrap_or_default(), ExitCode::FAILURE),
     };
     match writeln!(io::stdout(), "{output}") {
@@ -25,12 +25,12 @@ fn main() -> ExitCode {
 fn run() -> Result<Option<Value>, CniError> {
     let args = CniArgs::from_environment();
     if args.command.is_empty() {
-        // Somebody tries it in a shell: nothing would come on standard input.
+        // Probably run from a shell, where reading stdin would block.
         return Err(CniError::new(ErrorCode::InvalidEnvironment, "CNI_COMMAND missing in the environment")
-            .with_details("this is a CNI plugin: a container runtime calls it, as its network's configuration says"));
+            .with_details("this is a CNI plugin and must be invoked by a container runtime"));
     }
     let mut configuration = Vec::new();
     let read = io::stdin().lock().take(MAX_CONFIG_SIZE).read_to_end(&mut configuration);
-    read.map_err(|error| CniError::new(ErrorCode::Io, "cannot read the network's configuration").with_details(error))?;
+    read.map_err(|error| CniError::new(ErrorCode::Io, "cannot read the network configuration").with_details(error))?;
     cni::execute(&args, &configuration)
 }

@@ -1,28 +1,28 @@
-//! Failures as the specification wants them: JSON on standard output, which the runtime shows to people.
+//! Errors in the JSON format defined by the CNI specification.
 
 use serde::Serialize;
 
-/// The newest version of the specification that this plugin speaks.
+/// The latest supported version of the CNI specification.
 pub(super) const LATEST_VERSION: &str = "1.0.0";
 
-/// What kind of failure it is. Those below 100 are the specification's.
+/// A CNI error code. Values below 100 are defined by the specification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorCode {
-    /// The configuration is for a version that the plugin does not speak.
+    /// The configuration uses an unsupported CNI version.
     IncompatibleVersion = 1,
-    /// Variables are missing or not valid.
+    /// Required environment variables are missing or invalid.
     InvalidEnvironment = 4,
-    /// Something cannot be read or written.
+    /// An I/O operation failed.
     Io = 5,
-    /// The configuration is not JSON of the right shape.
+    /// The configuration could not be decoded.
     Decode = 6,
-    /// The configuration's values do not fit.
+    /// The network configuration is invalid.
     InvalidConfig = 7,
-    /// The IPAM plugin did something unexpected.
+    /// The IPAM plugin returned an unexpected result.
     Ipam = 100,
 }
 
-/// A failure that the runtime reads.
+/// An error reported to the container runtime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CniError {
     #[serde(rename = "cniVersion")]
@@ -34,24 +34,24 @@ pub struct CniError {
 }
 
 impl CniError {
-    /// A failure with a short message.
+    /// Creates an error with a short message.
     #[must_use]
     pub fn new(code: ErrorCode, msg: impl Into<String>) -> Self {
         Self::from_parts(code as u32, msg.into(), String::new())
     }
 
-    /// What another plugin reported.
+    /// Creates an error from raw fields, such as those reported by a delegated plugin.
     pub(super) fn from_parts(code: u32, msg: String, details: String) -> Self {
         Self { version: LATEST_VERSION.to_owned(), code, msg, details }
     }
 
-    /// Adds what led to it, or what to do.
+    /// Adds a cause or remedy.
     #[must_use]
     pub fn with_details(self, details: impl ToString) -> Self {
         Self { details: details.to_string(), ..self }
     }
 
-    /// For a configuration of this version.
+    /// Sets the CNI version to match the configuration.
     pub(super) fn with_version(self, version: &str) -> Self {
         Self { version: version.to_owned(), ..self }
     }

@@ -1,4 +1,5 @@
-//! The plugin that gives addresses, called as the specification says: the same variables and the same configuration, another program.
+//! Delegates to an IPAM plugin. As the CNI specification requires, it receives the same environment
+//! and configuration.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -7,15 +8,15 @@ use std::process::{Command, Stdio};
 
 use serde::Deserialize;
 
-use super::error::{ErrorCode, CniError};
+use super::error::{CniError, ErrorCode};
 
-/// An IPAM plugin, ready to be called.
+/// A located IPAM plugin and the configuration to pass to it.
 pub(super) struct IpamPlugin<'a> {
     program: PathBuf,
     configuration: &'a [u8],
 }
 
-/// What a plugin says when it fails.
+/// The error output of a plugin.
 #[derive(Deserialize)]
 struct PluginError {
     code: u32,
@@ -25,26 +26,27 @@ struct PluginError {
 }
 
 impl<'a> IpamPlugin<'a> {
-    /// Looks for the plugin `name` in the folders of `path`.
+    /// Searches the directories in `path` for the plugin `name`.
     pub(super) fn find(name: &str, path: &OsStr, configuration: &'a [u8]) -> Result<Self, CniError> {
         if name.is_empty() || name.contains('/') || name.starts_with('.') {
-            let message = format!("ipam.type {name:?} names no plugin");
-            return Err(
-                CniError::new(ErrorCode::InvalidConfig, message).with_details(r#"write for instance "ipam": {"type": "host-local", ...}"#)
-            );
+            let message = format!("ipam.type {name:?} is not a valid plugin name");
+            return Err(CniError::new(ErrorCode::InvalidConfig, message)
+                .with_details(r#"set, for example, "ipam": {"type": "host-local", ...}"#));
         }
         let found = std::env::split_paths(path).map(|dir| dir.join(name)).find(|program| program.is_file());
         let program = found.ok_or_else(|| {
-            let message = format!("there is no IPAM plugin {name}");
-            CniError::new(ErrorCode::InvalidConfig, message).with_details(format!("install it in one of the folders {}", path.display()))
+            let message = format!("IPAM plugin {name} not found");
+            CniError::new(ErrorCode::InvalidConfig, message)
+                .with_details(format!("install it in one of these directories: {}", path.display()))
         })?;
         Ok(Self { program, configuration })
     }
 
-    /// Runs it for one command; returns what it answers.
+    /// Runs the plugin with `command` and returns its stdout.
     pub(super) fn call(&self, command: &str) -> Result<Vec<u8>, CniError> {
         let io_error = |error: io::Error| {
-            CniError::new(ErrorCode::Io, format!("cannot run the IPAM plugin {}", self.program.display())).with_details(error)
+            CniError::new(ErrorCode::Io, format!("cannot run the IPAM plugin {}", self.program.display()))
+                .with_details(error)
         };
         let mut child = Command::new(&self.program)
             .env("CNI_COMMAND", command)
@@ -58,7 +60,7 @@ impl<'a> IpamPlugin<'a> {
             return Err(self.parse_error(&output.stdout, &output.status.to_string()));
         }
         match written {
-            // It knows enough without reading to the end.
+            // A broken pipe is fine, since the plugin may exit without reading all of its input.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(io_error(error)),
             _ => Ok(output.stdout),
         }
@@ -69,7 +71,8 @@ impl<'a> IpamPlugin<'a> {
             Ok(PluginError { code, msg, details }) => CniError::from_parts(code, msg, details),
             Err(_) => {
                 let message = format!("the IPAM plugin {} failed", self.program.display());
-                CniError::new(ErrorCode::Ipam, message).with_details(format!("{status}; it gave no reason that can be read"))
+                CniError::new(ErrorCode::Ipam, message)
+                    .with_details(format!("{status}; its output is not a valid CNI error"))
             }
         }
     }

@@ -1,12 +1,13 @@
-//! A CNI plugin for pods whose machine has no network card: it says which address a pod has, and makes no interface.
+//! A CNI plugin for VMs without a NIC. It allocates the pod's address but creates no interface.
 //!
 //! ```text
 //! container runtime --ADD--> nova-cni --ADD--> IPAM plugin of the configuration (host-local, ...)
 //!                   <------- address  <------- address
 //! ```
 //!
-//! The runtime reports the address as the pod's; the guest has it on its `lo`, and the node's supervisor answers for it. What the runtime
-//! finds in the pod's network namespace is `lo` alone, so Kata gives the machine no network device.
+//! The runtime reports the address as the pod IP. The guest assigns it to `lo`, and the node's
+//! supervisor accepts connections for it. Since the pod's network namespace contains only `lo`,
+//! Kata gives the VM no network device.
 
 mod error;
 mod ipam;
@@ -18,17 +19,17 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::error::LATEST_VERSION;
-pub use self::error::{ErrorCode, CniError};
+pub use self::error::{CniError, ErrorCode};
 use self::ipam::IpamPlugin;
 
-/// Versions of the specification that this plugin speaks.
+/// Supported versions of the CNI specification.
 const SUPPORTED_VERSIONS: [&str; 3] = ["0.3.1", "0.4.0", LATEST_VERSION];
-/// The first that has no number of the protocol beside an address.
+/// First version whose `ips` entries have no `version` (IP family) field.
 const VERSION_WITHOUT_FAMILY: &str = "1.0.0";
-/// It has no CHECK.
+/// The supported version that predates `CHECK`.
 const VERSION_WITHOUT_CHECK: &str = "0.3.1";
 
-/// What the container runtime says in variables.
+/// Parameters passed by the container runtime in environment variables.
 #[derive(Debug, Clone, Default)]
 pub struct CniArgs {
     /// `CNI_COMMAND`
@@ -43,7 +44,7 @@ pub struct CniArgs {
     pub path: OsString,
 }
 
-/// The part of a network's configuration that this plugin reads.
+/// The fields of the network configuration that this plugin uses.
 #[derive(Debug, Deserialize)]
 struct NetworkConfig {
     #[serde(rename = "cniVersion", default)]
@@ -60,7 +61,7 @@ struct IpamConfig {
     program: String,
 }
 
-/// What an IPAM plugin answers, as far as it is passed on.
+/// The fields of an IPAM result that this plugin forwards.
 #[derive(Debug, Deserialize)]
 struct IpamResult {
     #[serde(default)]
@@ -73,7 +74,7 @@ struct Allocation {
 }
 
 impl CniArgs {
-    /// The variables of this process.
+    /// Reads the parameters from the process environment.
     #[must_use]
     pub fn from_environment() -> Self {
         let env_var = |name| std::env::var(name).unwrap_or_default();
@@ -99,23 +100,27 @@ impl CniArgs {
             return Ok(());
         }
         let message = format!("{} missing in the environment", missing.join(", "));
-        Err(CniError::new(ErrorCode::InvalidEnvironment, message).with_details("a container runtime calls this program and sets them"))
+        Err(CniError::new(ErrorCode::InvalidEnvironment, message)
+            .with_details("the container runtime must set these variables"))
     }
 }
 
-/// Does what the runtime asks for. `configuration` is what it wrote to standard input; the answer goes to standard output.
+/// Executes a CNI command. `configuration` is the plugin's stdin, and the returned value belongs on
+/// stdout.
 ///
 /// # Errors
-/// The failure goes to standard output too, and the exit code is not zero.
+/// The caller must print the error to stdout too, and exit with a non-zero status.
 pub fn execute(args: &CniArgs, configuration: &[u8]) -> Result<Option<Value>, CniError> {
     if args.command == "VERSION" {
         return Ok(Some(json!({"cniVersion": LATEST_VERSION, "supportedVersions": SUPPORTED_VERSIONS})));
     }
-    let network: NetworkConfig = serde_json::from_slice(configuration)
-        .map_err(|error| CniError::new(ErrorCode::Decode, "cannot read the network's configuration").with_details(error))?;
+    let network: NetworkConfig = serde_json::from_slice(configuration).map_err(|error| {
+        CniError::new(ErrorCode::Decode, "cannot parse the network configuration").with_details(error)
+    })?;
     if !SUPPORTED_VERSIONS.contains(&network.version.as_str()) {
         let message = format!("cniVersion {:?} is not supported", network.version);
-        return Err(CniError::new(ErrorCode::IncompatibleVersion, message).with_details(format!("write one of {}", SUPPORTED_VERSIONS.join(", "))));
+        return Err(CniError::new(ErrorCode::IncompatibleVersion, message)
+            .with_details(format!("use one of {}", SUPPORTED_VERSIONS.join(", "))));
     }
     dispatch(args, &network, configuration).map_err(|error| error.with_version(&network.version))
 }
@@ -126,50 +131,57 @@ fn dispatch(args: &CniArgs, network: &NetworkConfig, configuration: &[u8]) -> Re
     match args.command.as_str() {
         "ADD" => add(network, &ipam?).map(Some),
         "DEL" => ipam?.call("DEL").map(|_| None),
-        "CHECK" if network.version == VERSION_WITHOUT_CHECK => {
-            Err(CniError::new(ErrorCode::IncompatibleVersion, format!("cniVersion {VERSION_WITHOUT_CHECK} has no CHECK")))
-        }
-        // There is nothing of ours to look at: the address is the guest's and the supervisor's.
+        "CHECK" if network.version == VERSION_WITHOUT_CHECK => Err(CniError::new(
+            ErrorCode::IncompatibleVersion,
+            format!("cniVersion {VERSION_WITHOUT_CHECK} does not support CHECK"),
+        )),
+        // There is no interface to check. The guest and the supervisor hold the address.
         "CHECK" => ipam?.call("CHECK").map(|_| None),
         other => Err(CniError::new(ErrorCode::InvalidEnvironment, format!("CNI_COMMAND {other:?} is not supported"))
-            .with_details("this plugin knows ADD, DEL, CHECK and VERSION")),
+            .with_details("supported commands are ADD, DEL, CHECK and VERSION")),
     }
 }
 
 fn add(network: &NetworkConfig, ipam: &IpamPlugin<'_>) -> Result<Value, CniError> {
     if network.prev_result.is_some() {
-        return Err(CniError::new(ErrorCode::InvalidConfig, "another plugin comes before nova-cni").with_details(
-            "a pod behind a supervisor has no network interface: remove every other plugin from the list of this network",
+        return Err(CniError::new(ErrorCode::InvalidConfig, "nova-cni is chained after another plugin").with_details(
+            "a supervised pod has no network interface: remove all other plugins from this network's list",
         ));
     }
     let allocated = ipam.call("ADD")?;
     build_result(&allocated, &network.version).map_err(|cause| {
-        // The runtime never hears of this address, so nobody else would give it back. What fails here fails again at DEL.
+        // The runtime never learns of this address, so release it here. A failure would recur on
+        // the runtime's DEL.
         let _ = ipam.call("DEL");
-        CniError::new(ErrorCode::Ipam, "the IPAM plugin gave no address that a workload can have").with_details(cause)
+        CniError::new(ErrorCode::Ipam, "the IPAM plugin returned no usable address").with_details(cause)
     })
 }
 
-/// The plugin's answer: addresses and no interface, so that the runtime takes them for the pod's own.
+/// Builds the CNI result from an IPAM result. It lists no interfaces, so the runtime attributes the
+/// addresses to the pod.
 fn build_result(allocated: &[u8], version: &str) -> Result<Value, String> {
     let IpamResult { ips } = serde_json::from_slice(allocated).map_err(|error| error.to_string())?;
     let mut addresses = Vec::new();
     for Allocation { address } in ips {
         let ip = address.split_once('/').map_or(address.as_str(), |(ip, _)| ip);
-        addresses.push(ip.parse::<IpAddr>().map_err(|_| format!("{address:?} is no address"))?);
+        addresses.push(ip.parse::<IpAddr>().map_err(|_| format!("invalid address {address:?}"))?);
     }
     if !addresses.iter().any(IpAddr::is_ipv4) {
-        return Err("a workload needs an IPv4 address: give the IPAM plugin a subnet of those".to_owned());
+        return Err("a workload needs an IPv4 address: configure an IPv4 subnet for the IPAM plugin".to_owned());
     }
     let ips: Vec<Value> = addresses.into_iter().map(|ip| ip_entry(ip, version)).collect();
     Ok(json!({"cniVersion": version, "ips": ips}))
 }
 
 fn ip_entry(ip: IpAddr, version: &str) -> Value {
-    // Nothing else is on the workload's link.
+    // Use a host prefix, since the workload has no on-link neighbours.
     let (family, prefix_len) = if ip.is_ipv4() { ("4", 32) } else { ("6", 128) };
     let address = format!("{ip}/{prefix_len}");
-    if version == VERSION_WITHOUT_FAMILY { json!({"address": address}) } else { json!({"version": family, "address": address}) }
+    if version == VERSION_WITHOUT_FAMILY {
+        json!({"address": address})
+    } else {
+        json!({"version": family, "address": address})
+    }
 }
 
 #[cfg(test)]

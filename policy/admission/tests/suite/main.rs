@@ -1,5 +1,5 @@
-//! The real program: asked as an API server asks, and asking one that the test plays. And the files of `deploy/kubernetes`.
-#![allow(clippy::panic, reason = "a test that cannot go on fails")]
+//! Integration tests for the `nova-admission` binary and its manifests in `deploy/kubernetes`.
+#![allow(clippy::panic, reason = "tests fail by panicking")]
 
 mod fake_api;
 mod manifests;

@@ -1,8 +1,8 @@
-//! The files of `deploy/kubernetes` that belong to this program, held against it.
+//! Checks that the manifests in `deploy/kubernetes` agree with the binary.
 
 use std::path::Path;
 
-use nova_admission::pod::{Pod, ClusterConfig};
+use nova_admission::pod::{ClusterConfig, Pod};
 use nova_admission::policy::{EndpointPolicy, GROUP, KIND, PLURAL, SOCKET_LEN_BOUNDS, VERSION};
 use nova_admission::server::PATH;
 use nova_proto::uds::{DRIVER, MANAGED_LABEL};
@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use crate::support::admission_command;
 
-/// The objects of a file.
+/// Returns the Kubernetes objects in a manifest file.
 fn objects(file: &str) -> Vec<Value> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes").join(file);
-    let text = std::fs::read_to_string(path).expect("a manifest");
+    let text = std::fs::read_to_string(path).unwrap();
     text.split("\n---\n").map(rows::parse).collect()
 }
 
@@ -32,7 +32,10 @@ fn crd_matches_names_and_limits() {
     let fields = &spec["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"];
     assert_eq!(fields["targetRef"]["properties"]["kind"]["enum"], json!(["Service"]));
     assert_eq!(fields["targetRef"]["properties"]["group"]["enum"], json!(["", "core"]));
-    assert!(fields["targetRef"]["properties"]["namespace"].is_null(), "a policy is for a service beside it");
+    assert!(
+        fields["targetRef"]["properties"]["namespace"].is_null(),
+        "a policy must target a service in its own namespace"
+    );
     let socket = &fields["udsSocket"];
     assert_eq!([&socket["minLength"], &socket["maxLength"]], [SOCKET_LEN_BOUNDS.0, SOCKET_LEN_BOUNDS.1]);
     assert_eq!(socket["pattern"], "^[^/]+/[^/]+$");
@@ -42,7 +45,7 @@ fn crd_matches_names_and_limits() {
 fn webhook_config_is_scoped_and_fails_open() {
     let configuration = object("webhook.yaml", "ValidatingWebhookConfiguration");
     let service = object("webhook.yaml", "Service");
-    let hooks = configuration["webhooks"].as_array().expect("a list");
+    let hooks = configuration["webhooks"].as_array().unwrap();
     for hook in hooks {
         let expected = json!({"namespace": "nova-system", "name": service["metadata"]["name"], "path": PATH});
         assert_eq!(hook["clientConfig"]["service"], expected);
@@ -54,30 +57,34 @@ fn webhook_config_is_scoped_and_fails_open() {
     assert_eq!([&rules[0]["resources"], &rules[0]["operations"]], [&json!(["pods"]), &json!(["CREATE"])]);
     assert_eq!([&rules[1]["apiGroups"], &rules[1]["resources"]], [&json!([GROUP]), &json!([PLURAL])]);
     assert_eq!(hooks[0]["objectSelector"]["matchLabels"], json!({MANAGED_LABEL: "true"}));
-    assert_eq!(restricted_violations(&object("webhook.yaml", "Deployment")["spec"]["template"]["spec"]), Vec::<String>::new());
+    assert_eq!(
+        restricted_violations(&object("webhook.yaml", "Deployment")["spec"]["template"]["spec"]),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
 fn deployment_uses_valid_arguments() {
     let workload = object("webhook.yaml", "Deployment");
-    let arguments = workload["spec"]["template"]["spec"]["containers"][0]["args"].as_array().expect("a list");
-    let arguments = arguments.iter().map(|argument| argument.as_str().expect("text"));
-    // What it does not know it refuses before it comes to the last.
-    let output = admission_command().args(arguments).arg("--help").output().expect("it starts");
+    let arguments = workload["spec"]["template"]["spec"]["containers"][0]["args"].as_array().unwrap();
+    let arguments = arguments.iter().map(|argument| argument.as_str().unwrap());
+    // Unknown arguments are rejected before `--help` is reached.
+    let output = admission_command().args(arguments).arg("--help").output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
-/// A webhook without an image never answers, and so looks like one that finds nothing wrong.
+/// Without its image the webhook never responds and, because it fails open, appears to approve
+/// everything.
 #[test]
 fn documents_each_image_build() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the workspace");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     let read = |file: &str| std::fs::read_to_string(root.join(file)).expect(file);
     let guide = read("docs/sockets.md");
     for (manifest, kind) in [("uds-csi.yaml", "DaemonSet"), ("webhook.yaml", "Deployment")] {
         let workload = object(manifest, kind);
-        let image = workload["spec"]["template"]["spec"]["containers"][0]["image"].as_str().expect("an image");
+        let image = workload["spec"]["template"]["spec"]["containers"][0]["image"].as_str().unwrap();
         let program = format!("-p {image} --bin {image} -- -C target-feature=+crt-static\n");
-        assert!(guide.contains(&program), "no {program}");
+        assert!(guide.contains(&program), "guide is missing {program}");
         let build = format!("podman build -t {image} -f ");
         let file = guide.lines().find_map(|line| line.trim().strip_prefix(&build)?.split(' ').next()).expect(&build);
         assert!(read(file).contains(&format!("\nCOPY {image} /bin/{image}\n")), "{file}");
@@ -96,16 +103,20 @@ fn example_pod_meets_restricted_profile() {
     let mut pod = object("example.yaml", "Pod");
     assert_eq!(restricted_violations(&pod["spec"]), Vec::<String>::new());
     let cluster = ClusterConfig { driver: DRIVER.to_owned(), vm_runtime_classes: vec!["nova".to_owned()] };
-    let parsed: Pod = serde_json::from_value(pod.clone()).expect("a pod");
+    let parsed: Pod = serde_json::from_value(pod.clone()).unwrap();
     assert_eq!(parsed.validate(&cluster), Ok(()));
-    let policy: EndpointPolicy = serde_json::from_value(object("example.yaml", KIND)).expect("a policy");
+    let policy: EndpointPolicy = serde_json::from_value(object("example.yaml", KIND)).unwrap();
     assert_eq!(policy.validate().map(|delivery| delivery.service), Ok("orders"));
     pod["spec"]["volumes"][0] = json!({"name": "uds", "hostPath": {"path": "/run"}});
     pod["spec"]["containers"][0]["securityContext"]["capabilities"] = json!({"add": ["NET_ADMIN"]});
-    assert_eq!(restricted_violations(&pod["spec"]), ["volume hostPath", "capabilities of orders"], "the check can fail");
+    assert_eq!(
+        restricted_violations(&pod["spec"]),
+        ["volume hostPath", "capabilities of orders"],
+        "violations should be detected"
+    );
 }
 
-/// What the profile "restricted" of Kubernetes' Pod Security Standards forbids in a pod.
+/// Returns the pod's violations of the `restricted` Pod Security Standard.
 fn restricted_violations(spec: &Value) -> Vec<String> {
     let allowed =
         ["configMap", "csi", "downwardAPI", "emptyDir", "ephemeral", "persistentVolumeClaim", "projected", "secret"];
@@ -123,7 +134,7 @@ fn restricted_violations(spec: &Value) -> Vec<String> {
         violations.push("root".to_owned());
     }
     if pod_context["seccompProfile"]["type"] != "RuntimeDefault" {
-        violations.push("system calls".to_owned());
+        violations.push("seccomp profile".to_owned());
     }
     for container in spec["containers"].as_array().into_iter().flatten() {
         let (name, context) = (container["name"].as_str().unwrap_or_default(), &container["securityContext"]);

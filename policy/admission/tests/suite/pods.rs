@@ -1,13 +1,13 @@
-//! What is said to authors of pods.
+//! Tests for pod validation and its rejection messages.
 
 use serde_json::{Value, json};
 
 use crate::support::Webhook;
 
-/// How every text about a volume ends that should be one of the driver.
+/// Common suffix of the messages about a volume that should use the CSI driver.
 const REMEDY: &str = "declare it as csi: {driver: csi.aether.io}, and set spec.securityContext.fsGroup";
 
-/// A pod that gets its socket.
+/// Returns a valid pod that requests a socket.
 fn pod() -> Value {
     json!({
         "apiVersion": "v1",
@@ -38,8 +38,8 @@ fn pod_requesting(request: &str) -> Value {
 
 fn pod_with(pointer: &str, value: Value) -> Value {
     let mut pod = pod();
-    let (parent, key) = pointer.rsplit_once('/').expect("a pointer");
-    pod.pointer_mut(parent).expect("it is there")[key] = value;
+    let (parent, key) = pointer.rsplit_once('/').unwrap();
+    pod.pointer_mut(parent).unwrap()[key] = value;
     pod
 }
 
@@ -53,8 +53,8 @@ fn rejects_invalid_socket_annotation() {
     assert_eq!(rejection(&webhook, &pod()), None);
     assert_eq!(rejection(&webhook, &pod_requesting(&format!("uds/{}", "f".repeat(54)))), None);
     let long = format!("uds/{}", "f".repeat(55));
-    let bad_format = "write <volume>/<file>, such as uds/app.sock".to_owned();
-    let bad_type = "is of another kind, such as emptyDir, where a link could lead anywhere";
+    let bad_format = "expected <volume>/<file>, such as uds/app.sock".to_owned();
+    let bad_type = "is of another type, such as emptyDir, in which a symlink could point anywhere";
     for (request, message) in [
         ("", bad_format.clone()),
         ("app.sock", bad_format.clone()),
@@ -62,9 +62,9 @@ fn rejects_invalid_socket_annotation() {
         ("uds/a/app.sock", bad_format),
         (
             "uds/..",
-            r#"".." cannot be the socket of an app; write a name such as app.sock, without mesh. in front"#.to_owned(),
+            r#"".." is not a valid socket name; use a name such as app.sock, without the mesh. prefix"#.to_owned(),
         ),
-        (long.as_str(), "the file's name has 55 bytes, and may have 54; choose a shorter one".to_owned()),
+        (long.as_str(), "the file name has 55 bytes, but the limit is 54; choose a shorter one".to_owned()),
         ("other/app.sock", format!(r#"the pod has no volume "other"; {REMEDY}"#)),
         ("tmp/app.sock", format!(r#"volume "tmp" {bad_type}; {REMEDY}"#)),
         ("spiffe/app.sock", format!(r#"volume "spiffe" {bad_type}; {REMEDY}"#)),
@@ -80,17 +80,18 @@ fn rejects_volumes_the_driver_would_reject() {
     let two_volumes = json!([{"name": "uds", "csi": {"driver": "csi.aether.io"}}, {"name": "two", "csi": {"driver": "csi.aether.io"}}]);
     let with_mount_key =
         |key: &str| pod_with("/spec/containers/0/volumeMounts", json!([{"name": "uds", "mountPath": "/s", key: "a"}]));
-    let sub_path_message = r#"container "app" mounts a subPath of volume "uds", but a socket must be in the volume itself; mount it whole"#;
-    let unsupported = |name: &str| format!(r#"volume "uds" is of csi.aether.io, which has no {name}; remove that"#);
+    let sub_path_message = r#"container "app" mounts a subPath of volume "uds", but the socket must be at the volume root; mount the whole volume"#;
+    let unsupported =
+        |name: &str| format!(r#"volume "uds" uses csi.aether.io, which does not support {name}; remove it"#);
     for (pod, message) in [
         (
             pod_with("/spec/volumes", two_volumes),
-            r#"volumes "uds" and "two" are both of csi.aether.io, but all sockets of a pod are in one folder; keep one of them"#
+            r#"volumes "uds" and "two" both use csi.aether.io, but a pod has only one socket directory; remove one of them"#
                 .to_owned(),
         ),
         (
             pod_with("/spec/securityContext", json!({"runAsUser": 1000})),
-            r#"volume "uds" is of csi.aether.io, but the pod has no group for it; set spec.securityContext.fsGroup, and the app and the mesh can use the socket"#
+            r#"volume "uds" uses csi.aether.io, but the pod has no group for it; set spec.securityContext.fsGroup so that the app and the mesh can use the socket"#
                 .to_owned(),
         ),
         (with_mount_key("subPath"), sub_path_message.to_owned()),
@@ -101,7 +102,7 @@ fn rejects_volumes_the_driver_would_reject() {
         (pod_with("/spec/volumes/0/csi/nodePublishSecretRef", json!({"name": "x"})), unsupported("nodePublishSecretRef")),
     ] {
         assert_eq!(rejection(&webhook, &pod), Some(message.clone()));
-        // The driver does not read annotations, so it is the same without one.
+        // The driver ignores annotations, so the result is the same without one.
         let mut unannotated = pod;
         unannotated["metadata"]["annotations"] = json!({});
         assert_eq!(rejection(&webhook, &unannotated), Some(message));
@@ -114,8 +115,8 @@ fn rejects_host_socket_for_vm_pod() {
     let mut vm_pod = pod_with("/spec/runtimeClassName", json!("nova"));
     let message = |field: &str| {
         format!(
-            "a pod of runtime class \"nova\" is a machine of its own, and no socket of the node leads into it; remove {field}, and name \
-             the socket on the pod's ports: target_unix"
+            "a pod of runtime class \"nova\" is a virtual machine and cannot use a host socket; remove \
+             {field}, and set target_unix on the pod's ports instead"
         )
     };
     assert_eq!(rejection(&webhook, &vm_pod), Some(message("annotation endpoint.aether.io/uds-socket")));
@@ -138,8 +139,9 @@ fn ignores_unmanaged_and_terminating_pods() {
     }
     let mut terminating = invalid;
     terminating["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
-    assert_eq!(rejection(&webhook, &terminating), None, "whoever cleans up must be able to change it");
-    // A service's policy counts for pods that say nothing. Nobody knows here which those are, so the node looks at them.
+    assert_eq!(rejection(&webhook, &terminating), None, "a terminating pod must remain updatable for cleanup");
+    // A service's policy applies to pods without the annotation. The webhook cannot tell which
+    // those are, so the node validates them.
     let mut unannotated = pod_with("/spec/volumes", json!([{"name": "tmp", "emptyDir": {}}]));
     unannotated["metadata"]["annotations"] = json!({});
     assert_eq!(rejection(&webhook, &unannotated), None);

@@ -1,4 +1,4 @@
-//! The program as a process, a certificate for it, and a caller that trusts that.
+//! Helpers that run the webhook binary with a self-signed certificate and send it requests.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,17 +15,17 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// For a machine that does ten other things.
+/// Upper bound on any wait, generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits until `look` sees something.
+/// Polls until `poll` returns a value. Panics after [`TIMEOUT`].
 pub(crate) fn wait_for<T>(description: &str, poll: impl Fn() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = poll() {
             return value;
         }
-        assert!(Instant::now() < deadline, "in {TIMEOUT:?} there was no {description}");
+        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -36,16 +36,16 @@ pub(crate) fn admission_command() -> Command {
     command
 }
 
-/// Files with a new certificate for 127.0.0.1 and its key.
+/// Writes a new self-signed certificate for 127.0.0.1 and its key to `dir`, and returns both paths.
 pub(crate) fn write_certificate(dir: &Path) -> (PathBuf, PathBuf) {
-    let pair = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).expect("a certificate");
+    let pair = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
     let (certificate, key) = (dir.join("tls.crt"), dir.join("tls.key"));
-    fs::write(&certificate, pair.cert.pem()).expect("written");
-    fs::write(&key, pair.signing_key.serialize_pem()).expect("written");
+    fs::write(&certificate, pair.cert.pem()).unwrap();
+    fs::write(&key, pair.signing_key.serialize_pem()).unwrap();
     (certificate, key)
 }
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 pub(crate) struct KillOnDrop(pub(crate) Child);
 
 impl Drop for KillOnDrop {
@@ -55,7 +55,7 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// The webhook.
+/// A running `nova-admission serve`.
 pub(crate) struct Webhook {
     pub(crate) dir: TempDir,
     pub(crate) process: KillOnDrop,
@@ -64,40 +64,41 @@ pub(crate) struct Webhook {
 
 impl Webhook {
     pub(crate) fn start() -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let (certificate, key) = write_certificate(dir.path());
         let mut command = admission_command();
         command.args(["serve", "--listen", "127.0.0.1:0", "--certificate"]).arg(certificate).arg("--key").arg(key);
-        let log = fs::File::create(dir.path().join("log")).expect("a log");
-        let mut process = KillOnDrop(command.stdout(Stdio::piped()).stderr(log).spawn().expect("it starts"));
+        let log = fs::File::create(dir.path().join("log")).unwrap();
+        let mut process = KillOnDrop(command.stdout(Stdio::piped()).stderr(log).spawn().unwrap());
         let mut line = String::new();
-        BufReader::new(process.0.stdout.take().expect("piped")).read_line(&mut line).expect("a line");
-        let address = line.trim().strip_prefix("listening on ").expect("an address").parse().expect("an address");
+        BufReader::new(process.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        let address = line.trim().strip_prefix("listening on ").unwrap().parse().unwrap();
         Self { dir, process, address }
     }
 
-    /// What it said so far.
+    /// Returns the webhook's stderr so far.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.dir.path().join("log")).expect("the log")
+        fs::read_to_string(self.dir.path().join("log")).unwrap()
     }
 
-    /// A connection on which nothing was asked yet.
+    /// Opens a TLS connection that trusts only the certificate currently on disk.
     pub(crate) fn connect(&self) -> std::io::Result<StreamOwned<ClientConnection, TcpStream>> {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(self.dir.path().join("tls.crt")).expect("PEM")).expect("a certificate");
+        roots.add(CertificateDer::from_pem_file(self.dir.path().join("tls.crt")).unwrap()).unwrap();
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
-            .expect("versions")
+            .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let name = ServerName::try_from("127.0.0.1").expect("a name");
-        let connection = ClientConnection::new(Arc::new(config), name).expect("a connection");
+        let name = ServerName::try_from("127.0.0.1").unwrap();
+        let connection = ClientConnection::new(Arc::new(config), name).unwrap();
         let stream = StreamOwned::new(connection, TcpStream::connect(self.address)?);
         stream.sock.set_read_timeout(Some(TIMEOUT))?;
         Ok(stream)
     }
 
-    /// Status and body of the answer, if the certificate on disk is the one that is served.
+    /// Sends a request and returns the response status and body. Fails if the served certificate
+    /// differs from the one on disk.
     pub(crate) fn try_request(&self, method: &str, path: &str, body: &str) -> std::io::Result<(u16, String)> {
         let mut stream = self.connect()?;
         let length = body.len();
@@ -106,21 +107,21 @@ impl Webhook {
         stream.write_all((head + body).as_bytes())?;
         let mut response = String::new();
         stream.read_to_string(&mut response)?;
-        let (head, body) = response.split_once("\r\n\r\n").expect("a head");
-        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap();
         Ok((status, body.to_owned()))
     }
 
     pub(crate) fn request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
-        self.try_request(method, path, body).expect("an answer")
+        self.try_request(method, path, body).unwrap()
     }
 
-    /// What the webhook says to an object; none: it may be made.
+    /// Submits `object` for review. Returns the rejection message, or `None` if it is admitted.
     pub(crate) fn rejection(&self, group: &str, kind: &str, object: &Value) -> Option<String> {
-        // API servers add how long they wait.
+        // The API server appends its timeout as a query parameter.
         let (status, body) = self.request("POST", "/validate?timeout=5s", &review(group, kind, object).to_string());
         assert_eq!(status, 200, "{body}");
-        let reply: Value = serde_json::from_str(&body).expect("JSON");
+        let reply: Value = serde_json::from_str(&body).unwrap();
         assert_eq!([&reply["apiVersion"], &reply["kind"]], ["admission.k8s.io/v1", "AdmissionReview"]);
         let response = &reply["response"];
         assert_eq!(response["uid"], "705ab4f5-6393-11e8-b7cc-42010a800002");
@@ -130,7 +131,7 @@ impl Webhook {
     }
 }
 
-/// The question about a new object, as API servers write it.
+/// Builds the `AdmissionReview` that an API server sends when `object` is created.
 pub(crate) fn review(group: &str, kind: &str, object: &Value) -> Value {
     json!({
         "kind": "AdmissionReview",
@@ -140,7 +141,7 @@ pub(crate) fn review(group: &str, kind: &str, object: &Value) -> Value {
             "kind": {"group": group, "version": "v1", "kind": kind},
             "namespace": "shop",
             "operation": "CREATE",
-            "userInfo": {"username": "somebody", "groups": ["system:authenticated"]},
+            "userInfo": {"username": "alice", "groups": ["system:authenticated"]},
             "object": object,
             "oldObject": null,
             "dryRun": false,

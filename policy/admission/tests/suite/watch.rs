@@ -1,4 +1,4 @@
-//! The file for whoever places pods, and what is asked of the API server for it.
+//! Tests for `nova-admission policies`: its API requests and the policy file that it publishes.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::fake_api::FakeApiServer;
 use crate::support::{KillOnDrop, admission_command, wait_for};
 
-/// `nova-admission policies` beside an API server.
+/// A running `nova-admission policies` and its fake API server.
 struct PolicyWatcher {
     api: FakeApiServer,
     dir: TempDir,
@@ -18,16 +18,16 @@ struct PolicyWatcher {
 
 impl PolicyWatcher {
     fn start(prepare: impl FnOnce(&FakeApiServer)) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let api = FakeApiServer::start(dir.path());
         prepare(&api);
-        fs::write(dir.path().join("token"), "first\n").expect("written");
+        fs::write(dir.path().join("token"), "first\n").unwrap();
         let path = |name: &str| dir.path().join(name);
         let mut command = admission_command();
         command.args(["policies", "--server", &api.address.to_string(), "--file"]).arg(path("policies.json"));
         command.arg("--ca").arg(path("tls.crt")).arg("--token").arg(path("token"));
-        let log = File::create(path("log")).expect("a log");
-        let process = KillOnDrop(command.stderr(log).spawn().expect("it starts"));
+        let log = File::create(path("log")).unwrap();
+        let process = KillOnDrop(command.stderr(log).spawn().unwrap());
         Self { api, _process: process, dir }
     }
 
@@ -36,14 +36,14 @@ impl PolicyWatcher {
     }
 
     fn wait_for_file(&self, expected: &Value) {
-        wait_for(&format!("{expected} in the file; the log: {}", self.log()), || {
+        wait_for(&format!("{expected} in the policy file; log: {}", self.log()), || {
             let text = fs::read_to_string(self.path("policies.json")).ok()?;
-            (serde_json::from_str::<Value>(&text).expect("never half a file") == *expected).then_some(())
+            (serde_json::from_str::<Value>(&text).unwrap() == *expected).then_some(())
         });
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.path("log")).expect("the log")
+        fs::read_to_string(self.path("log")).unwrap()
     }
 
     fn wait_for_log(&self, text: &str) {
@@ -68,11 +68,11 @@ fn list(version: u32, items: &[Value]) -> Value {
 fn publishes_no_policies_until_crd_exists() {
     let watcher = PolicyWatcher::start(|_| {});
     watcher.wait_for_file(&json!({}));
-    watcher.wait_for_log("the cluster does not know EndpointPolicy, so no service has one");
+    watcher.wait_for_log("the EndpointPolicy CRD is not installed, so no service has a policy");
     watcher.api.set_list_response(200, &list(7, &[policy("a", 5, "orders", "uds/a")]));
     watcher.wait_for_file(&json!({"shop/orders": {"name": "a", "uds_socket": "uds/a"}}));
-    watcher.wait_for_log("EndpointPolicy objects are followed again");
-    assert_eq!(watcher.log().matches("does not know EndpointPolicy").count(), 1, "told once");
+    watcher.wait_for_log("resumed watching EndpointPolicy objects");
+    assert_eq!(watcher.log().matches("EndpointPolicy CRD is not installed").count(), 1, "should be logged once");
 }
 
 #[test]
@@ -82,26 +82,30 @@ fn tracks_changes_and_reads_only_policies() {
     let watcher = PolicyWatcher::start(|api| api.set_list_response(200, &list(7, &[b.clone(), a.clone(), invalid])));
     let only = |name: &str| json!({"shop/orders": {"name": name, "uds_socket": format!("uds/{name}")}});
     watcher.wait_for_file(&only("a"));
-    watcher.wait_for_log("EndpointPolicy b does not count: a is for service shop/orders too; keep one of them");
-    watcher.wait_for_log("EndpointPolicy shop/c does not count: spec.udsSocket is");
+    watcher.wait_for_log("EndpointPolicy b is ignored: a also targets service shop/orders; remove one of them");
+    watcher.wait_for_log("EndpointPolicy shop/c is ignored: spec.udsSocket is");
 
-    let send_event = |event: Value| watcher.api.events.send(event).expect("it is served");
+    let send_event = |event: Value| watcher.api.events.send(event).unwrap();
     send_event(json!({"type": "DELETED", "object": a}));
     watcher.wait_for_file(&only("b"));
     send_event(json!({"type": "MODIFIED", "object": policy("b", 9, "stock", "uds/b")}));
     watcher.wait_for_file(&json!({"shop/stock": {"name": "b", "uds_socket": "uds/b"}}));
 
-    // A watch that ends as agreed goes on where it was, with the token that counts now.
-    fs::write(watcher.path("token"), "second").expect("written");
-    send_event(json!({"type": "BOOKMARK", "object": {"kind": "EndpointPolicy", "metadata": {"resourceVersion": "12"}}}));
+    // A watch that ends normally resumes from the last resource version, using the current token.
+    fs::write(watcher.path("token"), "second").unwrap();
+    send_event(
+        json!({"type": "BOOKMARK", "object": {"kind": "EndpointPolicy", "metadata": {"resourceVersion": "12"}}}),
+    );
     send_event(Value::Null);
     let next = || watcher.api.requests().into_iter().find(|head| head.contains("resourceVersion=12"));
     let head = wait_for("next watch", next).to_lowercase();
     assert!(head.contains("authorization: bearer second\r\n"), "{head}");
 
-    // What the API server has forgotten is asked for as a whole.
+    // An expired resource version (410 Gone) triggers a full relist.
     watcher.api.set_list_response(200, &list(20, std::slice::from_ref(&a)));
-    send_event(json!({"type": "ERROR", "object": {"kind": "Status", "code": 410, "message": "too old resource version"}}));
+    send_event(
+        json!({"type": "ERROR", "object": {"kind": "Status", "code": 410, "message": "too old resource version"}}),
+    );
     watcher.wait_for_file(&only("a"));
 
     for head in watcher.api.requests() {
@@ -113,18 +117,20 @@ fn tracks_changes_and_reads_only_policies() {
 fn skips_malformed_policy() {
     let mut invalid = policy("b", 6, "stock", "uds/b");
     invalid["spec"]["udsSocket"] = 5.into();
-    let watcher = PolicyWatcher::start(|api| api.set_list_response(200, &list(7, &[policy("a", 5, "orders", "uds/a"), invalid.clone()])));
+    let watcher = PolicyWatcher::start(|api| {
+        api.set_list_response(200, &list(7, &[policy("a", 5, "orders", "uds/a"), invalid.clone()]))
+    });
     let a = json!({"name": "a", "uds_socket": "uds/a"});
     watcher.wait_for_file(&json!({"shop/orders": a}));
-    let warning = "EndpointPolicy shop/b does not count, since it cannot be read";
+    let warning = "EndpointPolicy shop/b is ignored because it is malformed";
     watcher.wait_for_log(warning);
 
-    let send_event = |event: Value| watcher.api.events.send(event).expect("it is served");
+    let send_event = |event: Value| watcher.api.events.send(event).unwrap();
     send_event(json!({"type": "MODIFIED", "object": invalid}));
     send_event(json!({"type": "MODIFIED", "object": policy("c", 8, "cart", "uds/c")}));
     let c = json!({"name": "c", "uds_socket": "uds/c"});
     watcher.wait_for_file(&json!({"shop/orders": a, "shop/cart": c}));
-    assert_eq!(watcher.log().matches(warning).count(), 1, "told once");
+    assert_eq!(watcher.log().matches(warning).count(), 1, "should be logged once");
     send_event(json!({"type": "MODIFIED", "object": policy("b", 9, "stock", "uds/b")}));
     let b = json!({"name": "b", "uds_socket": "uds/b"});
     watcher.wait_for_file(&json!({"shop/orders": a, "shop/cart": c, "shop/stock": b}));

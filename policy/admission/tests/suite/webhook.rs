@@ -1,11 +1,11 @@
-//! The webhook as a server: what it answers to others than a review, its certificate, its numbers, its end.
+//! Tests for the webhook server: malformed requests, certificate reload, metrics and shutdown.
 
 use std::io::{ErrorKind, Read, Write};
 use std::process::Command;
 
 use serde_json::json;
 
-use crate::support::{Webhook, write_certificate, admission_command, review, wait_for};
+use crate::support::{Webhook, admission_command, review, wait_for, write_certificate};
 
 #[test]
 fn rejects_unsupported_reviews() {
@@ -13,10 +13,10 @@ fn rejects_unsupported_reviews() {
     let mut old = review("", "Pod", &json!({}));
     old["apiVersion"] = "admission.k8s.io/v1beta1".into();
     for (body, expected) in [
-        ("{}".to_owned(), "this is no AdmissionReview"),
-        (old.to_string(), "write admissionReviewVersions: [v1]"),
-        (review("apps", "Deployment", &json!({})).to_string(), "Deployment of group \"apps\" is not judged here"),
-        (review("", "Pod", &json!({"spec": 5})).to_string(), "this is no AdmissionReview"),
+        ("{}".to_owned(), "invalid AdmissionReview"),
+        (old.to_string(), "set admissionReviewVersions: [v1]"),
+        (review("apps", "Deployment", &json!({})).to_string(), "Deployment of group \"apps\" is not supported"),
+        (review("", "Pod", &json!({"spec": 5})).to_string(), "invalid AdmissionReview"),
     ] {
         let (status, response) = webhook.request("POST", "/validate", &body);
         assert!(status == 400 && response.contains(expected), "{status} {response}");
@@ -47,7 +47,7 @@ fn shortens_logged_and_echoed_values() {
     for field in ["/apiVersion", "/request/uid", "/request/name", "/request/kind/kind", "/request/object/spec"] {
         let mut body = review("config.aether.io", "EndpointPolicy", &json!({"spec": null}));
         body["request"]["name"] = "".into();
-        *body.pointer_mut(field).expect("a field") = "é".repeat(100_000).into();
+        *body.pointer_mut(field).unwrap() = "é".repeat(100_000).into();
         assert!(webhook.request("POST", "/validate", &body.to_string()).1.len() < 4096, "{field}");
     }
     wait_for("log of the last review", || webhook.log().contains("invalid type").then_some(()));
@@ -58,16 +58,16 @@ fn shortens_logged_and_echoed_values() {
 fn slow_clients_do_not_block_others() {
     let webhook = Webhook::start();
     let slow_client = || {
-        let mut stream = webhook.connect().expect("a connection");
-        stream.write_all(b"POST /validate HTTP/1.1\r\nhost: nova\r\ncontent-length: 5000000\r\n\r\n{").expect("sent");
+        let mut stream = webhook.connect().unwrap();
+        stream.write_all(b"POST /validate HTTP/1.1\r\nhost: nova\r\ncontent-length: 5000000\r\n\r\n{").unwrap();
         stream
     };
-    // On a busy machine it may take so long that the webhook has lost its patience with them.
-    wait_for("answer before those of slow callers", || {
+    // Retry, because on a loaded machine the slow clients may time out before the review completes.
+    wait_for("a response while slow clients are pending", || {
         let mut clients: Vec<_> = (0..8).map(|_| slow_client()).collect();
         assert_eq!(webhook.rejection("", "Pod", &json!({})), None);
         let all_pending = clients.iter_mut().all(|client| {
-            client.sock.set_nonblocking(true).expect("set");
+            client.sock.set_nonblocking(true).unwrap();
             client.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
         });
         all_pending.then_some(())
@@ -94,28 +94,30 @@ fn counts_decisions_from_zero() {
 #[test]
 fn reloads_only_valid_certificates() {
     let webhook = Webhook::start();
-    let old = std::fs::read(webhook.dir.path().join("tls.crt")).expect("the certificate");
+    let old = std::fs::read(webhook.dir.path().join("tls.crt")).unwrap();
     write_certificate(webhook.dir.path());
-    // The caller trusts what is on disk, and nothing else.
+    // The client trusts only the certificate on disk.
     wait_for("new certificate", || webhook.try_request("GET", "/ready", "").ok());
-    let new = std::fs::read(webhook.dir.path().join("tls.crt")).expect("the certificate");
+    let new = std::fs::read(webhook.dir.path().join("tls.crt")).unwrap();
     assert_ne!(old, new);
     let key = webhook.dir.path().join("tls.key");
-    std::fs::write(&key, "nonsense").expect("written");
-    wait_for("refusal of the key", || webhook.log().contains("has no private key").then_some(()));
+    std::fs::write(&key, "nonsense").unwrap();
+    wait_for("the key to be rejected", || webhook.log().contains("does not contain a PEM private key").then_some(()));
     assert_eq!(webhook.request("GET", "/ready", "").0, 200);
 }
 
 #[test]
 fn exits_on_sigterm_or_missing_certificate() {
     let mut webhook = Webhook::start();
-    let status =
-        Command::new("sh").args(["-c", "kill $0"]).arg(webhook.process.0.id().to_string()).status().expect("kill");
+    let status = Command::new("sh").args(["-c", "kill $0"]).arg(webhook.process.0.id().to_string()).status().unwrap();
     assert!(status.success());
-    assert!(webhook.process.0.wait().expect("it ends").success());
-    let output = admission_command().args(["serve", "--certificate", "/none", "--key", "/none"]).output().expect("it starts");
+    assert!(webhook.process.0.wait().unwrap().success());
+    let output = admission_command().args(["serve", "--certificate", "/none", "--key", "/none"]).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && stderr.contains("/none does not exist; publish it there"), "{stderr}");
+    assert!(
+        !output.status.success() && stderr.contains("/none does not exist; publish the file at this path"),
+        "{stderr}"
+    );
 }
 
 #[test]
@@ -128,7 +130,7 @@ fn filters_every_thread() {
 fn requires_landlock() {
     nova_testkit::kernel::without_landlock(|| {
         let mut program = Command::new(env!("CARGO_BIN_EXE_nova-admission"));
-        let output = program.args(["serve", "--certificate", "none", "--key", "none"]).output().expect("it runs");
+        let output = program.args(["serve", "--certificate", "none", "--key", "none"]).output().unwrap();
         assert!(String::from_utf8_lossy(&output.stderr).contains("pass --allow-no-landlock"), "{output:?}");
     });
 }

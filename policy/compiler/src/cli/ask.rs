@@ -1,4 +1,4 @@
-//! `nova-policy decide` and `nova-policy explain`
+//! The `decide` and `explain` commands.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,17 +12,19 @@ use nova_engine::query::Query;
 
 use super::{EXIT_REJECTED, files};
 
-/// What to ask whom.
+/// Arguments of `decide` and `explain`.
 #[derive(Args)]
 pub(super) struct DecideArgs {
-    /// The bundle; its signature is not checked here
+    /// Bundle to evaluate; its signature is not verified
     #[arg(long)]
     bundle: PathBuf,
-    /// The input: JSON, a file that holds it, or - for standard input
+    /// Decision input: inline JSON, a file path, or - for standard input
     #[arg(long, required_unless_present = "pair", conflicts_with = "pair")]
     input: Option<String>,
-    /// The pair instead of an input: "x -> service-a GET /v1/orders", "x -> api.example.com:443"; x@ADDRESS where rules ask
-    /// for it
+    /// Query to evaluate instead of --input
+    ///
+    /// For example "x -> service-a GET /v1/orders" or "x -> api.example.com:443". Use x@ADDRESS if
+    /// rules depend on the source address.
     #[arg(long)]
     pair: Option<String>,
     /// Print JSON
@@ -37,7 +39,7 @@ impl DecideArgs {
         let inputs = match (&self.pair, &self.input) {
             (Some(pair), _) => pair.parse::<Query>()?.inputs(&policy, &|_| Vec::new())?,
             (None, Some(input)) => vec![policy.to_bundle_domain(&read_input(input)?)],
-            (None, None) => anyhow::bail!("give --input or --pair"),
+            (None, None) => anyhow::bail!("specify --input or --pair"),
         };
         Ok((policy, inputs))
     }
@@ -45,7 +47,7 @@ impl DecideArgs {
 
 fn read_input(text: &str) -> anyhow::Result<Input> {
     let text = if text.trim_start().starts_with('{') { text.to_owned() } else { files::read_text(Path::new(text))? };
-    let input: Input = serde_json::from_str(&text).context("the input is not a decision input")?;
+    let input: Input = serde_json::from_str(&text).context("invalid decision input")?;
     never::check(input.method().unwrap_or_default(), None)?;
     Ok(input)
 }
@@ -55,7 +57,7 @@ pub(super) fn decide(args: &DecideArgs) -> anyhow::Result<ExitCode> {
     let mut evaluator = Evaluator::new();
     let decisions: Vec<_> = inputs.iter().map(|input| evaluator.decide(&policy, input)).collect();
     match decisions.as_slice() {
-        // One document for programs, as `explain` writes it.
+        // With `--json`, print a single document, as `explain` does.
         several @ [_, _, ..] if args.json => println!("{}", serde_json::to_string(several)?),
         decisions => {
             for decision in decisions {
@@ -66,7 +68,8 @@ pub(super) fn decide(args: &DecideArgs) -> anyhow::Result<ExitCode> {
     Ok(exit_code(decisions.iter().all(|decision| decision.allow)))
 }
 
-/// A pair is explained at each of its ends that the bundle knows; it passes when all of them let it pass.
+/// Explains a query at each of its ends that the bundle covers. It is allowed only if every end
+/// allows it.
 pub(super) fn explain(args: &DecideArgs) -> anyhow::Result<ExitCode> {
     let (policy, inputs) = args.load()?;
     let explanations: Vec<_> = inputs.iter().map(|input| nova_engine::explain::explain(&policy, input)).collect();
@@ -76,7 +79,7 @@ pub(super) fn explain(args: &DecideArgs) -> anyhow::Result<ExitCode> {
         explanations => {
             for explanation in explanations {
                 if args.pair.is_some() {
-                    println!("asked: {}", serde_json::to_string(&explanation.input)?);
+                    println!("input: {}", serde_json::to_string(&explanation.input)?);
                 }
                 print!("{explanation}");
             }

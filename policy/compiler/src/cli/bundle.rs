@@ -1,4 +1,4 @@
-//! `nova-policy bundle`
+//! The `bundle` command.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,43 +15,46 @@ use nova_proto::ids::WorkloadId;
 
 use super::{EXIT_REJECTED, files, sources, time};
 
-/// Far above every time in milliseconds, and exact for programs that read numbers of JSON as floating point.
+/// The largest integer that is exact in JSON parsers that use doubles. Far above any timestamp in
+/// milliseconds.
 const MAX_SERIAL: u64 = (1 << 53) - 1;
 
 #[derive(Subcommand)]
 pub(super) enum BundleCommand {
     /// Compile rules and write a signed bundle for one node
     Build(BuildArgs),
-    /// Sign a directory as a bundle, for example what `opa build` unpacks to
+    /// Sign a directory as a bundle, such as unpacked `opa build` output
     Sign(SignArgs),
-    /// Verify a bundle: exit 0 when accepted, 2 when refused, with the reason code as JSON
+    /// Verify a bundle and print the result as JSON
+    ///
+    /// Exits with 0 if the bundle is accepted, or with 2 and a reason code if it is rejected.
     Verify(VerifyArgs),
-    /// Show what a bundle says about itself, without verifying it
+    /// Show a bundle's metadata without verifying it
     Inspect {
-        /// The bundle
+        /// Path of the bundle
         file: PathBuf,
     },
 }
 
-/// Who signs.
+/// Signing and output options.
 #[derive(Args)]
 pub(super) struct SignerArgs {
-    /// PKCS#8 PEM key, mode 0600
+    /// Private key file (PKCS#8 PEM, mode 0600)
     #[arg(long)]
     key: PathBuf,
-    /// Id of the key at the verifiers
+    /// Key ID under which verifiers know the public key
     #[arg(long)]
     key_id: String,
-    /// How long the bundle is good: 90s, 15m, 24h, 7d
+    /// Validity period, such as 90s, 15m, 24h or 7d
     #[arg(long, default_value = "24h", value_parser = time::parse_duration)]
     expires: u64,
-    /// Where to write the bundle; - is standard output
+    /// Output file, or - for standard output
     #[arg(short, long)]
     output: PathBuf,
 }
 
 impl SignerArgs {
-    /// Says what was written, where the bundle itself is not.
+    /// Prints a summary of the output. Uses stderr if the bundle itself goes to stdout.
     fn print_summary(&self, summary: &str) {
         if files::is_stdio(&self.output) {
             eprintln!("{summary}");
@@ -65,28 +68,31 @@ impl SignerArgs {
 pub(super) struct BuildArgs {
     #[command(flatten)]
     sources: sources::SourceArgs,
-    /// Node id: also the scope of the signature
+    /// ID of the node; also the scope of the signature
     #[arg(long, value_parser = sources::parse_node_id)]
     node: String,
-    /// Only what the supervisor of this workload needs, if it has one of its own
+    /// Include only the rules for this workload's dedicated supervisor
     #[arg(long, value_name = "WORKLOAD", value_parser = parse_workload_id)]
     only: Option<WorkloadId>,
-    /// Serial, or `auto`: the time in milliseconds, but always above the bundle that is replaced
+    /// Serial number, or `auto`
+    ///
+    /// `auto` uses the current time in milliseconds, but always exceeds the serial of the bundle
+    /// being replaced.
     #[arg(long, default_value = "auto")]
     serial: String,
-    /// What the node decides with: the Rego itself, or what OPA compiled it to
+    /// Policy engine that the node evaluates the bundle with
     #[arg(long, value_enum, default_value = "rego")]
     engine: Engine,
     #[command(flatten)]
     signer: SignerArgs,
 }
 
-/// The choices of `--engine`.
+/// The values of `--engine`.
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Engine {
-    /// regorus runs the Rego; all threads share the data
+    /// Interpret the Rego with regorus; all threads share the data
     Rego,
-    /// wasmtime runs OPA's compilation; faster, but every thread copies the data
+    /// Run OPA-compiled Wasm; faster, but each thread copies the data
     Wasm,
 }
 
@@ -103,7 +109,7 @@ impl From<Engine> for EngineKind {
 pub(super) struct SignArgs {
     /// Directory with .manifest, data.json and Rego
     dir: PathBuf,
-    /// Scope: the node id
+    /// Scope of the signature (the node ID)
     #[arg(long, default_value = "")]
     scope: String,
     #[command(flatten)]
@@ -112,24 +118,26 @@ pub(super) struct SignArgs {
 
 #[derive(Args)]
 pub(super) struct VerifyArgs {
-    /// The bundle
+    /// Path of the bundle
     file: PathBuf,
-    /// Verification keys: {kid: [algorithm, PEM]}
+    /// File of verification keys: {kid: [algorithm, PEM]}
     #[arg(long)]
     keys: PathBuf,
-    /// The key that must have signed; the token chooses when absent or empty
+    /// Require a signature by this key
+    ///
+    /// If omitted or empty, the bundle's token selects the key.
     #[arg(long)]
     key_id: Option<String>,
-    /// Scope: the node id
+    /// Expected scope of the signature (the node ID)
     #[arg(long, default_value = "")]
     scope: String,
-    /// The time to verify at: Unix seconds or 2026-11-30T12:00:00Z
+    /// Time to verify at: Unix seconds or 2026-11-30T12:00:00Z
     #[arg(long, value_parser = time::parse_timestamp)]
     now: Option<u64>,
-    /// Only accept a serial above this one
+    /// Require a serial greater than this one
     #[arg(long)]
     newer_than: Option<u64>,
-    /// Also load the policy and run the vectors of the bundle
+    /// Also load the policy and run the bundle's test vectors
     #[arg(long)]
     self_test: bool,
 }
@@ -169,7 +177,7 @@ fn build(build: &BuildArgs) -> anyhow::Result<ExitCode> {
     };
     let bytes = build_bundle_with_engine(&data, build.engine.into(), &options)?;
     let self_test = Policy::load(nova_engine::dangerous_unverified(&bytes)?).and_then(|policy| policy.self_test());
-    self_test.context("no node would activate this bundle, so it was not written")?;
+    self_test.context("bundle failed its self-test and was not written")?;
     files::write(&signer.output, &bytes)?;
     signer.print_summary(&format!("{}@{}: {} bytes", build.node, options.serial, bytes.len()));
     Ok(ExitCode::SUCCESS)
@@ -180,14 +188,15 @@ fn resolve_serial(text: &str, output: &Path) -> anyhow::Result<u64> {
         let serial: u64 = text.parse().context("--serial is neither a number nor `auto`")?;
         anyhow::ensure!(
             serial <= MAX_SERIAL,
-            "--serial {serial} leaves no room: a node takes no lower one ever again; at most {MAX_SERIAL}"
+            "--serial {serial} exceeds the maximum of {MAX_SERIAL}; a node would never accept a lower serial \
+             afterwards"
         );
         return Ok(serial);
     }
     let old = Some(output).filter(|output| !files::is_stdio(output)).map(files::read);
     let previous_serial = match old {
         Some(Ok(old)) => nova_bundle::inspect(&old).ok().and_then(|old| old.manifest.serial()).unwrap_or(0),
-        // What does not keep what is written to it has no serial to stay above.
+        // There is no previous bundle to read, for example because the output is a pipe.
         _ => 0,
     };
     Ok(time::now_ms().max(previous_serial.saturating_add(1)))
@@ -200,7 +209,7 @@ fn sign(sign: &SignArgs) -> anyhow::Result<ExitCode> {
     entries.remove(".signatures.json");
     anyhow::ensure!(
         entries.contains_key(".manifest"),
-        "{} has no .manifest, so it is no bundle: give the folder that `opa build` unpacks to",
+        "{} has no .manifest, so it is not a bundle: specify a directory with unpacked `opa build` output",
         sign.dir.display()
     );
     let key = SigningKey::from_file(&signer.key)?;
@@ -212,7 +221,7 @@ fn sign(sign: &SignArgs) -> anyhow::Result<ExitCode> {
         expires: Some(now.saturating_add(signer.expires)),
     };
     let bytes = nova_bundle::build(&entries, &key, &claims)?;
-    // What every node refuses is not worth a signature.
+    // Do not write a bundle that every node would reject.
     nova_engine::dangerous_unverified(&bytes).with_context(|| sign.dir.display().to_string())?;
     files::write(&signer.output, &bytes)?;
     signer.print_summary(&format!("{} files", entries.len()));
@@ -223,7 +232,11 @@ fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8
     let display_dir = dir.display();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {display_dir}"))? {
         let entry = entry?;
-        let name = entry.file_name().into_string().ok().with_context(|| format!("a name in {display_dir} is not UTF-8"))?;
+        let name = entry
+            .file_name()
+            .into_string()
+            .ok()
+            .with_context(|| format!("a file name in {display_dir} is not UTF-8"))?;
         let path = format!("{prefix}{name}");
         let kind = entry.file_type()?;
         if kind.is_dir() {
@@ -231,7 +244,7 @@ fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8
         } else if kind.is_file() {
             anyhow::ensure!(
                 is_bundle_file(&path),
-                "{path} is no part of a bundle, and whoever may read the bundle could read it: remove it from {}",
+                "{path} is not a bundle file and would be exposed to every reader of the bundle: remove it from {}",
                 dir.display()
             );
             entries.insert(path, files::read(&entry.path())?);

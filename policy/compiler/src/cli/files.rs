@@ -1,4 +1,4 @@
-//! Reads and writes files; `-` is standard input and standard output.
+//! File input and output for the command line, where `-` means stdin or stdout.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
@@ -10,31 +10,35 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nova_daemon::files::{self, FileError};
 
-/// Largest file read.
+/// Maximum size of an input file, in bytes.
 const MAX_FILE_SIZE: u64 = 64 * 1024 * 1024;
 
-/// Reads a regular file; `-` is standard input.
+/// Reads a regular file, or stdin if `path` is `-`.
 pub(super) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let content =
-        if is_stdio(path) { files::read_bounded(std::io::stdin(), MAX_FILE_SIZE) } else { files::read(path, MAX_FILE_SIZE) };
+    let content = if is_stdio(path) {
+        files::read_bounded(std::io::stdin(), MAX_FILE_SIZE)
+    } else {
+        files::read(path, MAX_FILE_SIZE)
+    };
     let hint = match &content {
-        Err(FileError::NotRegular("a pipe" | "a device")) => "; to read standard input, write -",
+        Err(FileError::NotRegular("a pipe" | "a device")) => "; use - to read standard input",
         _ => "",
     };
     content.with_context(|| format!("cannot read {}{hint}", path.display()))
 }
 
-/// Reads a text file.
+/// Like [`read`], but requires UTF-8.
 pub(super) fn read_text(path: &Path) -> anyhow::Result<String> {
     String::from_utf8(read(path)?).with_context(|| format!("{} is not UTF-8", path.display()))
 }
 
-/// Whether a path stands for standard input or output.
+/// Returns `true` if `path` is `-`.
 pub(super) fn is_stdio(path: &Path) -> bool {
     path == Path::new("-")
 }
 
-/// Writes to standard output for `-`, into a pipe or a device, and otherwise replaces the file.
+/// Writes to stdout if `path` is `-`, streams to a pipe or device, and otherwise replaces the file
+/// atomically.
 pub(super) fn write(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     if is_stdio(path) {
         let mut out = std::io::stdout().lock();
@@ -46,21 +50,25 @@ pub(super) fn write(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     }
 }
 
-/// As [`write`], for what nobody else may read: only a file has a mode.
+/// Like [`write`], but with mode 0600. Only regular files are accepted, since a stream cannot
+/// restrict its readers.
 pub(super) fn write_secret(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let display_path = path.display();
-    anyhow::ensure!(!is_stdio(path), "a private key is not for standard output: give the name of a file");
+    anyhow::ensure!(!is_stdio(path), "refusing to write a private key to standard output: specify a file");
     match classify_output(path)? {
         OutputTarget::File(path) => replace_atomically(&path, content, 0o600),
-        OutputTarget::Stream => anyhow::bail!("{display_path} is no regular file, so nothing would keep the key from others"),
+        OutputTarget::Stream => {
+            anyhow::bail!("{display_path} is not a regular file, so it cannot protect a private key")
+        }
     }
 }
 
-/// What a path leads to.
+/// The kind of destination that an output path refers to.
 enum OutputTarget {
-    /// A regular file, or nothing yet; links are resolved, so that what they lead to is replaced, and not they.
+    /// A regular file or a new path. Symlinks are resolved so that their target is replaced, not
+    /// the link.
     File(PathBuf),
-    /// What takes bytes and keeps no content: replacing it would break whoever has it open.
+    /// A pipe or character device. Replacing it would break processes that have it open.
     Stream,
 }
 
@@ -71,7 +79,7 @@ fn classify_output(path: &Path) -> anyhow::Result<OutputTarget> {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             anyhow::ensure!(
                 path.symlink_metadata().is_err(),
-                "{display_path} is a link to nothing: make what it names, or remove the link"
+                "{display_path} is a dangling symlink: create its target, or remove the link"
             );
             return Ok(OutputTarget::File(path.to_owned()));
         }
@@ -81,17 +89,21 @@ fn classify_output(path: &Path) -> anyhow::Result<OutputTarget> {
         return Ok(OutputTarget::File(path.canonicalize().with_context(|| format!("cannot write {display_path}"))?));
     }
     let is_stream = kind.is_fifo() || kind.is_char_device();
-    anyhow::ensure!(is_stream, "{display_path} is {}: give the name of a file, or - for standard output", files::describe_type(kind));
+    anyhow::ensure!(
+        is_stream,
+        "{display_path} is {}: specify a file, or - for standard output",
+        files::describe_type(kind)
+    );
     Ok(OutputTarget::Stream)
 }
 
 fn write_stream(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let display_path = path.display();
-    // Nobody may ever come to read a pipe: opening it must not wait.
+    // The pipe may never get a reader, so the open must not block.
     let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
     let mut stream = match OpenOptions::new().write(true).custom_flags(flags.bits()).open(path) {
         Err(error) if error.raw_os_error() == Some(Errno::ENXIO as i32) => {
-            anyhow::bail!("nobody reads the pipe {display_path}: start its reader first, or give the name of a file")
+            anyhow::bail!("pipe {display_path} has no reader: start the reader first, or specify a file")
         }
         opened => opened.with_context(|| format!("cannot write {display_path}"))?,
     };
@@ -99,10 +111,10 @@ fn write_stream(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     stream.write_all(content).with_context(|| format!("cannot write {display_path}"))
 }
 
-/// Replaces a file in one step, so that whoever watches it never sees half of it.
+/// Replaces a file atomically, so that watchers never see a partial write.
 fn replace_atomically(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
     let display_path = path.display();
-    let name = path.file_name().with_context(|| format!("{display_path} is no file name"))?;
+    let name = path.file_name().with_context(|| format!("{display_path} is not a file name"))?;
     let mut temporary = std::ffi::OsString::from(".");
     temporary.push(name);
     temporary.push(format!(".{}.tmp", std::process::id()));
@@ -115,7 +127,7 @@ fn replace_atomically(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<
     };
     let written = write();
     if written.is_err() {
-        // The first error is the one to report.
+        // Ignore cleanup errors and report the original one.
         let _ = std::fs::remove_file(&temporary);
     }
     written.with_context(|| format!("cannot write {display_path}"))

@@ -1,4 +1,4 @@
-//! `nova-policy import`
+//! The `import` command.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -8,18 +8,20 @@ use nova_policy::import::{AllowedCallers, generate_rules};
 
 use super::{EXIT_INVALID, files};
 
-/// What to import, and what the map does not say.
+/// Arguments of `import`.
 #[derive(Args)]
 pub(super) struct ImportArgs {
-    /// Today's map: {"callee": ["caller", ..]}, alone or under "allowed_callers"
+    /// JSON map of allowed callers
+    ///
+    /// The format is {"callee": ["caller", ..]}, at the top level or under "allowed_callers".
     file: PathBuf,
-    /// Tenant of all workloads in it
+    /// Tenant of all workloads in the map
     #[arg(long)]
     tenant: String,
-    /// Port of the callees that their callers may come to
+    /// Name of the callee port that callers may connect to
     #[arg(long, default_value = "https")]
     port: String,
-    /// Where to write the rules; standard output when absent
+    /// Write the rules to this file instead of standard output
     #[arg(short, long)]
     output: Option<PathBuf>,
 }
@@ -30,7 +32,7 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
         Ok(rules) => write(args.output.as_deref(), &rules),
         Err(diagnostics) => {
             diagnostics.iter().for_each(|diagnostic| eprintln!("{}: {diagnostic}", args.file.display()));
-            eprintln!("{} mistake(s), nothing was written", diagnostics.len());
+            eprintln!("{} error(s); nothing was written", diagnostics.len());
             Ok(ExitCode::from(EXIT_INVALID))
         }
     }

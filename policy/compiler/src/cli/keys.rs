@@ -1,4 +1,4 @@
-//! `nova-policy keygen`
+//! The `keygen` command.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -8,22 +8,22 @@ use nova_bundle::{KeyPair, VerifyKeys};
 
 use super::files;
 
-/// What to make and where to put it.
+/// Arguments of `keygen`.
 #[derive(Args)]
 pub(super) struct KeygenArgs {
-    /// Where to write the private key (mode 0600)
+    /// File to write the private key to (mode 0600)
     #[arg(short, long)]
     output: PathBuf,
-    /// Verification keys: the public key is added to what is there
+    /// File of verification keys to add the public key to
     #[arg(long)]
     public: PathBuf,
-    /// Id of the key
+    /// ID of the new key
     #[arg(long, value_parser = parse_key_id)]
     key_id: String,
-    /// Kind of key
+    /// Signature algorithm
     #[arg(long, value_enum, default_value = "es256")]
     algorithm: Algorithm,
-    /// Replace an existing private key, or the public key of this id
+    /// Overwrite an existing private key, or a public key with this ID
     #[arg(long)]
     force: bool,
 }
@@ -34,10 +34,10 @@ enum Algorithm {
     Eddsa,
 }
 
-/// Bundles, configurations and people must all be able to write it.
+/// Validates a key ID, which must be usable in bundles, configuration files and command lines.
 fn parse_key_id(text: &str) -> Result<String, String> {
     let is_valid = (1..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
-    let remedy = "the key needs a name that bundles can carry, 1 to 128 visible ASCII characters: --key-id k1";
+    let remedy = "key ID must be 1 to 128 visible ASCII characters, such as --key-id k1";
     if is_valid { Ok(text.to_owned()) } else { Err(remedy.to_owned()) }
 }
 
@@ -49,7 +49,7 @@ pub(super) fn run(args: &KeygenArgs) -> anyhow::Result<ExitCode> {
     );
     anyhow::ensure!(
         !same_file(&args.output, &args.public),
-        "{} cannot hold both keys: the public one would replace the private one; give --public another file",
+        "{} cannot hold both keys: the public key would overwrite the private key; pass a different file to --public",
         args.output.display()
     );
     let mut keys = if args.public.exists() {
@@ -59,7 +59,8 @@ pub(super) fn run(args: &KeygenArgs) -> anyhow::Result<ExitCode> {
     };
     anyhow::ensure!(
         args.force || !keys.contains(&args.key_id),
-        "{} has a key {:?}: bundles signed with it would become unverifiable (choose another --key-id, or --force)",
+        "{} already has a key {:?}: bundles signed with it would become unverifiable (choose another \
+         --key-id, or --force)",
         args.public.display(),
         args.key_id
     );
@@ -74,7 +75,8 @@ pub(super) fn run(args: &KeygenArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether two paths name one file, also through links and before it exists.
+/// Returns `true` if both paths refer to the same file, following symlinks. The file does not have
+/// to exist.
 fn same_file(a: &Path, b: &Path) -> bool {
     let resolve = |path: &Path| {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));

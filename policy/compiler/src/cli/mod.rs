@@ -1,4 +1,4 @@
-//! The command line.
+//! The `nova-policy` command line.
 
 mod ask;
 mod bundle;
@@ -17,15 +17,15 @@ use clap::{Parser, Subcommand};
 use nova_engine::never;
 use nova_engine::path::CanonicalPath;
 
-/// Mistakes in the files.
+/// Exit code for validation errors in the input files.
 const EXIT_INVALID: u8 = 3;
-/// A change that somebody must approve.
+/// Exit code for a change that requires approval.
 const EXIT_HELD: u8 = 3;
-/// Refused.
+/// Exit code for a denied request or rejected input.
 const EXIT_REJECTED: u8 = 2;
 
 #[derive(Parser)]
-#[command(name = "nova-policy", version, about = "Rules, signed bundles and decisions of nova-runtime")]
+#[command(name = "nova-policy", version, about = "Compile, sign, review and evaluate nova-runtime policy")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -33,49 +33,54 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Check a rules file against a workload table and report every mistake
+    /// Check a rules file against a workload table and report all errors
     Lint {
         #[command(flatten)]
         sources: sources::SourceArgs,
-        /// Print the mistakes as JSON
+        /// Print diagnostics as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Print the JSON schema of rules files, for editors
+    /// Print the JSON Schema of rules files, for editors
     Schema,
-    /// Turn a map of allowed callers into rules
+    /// Convert a map of allowed callers into rules
     Import(import::ImportArgs),
-    /// Compile rules to the data of one node
+    /// Compile rules into the policy data of one node
     Compile {
         #[command(flatten)]
         sources: sources::SourceArgs,
-        /// Node id
+        /// ID of the node to compile for
         #[arg(long, value_parser = sources::parse_node_id)]
         node: String,
-        /// Where to write; standard output when absent
+        /// Write to this file instead of standard output
         #[arg(short, long)]
         output: Option<PathBuf>,
     },
     /// Build, sign, verify and inspect bundles
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
-    /// Make a signing key
+    /// Generate a signing key
     Keygen(keys::KeygenArgs),
-    /// Print the decision on an input
+    /// Evaluate an input and print the decision
     #[command(visible_alias = "eval")]
     Decide(ask::DecideArgs),
-    /// Print the decision on an input, and for every rule which test failed
+    /// Print the decision for an input and why each rule did not match
     Explain(ask::DecideArgs),
-    /// Compare a bundle with the live one and list what somebody must approve: exit 0 publish, 3 held, 2 refused
+    /// Compare a bundle with the live one and list changes to approve
+    ///
+    /// Exits with 0 if the bundle may be published, 3 if it is held for approval, and 2 if it is
+    /// rejected.
     Review(review::ReviewArgs),
-    /// Sign what a review holds, with a key other than that of the bundle
+    /// Approve the changes held by a review
+    ///
+    /// The approval must be signed with a different key than the bundle.
     Approve(review::ApproveArgs),
-    /// Make, compare, approve, sign and verify profiles of system calls
+    /// Create, compare, approve, sign and verify syscall profiles
     #[command(subcommand)]
     Profile(profile::ProfileCommand),
-    /// Print the canonical form of a request target, or why it is refused
+    /// Print the canonical form of a request target, or why it is invalid
     Path {
-        /// Target in origin form, as it stands in a request line
+        /// Request target in origin form, as in an HTTP request line
         target: String,
     },
 }
@@ -85,7 +90,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // clap would exit with 2, which means "refused" here.
+            // clap would exit with 2, which this tool uses for rejections.
             error.print()?;
             return Ok(if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }

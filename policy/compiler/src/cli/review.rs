@@ -1,4 +1,4 @@
-//! `nova-policy review` and `nova-policy approve`
+//! The `review` and `approve` commands.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,19 +11,23 @@ use nova_policy::review::{self, Approval, Comparison, InUse};
 
 use super::{EXIT_HELD, EXIT_REJECTED, files, time};
 
-/// What replaces what.
+/// The two bundles to compare.
 #[derive(Args)]
 struct ChangeArgs {
-    /// The bundle that decides now
+    /// Bundle that is currently active
     #[arg(long)]
     live: PathBuf,
-    /// The bundle that is to replace it
+    /// Bundle that will replace it
     #[arg(long)]
     next: PathBuf,
-    /// Verification keys: {kid: [algorithm, PEM]}; without them no signature is checked, and no approval counts
+    /// File of verification keys: {kid: [algorithm, PEM]}
+    ///
+    /// If omitted, signatures are not checked and approvals cannot be used.
     #[arg(long)]
     keys: Option<PathBuf>,
-    /// What is in use: a piece of the audit log, or pairs; without it every rule counts as used
+    /// Traffic in use, as an audit log excerpt or a list of pairs
+    ///
+    /// If omitted, every rule counts as used.
     #[arg(long)]
     in_use: Option<PathBuf>,
 }
@@ -32,13 +36,15 @@ struct ChangeArgs {
 pub(super) struct ReviewArgs {
     #[command(flatten)]
     change: ChangeArgs,
-    /// The key that must have signed both bundles; their tokens choose when absent
+    /// Require both bundles to be signed by this key
+    ///
+    /// If omitted, each bundle's token selects its key.
     #[arg(long, requires = "keys")]
     key_id: Option<String>,
-    /// What `approve` wrote
+    /// Approval file written by `approve`
     #[arg(long, requires = "approvers")]
     approval: Option<PathBuf>,
-    /// Keys that may approve: {kid: [algorithm, PEM]}
+    /// File of approver keys: {kid: [algorithm, PEM]}
     #[arg(long, requires = "approval")]
     approvers: Option<PathBuf>,
     /// Print JSON
@@ -50,13 +56,15 @@ pub(super) struct ReviewArgs {
 pub(super) struct ApproveArgs {
     #[command(flatten)]
     change: ChangeArgs,
-    /// The approver's PKCS#8 PEM key, mode 0600; never the key that signed the next bundle
+    /// Approver's private key file (PKCS#8 PEM, mode 0600)
+    ///
+    /// Must differ from the key that signed the next bundle.
     #[arg(long)]
     key: PathBuf,
-    /// Its id in the approvers file
+    /// ID of the key in the approvers file
     #[arg(long)]
     key_id: String,
-    /// Where to write the approval; - is standard output
+    /// File to write the approval to, or - for standard output
     #[arg(short, long)]
     output: PathBuf,
 }
@@ -89,13 +97,14 @@ pub(super) fn review(review: &ReviewArgs) -> anyhow::Result<ExitCode> {
     };
     let approver = match &approved {
         Some(Ok(approved)) => Some(approved.by.as_str()),
-        // What is no risk needs nobody.
+        // A change without risks needs no approver.
         None if !comparison.needs_approval() => Some("auto"),
         _ => None,
     };
     if review.json {
         let approval_error = approved.as_ref().and_then(|approved| approved.as_ref().err());
-        let approval_error = approval_error.map(|(reason, message)| serde_json::json!({ "reason": reason, "message": message }));
+        let approval_error =
+            approval_error.map(|(reason, message)| serde_json::json!({ "reason": reason, "message": message }));
         let verdict = if approver.is_some() { "publish" } else { "held" };
         let report = serde_json::json!({
             "verdict": verdict, "approved_by": approver, "approval_refused": approval_error, "verified": verified,
@@ -106,7 +115,7 @@ pub(super) fn review(review: &ReviewArgs) -> anyhow::Result<ExitCode> {
     } else {
         print_risks(&comparison, approver);
         if let Some(Err((reason, message))) = &approved {
-            println!("the approval does not count ({reason}): {message}");
+            println!("approval rejected ({reason}): {message}");
         }
     }
     Ok(if approver.is_some() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_HELD) })
@@ -127,7 +136,8 @@ fn print_risks(comparison: &Comparison, approver: Option<&str>) {
     }
     if approver.is_none() {
         println!(
-            "somebody other than its author must approve it: nova-policy approve --live A --next B --keys KEYS --key K --key-id ID -o F"
+            "approval by someone other than the author is required:\n  nova-policy approve --live A --next B \
+             --keys KEYS --key K --key-id ID -o F"
         );
     }
 }
@@ -152,7 +162,7 @@ pub(super) fn approve(approve: &ApproveArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Why there is no comparison.
+/// The reason that a review or approval was rejected, printed as JSON.
 struct Rejection {
     reason: &'static str,
     message: String,
@@ -167,12 +177,12 @@ impl Rejection {
 }
 
 impl ChangeArgs {
-    /// An approval of bundles that anybody may have made would be worth nothing.
+    /// Requires `--keys`, since approving unauthenticated bundles would be meaningless.
     fn require_keys(&self) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.keys.is_some(),
-            "an approval is for bundles whose signatures were checked: add --keys FILE with the keys that may sign \
-             bundles, {{kid: [algorithm, PEM]}}"
+            "approvals require verified bundles: add --keys FILE with the keys that may sign bundles, {{kid: \
+             [algorithm, PEM]}}"
         );
         Ok(())
     }
@@ -183,7 +193,7 @@ impl ChangeArgs {
             None => None,
         };
         if keys.is_none() {
-            eprintln!("nova-policy: no signature was checked: give --keys");
+            eprintln!("nova-policy: no signature was checked: specify --keys");
         }
         let in_use = match &self.in_use {
             Some(path) => Some(read_in_use(path)?),
@@ -194,7 +204,7 @@ impl ChangeArgs {
             load_bundle(bytes, keys.as_ref(), key_id, grace)
                 .map_err(|error| Rejection { reason: error.reason(), message: format!("{}: {error}", path.display()) })
         };
-        // What is live may have expired: it is still what decides, or decided last.
+        // Accept an expired live bundle: it is still the one in force, or the last that was.
         let bundles = load(&live, u64::MAX, &self.live).and_then(|live| Ok((live, load(&next, 0, &self.next)?)));
         let (live, verified_next) = match bundles {
             Ok(bundles) => bundles,
@@ -207,7 +217,8 @@ impl ChangeArgs {
     }
 }
 
-/// Verified for the node that the bundle itself names: a review compares what is for one node, whichever that is.
+/// Verifies a bundle against its own scope, since a review may be for any node. Skips verification
+/// if `keys` is `None`.
 fn load_bundle(
     bytes: &[u8],
     keys: Option<&VerifyKeys>,
@@ -220,16 +231,17 @@ fn load_bundle(
     verify(bytes, &options)
 }
 
-/// An empty file most often is a log that was rotated away: it must not let everything be removed.
+/// Reads the `--in-use` file. An empty file is rejected: it is usually a rotated log, and would
+/// make every grant look unused and safe to remove.
 fn read_in_use(path: &Path) -> anyhow::Result<InUse> {
     let (text, name) = (files::read_text(path)?, path.display());
     anyhow::ensure!(
         !text.trim().is_empty(),
-        "{name} is empty, so nothing would count as in use: give a piece of the audit log, or leave --in-use out"
+        "{name} is empty, so no grant would count as in use: pass an audit log excerpt, or omit --in-use"
     );
     let in_use = InUse::parse(&text).with_context(|| name.to_string())?;
     if in_use.truncated_lines() > 0 {
-        eprintln!("nova-policy: warning: {} half line(s) of {name} do not count", in_use.truncated_lines());
+        eprintln!("nova-policy: warning: ignored {} truncated line(s) in {name}", in_use.truncated_lines());
     }
     Ok(in_use)
 }

@@ -1,4 +1,4 @@
-//! Rules and workloads from disk.
+//! Loads the rules and workload files, and implements `lint` and `compile`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,58 +10,66 @@ use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 
 use super::{EXIT_INVALID, files};
 
-/// Largest file of certificates: far above any list of CAs.
+/// Maximum size of a PEM file in bytes, far above any real CA list.
 const MAX_PEM_BYTES: u64 = 1024 * 1024;
 
-/// The files every compile starts from.
+/// Input files shared by all commands that compile rules.
 #[derive(Args)]
 pub(super) struct SourceArgs {
-    /// Rules; - is standard input, as for every file that is read
+    /// Rules file (as for every input file, - reads standard input)
     #[arg(long)]
     rules: PathBuf,
     /// Workload table: endpoints.yaml or placements.yaml
     #[arg(long)]
     workloads: PathBuf,
-    /// A lab: allow destinations on loopback
+    /// Lab mode: allow loopback destinations
     #[arg(long)]
     lab: bool,
 }
 
-/// A node's name as the supervisor's configuration takes it: no other is ever asked for.
+/// Validates a node ID with the same syntax as the supervisor's `node.id`. No supervisor would
+/// request a bundle for any other name.
 pub(super) fn parse_node_id(text: &str) -> Result<String, String> {
     let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
     let is_valid = (1..=253).contains(&text.len()) && text.bytes().all(is_valid_byte);
-    if is_valid { Ok(text.to_owned()) } else { Err("write node.id of the supervisor: 1 to 253 of a-z 0-9 - .".to_owned()) }
+    if is_valid {
+        Ok(text.to_owned())
+    } else {
+        Err("expected the supervisor's node.id: 1 to 253 characters of a-z 0-9 - .".to_owned())
+    }
 }
 
 impl SourceArgs {
-    /// Compiles for a node that somebody named, and says so when nothing runs there: most often the name is misspelt.
+    /// Compiles for `node`, warning if it has no workloads, which usually means that the name is
+    /// misspelled.
     pub(super) fn compile_for(&self, node: &str) -> anyhow::Result<Result<NodeData, Report>> {
         let compiled = self.compile(node)?;
         if compiled.as_ref().is_ok_and(|data| data.workloads.is_empty()) {
             eprintln!(
-                "nova-policy: warning: {} places no workload on node {node}: everything is denied there; check --node",
+                "nova-policy: warning: {} has no workloads on node {node}, so all traffic there is denied; \
+                 check --node",
                 self.workloads.display()
             );
         }
         Ok(compiled)
     }
 
-    /// Compiles for a node. The outer error is about reading, the inner one about what is written.
+    /// Compiles for `node`. The outer error is an I/O failure; the inner one holds the diagnostics.
     fn compile(&self, node: &str) -> anyhow::Result<Result<NodeData, Report>> {
         let (rules, workloads) = (files::read(&self.rules)?, files::read(&self.workloads)?);
         let dir = self.rules.parent().unwrap_or(Path::new(".")).to_owned();
         let load = |name: &str| nova_daemon::files::read(&dir.join(name), MAX_PEM_BYTES).map_err(Into::into);
         let options = CompileOptions { node: node.to_owned(), lab: self.lab };
         let (rules_name, workloads_name) = (self.rules.display().to_string(), self.workloads.display().to_string());
-        let (rules, workloads) = match (report::decode_utf8(&rules_name, &rules), report::decode_utf8(&workloads_name, &workloads)) {
-            (Ok(rules), Ok(workloads)) => (rules, workloads),
-            (rules, workloads) => {
-                let mut diagnostics = rules.err().unwrap_or_default();
-                diagnostics.append(workloads.err().unwrap_or_default());
-                return Ok(Err(diagnostics));
-            }
-        };
+        let (rules, workloads) =
+            match (report::decode_utf8(&rules_name, &rules), report::decode_utf8(&workloads_name, &workloads)) {
+                (Ok(rules), Ok(workloads)) => (rules, workloads),
+                (rules, workloads) => {
+                    let mut diagnostics = rules.err().unwrap_or_default();
+                    diagnostics.append(workloads.err().unwrap_or_default());
+                    return Ok(Err(diagnostics));
+                }
+            };
         Ok(compile_texts(
             SourceText { file: &rules_name, text: rules },
             SourceText { file: &workloads_name, text: workloads },
@@ -71,28 +79,28 @@ impl SourceArgs {
     }
 }
 
-/// Prints the mistakes.
+/// Prints the diagnostics to stderr and returns the matching exit code.
 pub(super) fn print_diagnostics(report: &Report) -> ExitCode {
     eprintln!("{report}");
-    eprintln!("{} mistake(s), nothing was written", report.problems.len());
+    eprintln!("{} error(s), nothing was written", report.problems.len());
     ExitCode::from(EXIT_INVALID)
 }
 
-/// `nova-policy lint`
+/// Runs `nova-policy lint`.
 pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode> {
     let compiled = sources.compile("")?;
     let report = compiled.err().unwrap_or_default();
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else if report.is_empty() {
-        println!("no mistakes");
+        println!("no errors");
     } else {
         println!("{report}");
     }
     Ok(if report.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_INVALID) })
 }
 
-/// `nova-policy compile`
+/// Runs `nova-policy compile`.
 pub(super) fn compile(sources: &SourceArgs, node: &str, output: Option<&Path>) -> anyhow::Result<ExitCode> {
     let data = match sources.compile_for(node)? {
         Ok(data) => data,

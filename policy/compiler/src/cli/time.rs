@@ -1,21 +1,21 @@
-//! Times and durations on the command line.
+//! Parsing of command-line timestamps and durations.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Now, in Unix milliseconds.
+/// Returns the current Unix time in milliseconds.
 pub(super) fn now_ms() -> u64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Now, in Unix seconds.
+/// Returns the current Unix time in seconds.
 pub(super) fn now() -> u64 {
     now_ms() / 1000
 }
 
-/// `90s`, `15m`, `24h`, `7d`, in seconds.
+/// Parses a duration such as `90s`, `15m`, `24h` or `7d` into seconds.
 pub(super) fn parse_duration(text: &str) -> Result<u64, String> {
-    let invalid = || format!("{text:?} is not a duration: write 90s, 15m, 24h or 7d");
+    let invalid = || format!("invalid duration {text:?}: use 90s, 15m, 24h or 7d");
     let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(invalid)?;
     let factor = match unit {
         "s" => 1,
@@ -28,9 +28,9 @@ pub(super) fn parse_duration(text: &str) -> Result<u64, String> {
     value.checked_mul(factor).filter(|seconds| *seconds > 0).ok_or_else(invalid)
 }
 
-/// Unix seconds, or `2026-11-30T12:00:00Z`.
+/// Parses Unix seconds or a UTC timestamp such as `2026-11-30T12:00:00Z`.
 pub(super) fn parse_timestamp(text: &str) -> Result<u64, String> {
-    let invalid = || format!("{text:?} is not a time: write Unix seconds or 2026-11-30T12:00:00Z");
+    let invalid = || format!("invalid time {text:?}: use Unix seconds or 2026-11-30T12:00:00Z");
     if let Ok(seconds) = text.parse() {
         return Ok(seconds);
     }

@@ -1,4 +1,4 @@
-//! Writes the data of nodes.
+//! Builds per-node policy data from resolved rules.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::entry::{rule_entry, sort, workload_entry};
 use super::resolve::Resolved;
 use crate::rules::{Destination, HostPattern, PeerPattern, Rule, RuleSet, Source, UriPattern};
 
-/// The data of `nodes`. Every rule is visited once, however many nodes there are.
+/// Builds the data for each of `nodes`, visiting every rule only once.
 pub(super) fn build_node_data(
     rules: &RuleSet,
     resolved: &[Resolved<'_>],
@@ -59,14 +59,14 @@ fn base_node_data(rules: &RuleSet, table: &Table, node: &str) -> NodeData {
     }
 }
 
-/// Notes every workload at its nodes, and returns where each one lives.
+/// Adds each workload to the data of its nodes, and returns the node indices by workload ID.
 fn place_workloads<'a>(table: &'a Table, nodes: &[&str], node_data: &mut [NodeData]) -> BTreeMap<&'a str, Vec<usize>> {
     let node_indices: BTreeMap<&str, usize> = nodes.iter().enumerate().map(|(index, node)| (*node, index)).collect();
     let mut placements: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for row in &table.endpoints {
         let indices: Vec<usize> = match row.node.as_deref() {
             Some(node) => node_indices.get(node).copied().into_iter().collect(),
-            // The file is for one node: whichever is asked for.
+            // An endpoint without a node belongs to every requested node.
             None => (0..nodes.len()).collect(),
         };
         let workload = &row.endpoint.workload;
@@ -117,7 +117,7 @@ fn add_egress(data: &mut NodeData, resolved: &Resolved<'_>, source: &Workload, e
             egress.cidr.push(EgressCidr { cidr: *cidr, port: *port, rules });
             targets.push(EgressTarget::Cidr { cidr: *cidr, port: *port });
         }
-        // A ping is no connection: the rule leads to nothing that could be dialled.
+        // An ICMP rule has no dialable target.
         Destination::Icmp { cidr } => egress.icmp.push(IcmpRange { cidr: *cidr, rules }),
     }
     let rules = data.targets.entry(source.to_owned()).or_default();
@@ -166,7 +166,9 @@ fn add_ingress(data: &mut NodeData, resolved: &Resolved<'_>, target: &Workload, 
                 add_rule(ingress.peer.entry(source.spiffe_id.to_string()).or_default(), entry);
             }
         }
-        Source::External { ca, name } => add_external_peer(ingress.external.entry(ca.clone()).or_default(), name, entry),
+        Source::External { ca, name } => {
+            add_external_peer(ingress.external.entry(ca.clone()).or_default(), name, entry)
+        }
         Source::Token(issuer) => add_rule(ingress.jwt.entry(issuer.clone()).or_default(), entry),
         Source::Range(cidr) => ingress.cidr.push(IngressCidr { cidr: *cidr, rules: vec![entry.clone()] }),
     }
@@ -188,7 +190,7 @@ fn add_external_peer(peers: &mut ExternalPeers, name: &PeerPattern, entry: &Rule
 }
 
 fn add_rule(rules: &mut Vec<RuleEntry>, entry: &RuleEntry) {
-    // Two selectors of one rule may meet at one key.
+    // Two selectors of the same rule may produce the same key.
     if rules.last().is_none_or(|last| last.rank != entry.rank) {
         rules.push(entry.clone());
     }

@@ -1,11 +1,11 @@
-//! One rule as the engines read it, and the order of the lists it stands in.
+//! Conversion of rules and workloads to data entries, and canonical ordering of the entry lists.
 
 use nova_engine::data::{NodeData, PortEntry, RuleEntry, WorkloadEntry};
 use nova_model::{Port, Workload};
 
 use crate::rules::{Destination, Rule};
 
-/// What a rule with a parent proxy needs of the supervisor.
+/// Supervisor feature required by rules that use a parent proxy.
 const FEATURE_VIA: &str = "via";
 
 pub(super) fn rule_entry(rule: &Rule, rank: u32) -> RuleEntry {
@@ -26,7 +26,8 @@ pub(super) fn workload_entry(workload: &Workload) -> WorkloadEntry {
     }
 }
 
-/// Puts the lists into the order of their keys, with one entry per key. Rules of one key stay in the order of rank.
+/// Sorts each list by key and merges entries with equal keys. Rules under one key stay in rank
+/// order.
 pub(super) fn sort(data: &mut NodeData) {
     for egress in data.egress.values_mut() {
         merge(&mut egress.suffix, |entry| (entry.suffix.clone(), entry.port), |entry| &mut entry.rules);

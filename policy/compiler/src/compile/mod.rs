@@ -1,5 +1,7 @@
-//! Rules and workloads to the data of one node. Every rule is compiled once into the caller's egress and once into the
-//! callee's ingress, from the same row, so the two sides of a call cannot drift apart.
+//! Compiles rules and workloads into per-node policy data.
+//!
+//! Each rule produces both the caller's egress entry and the callee's ingress entry, so the two
+//! sides of a call cannot drift apart.
 
 mod emit;
 mod entry;
@@ -17,28 +19,29 @@ use nova_model::Table;
 
 use crate::rules::{self, PemLoader, RuleSet};
 
-/// For whom to compile.
+/// Compiler options.
 #[derive(Debug, Clone, Default)]
 pub struct CompileOptions {
-    /// Node id: only workloads of this node get entries. Endpoints without a node belong to every node.
+    /// Target node ID. Only its workloads get entries; endpoints without a node belong to every
+    /// node.
     pub node: String,
-    /// A lab: loopback destinations are allowed.
+    /// Lab mode, which allows loopback destinations.
     pub lab: bool,
 }
 
-/// A file with its name for messages.
+/// An input file held in memory.
 #[derive(Debug, Clone, Copy)]
 pub struct SourceText<'a> {
-    /// Name.
+    /// File name shown in diagnostics.
     pub file: &'a str,
-    /// Content.
+    /// YAML source.
     pub text: &'a str,
 }
 
-/// Compiles parsed rules and workloads.
+/// Compiles parsed rules and workloads for the node in `options`.
 ///
 /// # Errors
-/// Every mistake with line, rule id and remedy.
+/// Returns all diagnostics, each with its line, rule ID and remedy.
 pub fn compile(rules: &RuleSet, table: &Table, options: &CompileOptions) -> Result<NodeData, Report> {
     let mut report = Report::default();
     let resolved = resolve::resolve_rules(rules, table, &mut report);
@@ -49,10 +52,10 @@ pub fn compile(rules: &RuleSet, table: &Table, options: &CompileOptions) -> Resu
     Ok(nodes.remove(&options.node).unwrap_or_default())
 }
 
-/// Compiles for every node that the table names, in one go.
+/// Compiles for every node in the table in a single pass.
 ///
 /// # Errors
-/// Every mistake with line, rule id and remedy.
+/// Returns all diagnostics, each with its line, rule ID and remedy.
 pub fn compile_all(rules: &RuleSet, table: &Table) -> Result<BTreeMap<String, NodeData>, Report> {
     let mut report = Report::default();
     let resolved = resolve::resolve_rules(rules, table, &mut report);
@@ -63,10 +66,10 @@ pub fn compile_all(rules: &RuleSet, table: &Table) -> Result<BTreeMap<String, No
     Ok(emit::build_node_data(rules, &resolved, table, &nodes.into_iter().collect::<Vec<_>>()))
 }
 
-/// Parses and compiles in one go, and reports the mistakes of both files together.
+/// Parses and compiles the rules and workload files.
 ///
 /// # Errors
-/// Every mistake of both files.
+/// Returns the diagnostics of both files in one report.
 pub fn compile_texts(
     rules: SourceText<'_>,
     workloads: SourceText<'_>,
@@ -77,7 +80,7 @@ pub fn compile_texts(
     let table_is_valid = report.is_empty();
     let (rules, rule_report) = rules::parse_all(rules.file, rules.text, options.lab, load);
     report.append(rule_report);
-    // Unknown workloads are only worth a word when the table itself could be read.
+    // If the table failed to parse, "unknown workload" diagnostics would only be noise.
     let compiled = if table_is_valid { compile(&rules, &table, options) } else { Err(Report::default()) };
     match compiled {
         Ok(data) => report.into_result().map(|()| data),

@@ -1,4 +1,4 @@
-//! What two rules of one pair may not contradict each other in.
+//! Detects conflicting rules for the same source and destination.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use nova_daemon::report::{Diagnostic, Report};
 use super::resolve::Resolved;
 use crate::rules::{Destination, HostPattern, Rule};
 
-/// Something that the rules of one pair must agree in: what it is called, and how it shows where a rule has it.
+/// A setting on which all rules of a pair must agree.
 struct SharedSetting {
     name: &'static str,
     remedy: &'static str,
@@ -21,23 +21,30 @@ const SHARED_SETTINGS: [SharedSetting; 5] = [
         remedy: "use one tls mode per destination",
         value_of: |rule| (!rule.entry.l4).then(|| format!("{:?} {}", rule.tls, rule.intercept)),
     },
-    SharedSetting { name: "ca", remedy: "use one CA per destination", value_of: |rule| (!rule.entry.l4).then(|| ca(rule)) },
+    SharedSetting {
+        name: "ca",
+        remedy: "use one CA per destination",
+        value_of: |rule| (!rule.entry.l4).then(|| ca(rule)),
+    },
     SharedSetting { name: "via", remedy: "use one parent proxy per destination", value_of: via },
     SharedSetting {
-        name: "kind of requests",
+        name: "request type",
         remedy: "use http or grpc for all rules of a destination",
         value_of: |rule| (!rule.entry.l4).then(|| rule.grpc.to_string()),
     },
 ];
 
-/// Where in [`SHARED`] stands how TLS is treated.
+/// Index of the TLS setting in [`SHARED_SETTINGS`].
 const TLS_INDEX: usize = 1;
 
-/// The first rule of a pair that has each of [`SHARED`].
+/// For each of [`SHARED_SETTINGS`], the first rule of a pair that sets it.
 type FirstRules<'a> = [Option<&'a Rule>; SHARED_SETTINGS.len()];
 
-/// Notes rules of one (source, external destination) that name different credentials, or another TLS mode, CA or proxy.
-/// Each is held against the first that has the thing, so many rules of one pair take no more time than many pairs.
+/// Reports rules with the same source and external destination that differ in credential, TLS mode,
+/// CA, proxy or request type.
+///
+/// Each rule is compared only with the first one that has the setting, which keeps the check linear
+/// in the number of rules.
 pub(super) fn check(file: &str, resolved: &[Resolved<'_>], report: &mut Report) {
     let mut by_pair: BTreeMap<(&str, &str, u16), FirstRules<'_>> = BTreeMap::new();
     for current in resolved {
@@ -61,12 +68,15 @@ pub(super) fn check(file: &str, resolved: &[Resolved<'_>], report: &mut Report) 
     check_wildcard_overlap(file, &by_pair, report);
 }
 
-/// Notes rules that intercept beside others that do not, where a wildcard of the one covers the destination of the other: an app could
-/// not know what becomes of its TLS, since the path of each request decides which of them grants it.
+/// Reports rules that disagree on TLS interception when one's wildcard covers the other's
+/// destination.
+///
+/// The request path would select the granting rule, so the app could not know whether its TLS is
+/// intercepted.
 fn check_wildcard_overlap(file: &str, by_pair: &BTreeMap<(&str, &str, u16), FirstRules<'_>>, report: &mut Report) {
     for ((source, name, port), first_rules) in by_pair {
         let Some(rule) = first_rules[TLS_INDEX] else { continue };
-        // A family starts with its dot, and so do those that contain it.
+        // Wildcard suffixes are keyed with their leading dot.
         let suffixes = name.match_indices('.').filter(|(index, _)| *index > 0).map(|(index, _)| &name[index..]);
         for suffix in suffixes {
             let other = by_pair.get(&(*source, suffix, *port)).and_then(|first_rules| first_rules[TLS_INDEX]);
@@ -84,7 +94,7 @@ fn report_conflict(file: &str, current: &Rule, other: &Rule, setting: &SharedSet
         column: current.position.column,
         subject: format!("rule {}", current.entry.id),
         message: format!(
-            "rule {} (line {}) covers the same source and destination with another {}",
+            "rule {} (line {}) covers the same source and destination with a different {}",
             other.entry.id, other.position.line, setting.name
         ),
         remedy: setting.remedy.to_owned(),
@@ -102,7 +112,7 @@ fn ca(rule: &Rule) -> String {
     }
 }
 
-/// Every rule has an answer here: one that goes directly contradicts one that must not.
+/// Returns an empty name for direct rules, so that they conflict with proxied ones.
 fn via(rule: &Rule) -> Option<String> {
     match &rule.to {
         Destination::External { via, .. } => Some(via.clone().unwrap_or_default()),

@@ -1,23 +1,24 @@
-//! Finds the workloads that rules speak of.
+//! Resolves the workload IDs and label selectors in rules.
 
 use std::collections::BTreeMap;
 
 use nova_daemon::report::{Diagnostic, Report};
 use nova_model::{Port, Table, Workload};
 
-use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, is_foreign_uri, incompatibility};
+use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, incompatibility, is_foreign_uri};
 
-/// Most (caller, callee) pairs of all rules together: selectors multiply, and every pair is an entry in some bundle.
+/// Maximum number of (caller, callee) pairs across all rules. Selectors multiply, and each pair
+/// becomes a bundle entry.
 const MAX_PAIRS: usize = 2_000_000;
-/// Most bytes of rules in all those entries together, roughly: a rule of a thousand paths in each of them would fill any
-/// memory, and no node accepts a bundle of more than 64 MiB.
+/// Approximate limit on the total size of those entries. A rule with a thousand paths, copied into
+/// each entry, would exhaust memory, and nodes reject bundles over 64 MiB anyway.
 const MAX_COMPILED_BYTES: usize = 2 << 30;
 
-/// An entry without texts, and what a text takes beside its length.
+/// Estimated fixed size of an entry, and overhead per string in it.
 const ENTRY_BYTES: usize = 250;
 const STRING_OVERHEAD_BYTES: usize = 60;
 
-/// A rule with the workloads it speaks of. Lists are empty for sides that are not workloads.
+/// A rule with the workloads it selects. A list is empty if that side is not a workload.
 pub(super) struct Resolved<'a> {
     pub(super) rule: &'a Rule,
     pub(super) rank: u32,
@@ -25,7 +26,7 @@ pub(super) struct Resolved<'a> {
     pub(super) targets: Vec<(&'a Workload, &'a Port)>,
 }
 
-/// Resolves every rule; what cannot be resolved is in the report.
+/// Resolves every rule, adding failures to `report`.
 pub(super) fn resolve_rules<'a>(rules: &'a RuleSet, table: &'a Table, report: &mut Report) -> Vec<Resolved<'a>> {
     let mut resolver =
         Resolver { file: &rules.file, table, by_tenant: BTreeMap::new(), by_label: BTreeMap::new(), report };
@@ -41,12 +42,12 @@ pub(super) fn resolve_rules<'a>(rules: &'a RuleSet, table: &'a Table, report: &m
             break;
         }
         if pairs > MAX_PAIRS {
-            let message = format!("with this rule the file covers more than {MAX_PAIRS} pairs of workloads");
+            let message = format!("this rule takes the file over the limit of {MAX_PAIRS} workload pairs");
             resolver.fail(rule, message, "narrow its selectors, or split the table");
             break;
         }
         if bytes > MAX_COMPILED_BYTES {
-            let message = "with this rule the file compiles to more than 2 GiB".to_owned();
+            let message = "this rule takes the compiled size over the limit of 2 GiB".to_owned();
             resolver.fail(rule, message, "narrow its selectors, list fewer paths, or split the table");
             break;
         }
@@ -55,9 +56,9 @@ pub(super) fn resolve_rules<'a>(rules: &'a RuleSet, table: &'a Table, report: &m
     resolved_rules
 }
 
-/// About how many bytes one entry of the rule takes.
+/// Estimates the size in bytes of one entry for `rule`.
 fn estimate_entry_size(rule: &Rule) -> usize {
-    // Texts and numbers always have a JSON form, in which a comma or more stands beside each.
+    // Serialization cannot fail. The comma count approximates the number of values.
     let json = serde_json::to_string(&rule.entry).unwrap_or_default();
     ENTRY_BYTES + json.len() + json.matches(',').count() * STRING_OVERHEAD_BYTES
 }
@@ -65,9 +66,9 @@ fn estimate_entry_size(rule: &Rule) -> usize {
 struct Resolver<'a, 'r> {
     file: &'a str,
     table: &'a Table,
-    /// Tenant, then workload id.
+    /// Workloads by tenant, then by ID.
     by_tenant: BTreeMap<&'a str, BTreeMap<&'a str, &'a Workload>>,
-    /// Tenant, name and value of a label, to the workloads that have it.
+    /// Workloads by (tenant, label name, label value).
     by_label: BTreeMap<(&'a str, &'a str, &'a str), Vec<&'a Workload>>,
     report: &'r mut Report,
 }
@@ -95,9 +96,11 @@ impl<'a> Resolver<'a, '_> {
             Source::External { name, .. } => {
                 let is_local = matches!(name, PeerPattern::Uri(uri) if !is_foreign_uri(uri, &self.table.trust_domain));
                 if is_local {
-                    let message =
-                        format!("an external CA cannot speak for our trust domain {}", self.table.trust_domain);
-                    self.fail(rule, message, "name a workload, or an identity of the CA's own domain");
+                    let message = format!(
+                        "an external CA cannot issue identities in the local trust domain {}",
+                        self.table.trust_domain
+                    );
+                    self.fail(rule, message, "specify a workload, or an identity in the CA's own trust domain");
                 }
                 Vec::new()
             }
@@ -129,7 +132,7 @@ impl<'a> Resolver<'a, '_> {
         }
         let names: Vec<&str> = known.into_iter().flatten().map(|(name, _)| *name).take(8).collect();
         let remedy = if names.is_empty() {
-            format!("tenant {:?} has no workload: check the tenant", rule.tenant.as_str())
+            format!("tenant {:?} has no workloads: check the tenant name", rule.tenant.as_str())
         } else {
             format!("known workloads of the tenant: {}", names.join(", "))
         };
@@ -140,7 +143,7 @@ impl<'a> Resolver<'a, '_> {
     fn labels(&mut self, rule: &Rule, labels: &BTreeMap<String, String>, side: &str) -> Vec<&'a Workload> {
         let has_labels =
             |workload: &&'a Workload| labels.iter().all(|(name, value)| workload.labels.get(name) == Some(value));
-        // The rarest label first: the others only narrow it.
+        // Start from the rarest label and filter by the others.
         let mut rarest: &[&'a Workload] = &[];
         for (index, (name, value)) in labels.iter().enumerate() {
             let known = self.by_label.get(&(rule.tenant.as_str(), name.as_str(), value.as_str()));
@@ -161,14 +164,14 @@ impl<'a> Resolver<'a, '_> {
     fn report_unknown_port(&mut self, rule: &Rule, workload: &Workload, name: &str) {
         let names: Vec<&str> = workload.ports.iter().map(|port| port.name.as_str()).collect();
         let remedy = if names.is_empty() {
-            format!("give {} a port in its endpoint", workload.id)
+            format!("add a port to the endpoint of {}", workload.id)
         } else {
             format!("ports of {}: {}", workload.id, names.join(", "))
         };
         self.fail(rule, format!("to: workload {} has no port {name:?}", workload.id), remedy);
     }
 
-    /// Which callers a port can tell apart depends on its mode and protocol.
+    /// Checks that the port's mode and protocol can identify the rule's callers.
     fn check_port(&mut self, rule: &Rule, workload: &Workload, port: &Port) {
         if let Some((message, remedy)) = incompatibility(rule, port.mode, port.protocol) {
             self.fail(rule, format!("port {} of {} {message}", port.name, workload.id), remedy);

@@ -1,5 +1,6 @@
-//! Decision vectors that travel in the bundle: for every rule a call it allows and one it does not. A node runs them on
-//! its own engine before it activates the bundle.
+//! Generates the test vectors shipped in a bundle: an allowed and a denied input for every rule.
+//!
+//! A node runs them on its own engine before activating the bundle.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +13,15 @@ use nova_engine::{condition, reference};
 use nova_model::host::Host;
 use nova_proto::ids::SpiffeId;
 
-/// What is asked.
 #[derive(Default)]
 struct SampleInputs {
     all: Vec<Input>,
-    /// What takes engines longest, and how long: a node that decides it in time decides everything.
+    /// The most expensive input and its cost. A node that evaluates it in time can evaluate any
+    /// input in time.
     costliest: Option<(usize, Input)>,
 }
 
-/// The vectors of a node's data.
+/// Generates the test vectors for a node's data.
 #[must_use]
 pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
     let mut inputs = SampleInputs::default();
@@ -32,7 +33,7 @@ pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
             add_ingress_inputs(target, name, port, data, &mut inputs);
         }
     }
-    // With more inputs than room, take them evenly from the whole table.
+    // If there are too many inputs, sample them evenly.
     let step = inputs.all.len().div_ceil(MAX_VECTORS - 1).max(1);
     let chosen = inputs.all.into_iter().step_by(step);
     let costliest = inputs.costliest.map(|(_, input)| input);
@@ -68,7 +69,7 @@ fn add_egress_inputs(source: &str, egress: &Egress, inputs: &mut SampleInputs) {
     for entry in &egress.icmp {
         let ping = Input::egress_icmp(source, entry.cidr.addr(), "echo");
         inputs.all.extend([ping.connect(), Input::egress_icmp(source, entry.cidr.addr(), "timestamp"), ping]);
-        // Leave to ping is no leave to connect.
+        // Permission to ping does not imply permission to connect.
         inputs.all.push(Input::egress_opaque(source, &Host::from(entry.cidr.addr()), 443));
     }
     if let Ok(host) = Host::parse("no-rule-names-this.invalid") {
@@ -83,7 +84,7 @@ fn add_ingress_inputs(target: &str, name: &str, port: &IngressPort, data: &NodeD
     for (id, rules) in &port.peer {
         let Ok(id) = SpiffeId::new(id) else { continue };
         add_peer(&Peer::Local(id.clone()), rules);
-        // The same identity out of every other CA must count for nothing.
+        // The same identity issued by an external CA must not match.
         for ca in data.external_cas.keys() {
             add_peer(&external_peer(ca, id.clone()), &[]);
         }
@@ -104,7 +105,7 @@ fn add_ingress_inputs(target: &str, name: &str, port: &IngressPort, data: &NodeD
         };
         for (host, rules) in &peers.dns {
             add_peer(&named_peer(Host::parse(host).ok(), None), rules);
-            // A DNS name is no common name.
+            // A DNS name must not match as a common name.
             add_peer(&named_peer(None, Some(host)), &[]);
         }
         for entry in &peers.dns_suffix {
@@ -125,7 +126,8 @@ fn add_ingress_inputs(target: &str, name: &str, port: &IngressPort, data: &NodeD
     inputs.all.push(connect(&Peer::Anonymous));
 }
 
-/// All three phases of a pair, and for every rule a request that it allows and one outside of each of its conditions.
+/// Adds inputs for all three phases of a pair and, per rule, one matching request and one that
+/// violates each condition.
 fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs) {
     let Ok(unmatched_path) = CanonicalPath::parse(b"/no/rule/names/this;x") else { return };
     let matching_input = |rule: &RuleEntry| {
@@ -141,7 +143,7 @@ fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs)
         candidates.push(matching);
     }
     for input in candidates {
-        // Rules of one pair have much in common.
+        // Rules of the same pair often yield identical inputs.
         if !inputs.all[first..].contains(&input) {
             inputs.all.push(input);
         }
@@ -154,8 +156,10 @@ fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs)
     }
 }
 
-/// The request of a pair for which engines have most to compare: how much, a rule that has its method, and how many segments its path
-/// has. Counted in segments, a pattern takes them two more than it has, and a rule ten.
+/// Finds the request that is most expensive to evaluate for a pair.
+///
+/// Returns its cost, a rule that has its method, and the number of segments in its path. Cost is
+/// measured in segment comparisons, plus 2 per pattern and 10 per rule.
 fn costliest_request(rules: &[RuleEntry]) -> Option<(usize, &RuleEntry, usize)> {
     let mut costs: BTreeMap<(&StringSet, usize), (usize, &RuleEntry)> = BTreeMap::new();
     for rule in rules {

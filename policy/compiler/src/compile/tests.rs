@@ -1,10 +1,10 @@
-//! What the compiler refuses, each with its line and rule, and what it writes.
+//! Tests for compiler diagnostics and output.
 
 use proptest::prelude::*;
 
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, data};
 
-/// Two credentials for one host.
+/// Two credentials that share a host.
 const CREDENTIALS: &str = "credentials:
 - {name: k, form: bearer, hosts: [a.example.com], owner: security}
 - {name: l, form: header, header: x-api-key, hosts: [a.example.com, b.example.com], owner: security}
@@ -14,7 +14,7 @@ fn compile_errors(rules: &str, workloads: &str) -> String {
     data(rules, workloads, "node-1").expect_err(rules).to_string()
 }
 
-/// One rule in a list, with a wrong part.
+/// Asserts that compiling `rule` reports `want` on the rule's line, with a remedy.
 fn assert_rejected(rule: &str, want: &str) {
     let text = format!("rules:\n- {{id: r, tenant: t, {rule}}}\n{CREDENTIALS}");
     let got = compile_errors(&text, CASE_WORKLOADS);
@@ -54,17 +54,17 @@ fn rejects_shared_identity_or_reserved_name() {
     let rules = "rules: []\n";
     assert!(data(rules, &table("y", ", spiffe_id: 'spiffe://n/t/t/w/y'"), "node-1").is_ok());
     for (table, want) in [
-        // A rule for x would let y in.
+        // A rule for `x` would also admit `y`.
         (
             table("y", ", spiffe_id: 'spiffe://n/t/t/w/x'"),
-            "not the one of this workload (remedy: write spiffe://n/t/t/w/y, or leave it out)",
+            "does not match this workload (remedy: use spiffe://n/t/t/w/y, or omit it)",
         ),
-        (table("y", ", spiffe_id: 'spiffe://n/y'"), "not the one of this workload"),
+        (table("y", ", spiffe_id: 'spiffe://n/y'"), "does not match this workload"),
         (table("y", ", spiffe_id: 'spiffe://m/t/t/w/y'"), "not in the trust domain"),
-        (table("localhost", ""), "the name of the machine itself"),
+        (table("localhost", ""), "the name of the local machine"),
         (table("metadata", ""), "metadata service"),
-        (table("'10'", ""), "reads like a number"),
-        (table("'0x7f'", ""), "reads like a number"),
+        (table("'10'", ""), "looks like a number"),
+        (table("'0x7f'", ""), "looks like a number"),
     ] {
         let got = compile_errors(rules, &table);
         assert!(got.contains(want) && got.contains(":4:"), "wanted {want:?} in\n{got}");
@@ -86,8 +86,8 @@ fn rejects_selector_with_invalid_label() {
 fn rejects_overbroad_or_unmatchable_rules() {
     let a = "to: {workload: service-a, port: https}";
     for (rule, want) in [
-        (format!("from: {{workload: nobody}}, {a}"), "rule r: from: unknown workload \"nobody\" in tenant \"t\""),
-        ("from: {workload: x}, to: {workload: nobody, port: https}".into(), "known workloads of the tenant: db, new, service-a, x"),
+        (format!("from: {{workload: missing}}, {a}"), "rule r: from: unknown workload \"missing\" in tenant \"t\""),
+        ("from: {workload: x}, to: {workload: missing, port: https}".into(), "known workloads of the tenant: db, new, service-a, x"),
         ("from: {workload: x}, to: {workload: service-a, port: web}".into(), "no port \"web\" (remedy: ports of service-a: https, health)"),
         ("from: {workload: x}, to: {workload: service-a, port: 443}".into(), "named, not numbered"),
         ("from: {workload: x}, to: {workload: service-a}".into(), "key \"port\" is missing"),
@@ -95,19 +95,19 @@ fn rejects_overbroad_or_unmatchable_rules() {
         (format!("from: {{labels: {{}}}}, {a}"), "empty selector"),
         (format!("from: {{}}, {a}"), "exactly one kind"),
         (format!("from: {{workload: x, jwt: {{issuer: i, subject: s}}}}, {a}"), "exactly one kind"),
-        ("from: {workload: x, cidr: 10.0.0.0/8}, to: {external: a.example.com, port: 443}".into(), "a condition of the callee's port"),
+        ("from: {workload: x, cidr: 10.0.0.0/8}, to: {external: a.example.com, port: 443}".into(), "requires a workload port as the destination"),
         (format!("from: {{external_ca: p, uri: 'spiffe://partner/*', dns: a.partner.example}}, {a}"), "more than one of uri, dns and cn"),
         (format!("from: {{external_ca: p, dns: '*.example'}}, {a}"), "short name"),
         (format!("from: {{external_ca: p, dns: 'a*.partner.example'}}, {a}"), "not allowed in a host"),
         (format!("from: {{external_ca: p, dns: x.t.nova}}, {a}"), "workloads"),
-        (format!("from: {{external_ca: p, cn: 'partner*'}}, {a}"), "compared whole"),
-        (format!("from: {{external_ca: p, cn: ' partner'}}, {a}"), "no space at either end"),
+        (format!("from: {{external_ca: p, cn: 'partner*'}}, {a}"), "matched exactly"),
+        (format!("from: {{external_ca: p, cn: ' partner'}}, {a}"), "without leading or trailing spaces"),
         (format!("from: {{dns: a.partner.example}}, {a}"), "dns without external_ca"),
         (format!("from: {{jwt: {{issuer: i, subject: s}}}}, {a}"), "not by token"),
-        ("from: {jwt: {issuer: i}}, to: {workload: service-a, port: health}".into(), "everybody in whom it knows"),
+        ("from: {jwt: {issuer: i}}, to: {workload: service-a, port: health}".into(), "would allow all of its subjects"),
         ("from: {jwt: {subject: s}}, to: {workload: service-a, port: health}".into(), "\"issuer\" is missing"),
         ("from: {jwt: {issuer: i, subject: 's*'}}, to: {workload: service-a, port: health}".into(), "'*' is not expanded"),
-        ("from: {jwt: {issuer: i, claims: {role: []}}}, to: {workload: service-a, port: health}".into(), "a claim without values"),
+        ("from: {jwt: {issuer: i, claims: {role: []}}}, to: {workload: service-a, port: health}".into(), "claim has no values"),
         ("from: {jwt: {issuer: i, subject: s}}, to: {external: a.example.com, port: 443}".into(), "neither side is a workload"),
         (format!("from: {{workload: x}}, {a}, grpc: {{services: [o.v1.O]}}"), "protocol http, not grpc"),
         (format!("from: {{workload: x}}, {a}, grpc: {{services: ['o.*']}}"), "not a full service name"),
@@ -117,33 +117,34 @@ fn rejects_overbroad_or_unmatchable_rules() {
         (format!("from: {{workload: x}}, {a}, icmp: {{types: [echo], rate_per_s: 5}}"), "needs `to: { cidr, protocol: icmp }`"),
         ("from: {workload: x}, to: {cidr: 10.0.0.0/8, protocol: icmp}".into(), "needs an icmp block"),
         ("from: {workload: x}, to: {cidr: 10.0.0.0/8, protocol: icmp, port: 1}, icmp: {types: [echo], rate_per_s: 5}".into(), "no ports"),
-        ("from: {workload: x}, to: {cidr: 10.0.0.0/8, protocol: icmp}, icmp: {types: [redirect], rate_per_s: 5}".into(), "no such type"),
+        ("from: {workload: x}, to: {cidr: 10.0.0.0/8, protocol: icmp}, icmp: {types: [redirect], rate_per_s: 5}".into(), "unsupported ICMP type"),
         ("from: {workload: x}, to: {cidr: 10.0.0.0/8, protocol: icmp}, icmp: {types: [echo], rate_per_s: 0}".into(), "from 1 to 1000"),
         ("from: {workload: x}, to: {cidr: 169.254.169.254/32, protocol: icmp}, icmp: {types: [echo], rate_per_s: 5}".into(), "metadata"),
         (format!("from: {{workload: x}}, {a}, upgrade: [websocket]"), "needs an http block"),
-        (format!("from: {{workload: x}}, {a}, upgrade: [h2c], http: {{methods: [GET]}}"), "no such protocol"),
+        (format!("from: {{workload: x}}, {a}, upgrade: [h2c], http: {{methods: [GET]}}"), "unsupported protocol"),
         (format!("from: {{workload: x}}, {a}, upgrade: [websocket], http: {{methods: [POST]}}"), "opens with GET"),
         (format!("from: {{workload: x}}, {a}, tls: intercept"), "needs an http block"),
         ("from: {workload: x}, to: {cidr: 10.0.0.0/8, port: 443}, tls: intercept, http: {methods: [GET]}".into(), "needs a host or a workload"),
-        ("from: {workload: x}, to: {workload: service-a, port: https, via: corp}".into(), "only belongs to an external host"),
+        ("from: {workload: x}, to: {workload: service-a, port: https, via: corp}".into(), "only applies to an external host"),
         ("from: {workload: x}, to: {external: a.example.com, port: 443, via: 'UP'}".into(), "1 to 63"),
-        ("from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}, credential: nobody".into(), "not declared"),
-        (format!("from: {{cidr: 10.64.0.0/16}}, {a}"), "a cidr alone would let any valid certificate in"),
+        ("from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}, \
+             credential: missing".into(), "not declared"),
+        (format!("from: {{cidr: 10.64.0.0/16}}, {a}"), "a cidr alone would admit any valid certificate"),
         ("from: {workload: x}, to: {workload: service-a, port: health}".into(), "set the port's mode to mtls"),
         ("from: {workload: service-a}, to: {workload: db, port: postgres}, http: {methods: [GET]}".into(), "protocol tcp"),
-        (format!("from: {{external_ca: nobody, uri: 'spiffe://partner/*'}}, {a}"), "unknown external CA"),
-        (format!("from: {{external_ca: spiffe, uri: 'spiffe://partner/*'}}, {a}"), "our own trust bundle"),
+        (format!("from: {{external_ca: missing, uri: 'spiffe://partner/*'}}, {a}"), "unknown external CA"),
+        (format!("from: {{external_ca: spiffe, uri: 'spiffe://partner/*'}}, {a}"), "reserved for the SPIFFE trust bundle"),
         (format!("from: {{external_ca: p}}, {a}"), "key \"uri\" is missing"),
         (format!("from: {{external_ca: p, uri: 'spiffe://partner*'}}, {a}"), "a prefix must end in '/'"),
-        (format!("from: {{external_ca: p, uri: 'spiffe://partner/../*'}}, {a}"), "not the start of a SPIFFE ID"),
-        (format!("from: {{external_ca: p, uri: 'spiffe://partner//*'}}, {a}"), "not the start of a SPIFFE ID"),
-        (format!("from: {{external_ca: p, uri: 'spiffe://partner/shop/'}}, {a}"), "or end it in /*"),
-        (format!("from: {{external_ca: p, uri: 'spiffe://*'}}, {a}"), "not the start of a SPIFFE ID"),
+        (format!("from: {{external_ca: p, uri: 'spiffe://partner/../*'}}, {a}"), "not a SPIFFE ID prefix"),
+        (format!("from: {{external_ca: p, uri: 'spiffe://partner//*'}}, {a}"), "not a SPIFFE ID prefix"),
+        (format!("from: {{external_ca: p, uri: 'spiffe://partner/shop/'}}, {a}"), "optionally ending in /*"),
+        (format!("from: {{external_ca: p, uri: 'spiffe://*'}}, {a}"), "not a SPIFFE ID prefix"),
         (format!("from: {{external_ca: p, uri: 'spiffe://par*/x'}}, {a}"), "SPIFFE ID"),
         ("from: {cidr: 10.0.0.0/8}, to: {external: api.example.com, port: 443}".into(), "neither side is a workload"),
-        ("from: {workload: x}, to: {external: 10.0.0.1, port: 443}".into(), "an address is not a name"),
-        ("from: {workload: x}, to: {external: localhost, port: 443}".into(), "the machine itself"),
-        ("from: {workload: x}, to: {external: metadata.google.internal, port: 80}".into(), "the machine itself"),
+        ("from: {workload: x}, to: {external: 10.0.0.1, port: 443}".into(), "expected a DNS name, not an IP address"),
+        ("from: {workload: x}, to: {external: localhost, port: 443}".into(), "the local machine"),
+        ("from: {workload: x}, to: {external: metadata.google.internal, port: 80}".into(), "the local machine"),
         ("from: {workload: x}, to: {external: '*.google.internal', port: 80}".into(), "a metadata service"),
         ("from: {workload: x}, to: {external: '*.ec2.internal', port: 80}".into(), "a metadata service"),
         ("from: {workload: x}, to: {external: b.t.nova, port: 443}".into(), "use `workload`"),
@@ -151,7 +152,7 @@ fn rejects_overbroad_or_unmatchable_rules() {
         ("from: {workload: x}, to: {external: 'a.*.com', port: 443}".into(), "not allowed in a host"),
         ("from: {workload: x}, to: {external: a.example.com, port: 0443}".into(), ""),
         ("from: {workload: x}, to: {external: a.example.com, port: 65536}".into(), "from 1 to 65535"),
-        ("from: {workload: x}, to: {external: a.example.com, port: 443, ca: nobody}".into(), "unknown external CA"),
+        ("from: {workload: x}, to: {external: a.example.com, port: 443, ca: missing}".into(), "unknown external CA"),
         ("from: {workload: x}, to: {cidr: 169.254.0.0/16, port: 80}".into(), "link-local and metadata"),
         ("from: {workload: x}, to: {cidr: 0.0.0.0/0, port: 80}".into(), "overlaps 169.254.0.0/16"),
         ("from: {workload: x}, to: {cidr: 127.0.0.0/8, port: 80}".into(), "overlaps loopback"),
@@ -164,7 +165,7 @@ fn rejects_overbroad_or_unmatchable_rules() {
         ("from: {workload: x}, to: {cidr: '64:ff9b::a9fe:a9fe/128', port: 80}".into(), "link-local and metadata"),
         ("from: {workload: x}, to: {cidr: '64:ff9b::7f00:0/104', port: 80}".into(), "overlaps loopback"),
         ("from: {workload: x}, to: {cidr: '64:ff9b::/64', port: 80}".into(), "reach any IPv4 address"),
-        ("from: {workload: x}, to: {cidr: '64:ff9b:1::/48', port: 80}".into(), "hides an IPv4 address"),
+        ("from: {workload: x}, to: {cidr: '64:ff9b:1::/48', port: 80}".into(), "embeds an IPv4 address"),
         ("from: {workload: x}, to: {cidr: '2002:7f00:1::/48', port: 80}".into(), "overlaps loopback"),
         ("from: {workload: x}, to: {cidr: '2002:a9fe::/32', port: 80}".into(), "link-local and metadata"),
         ("from: {workload: x}, to: {cidr: '2000::/3', port: 80}".into(), "reach any IPv4 address"),
@@ -173,7 +174,7 @@ fn rejects_overbroad_or_unmatchable_rules() {
         ("from: {workload: x}, to: {cidr: '::ffff:10.0.0.0/104', port: 80}".into(), "IPv4-mapped"),
         ("from: {workload: x}, to: {external: a.example.com, port: 443, addresses: [127.0.0.0/8]}".into(), "loopback"),
         (format!("from: {{workload: x}}, {a}, http: {{methods: [get]}}"), "not an upper-case method"),
-        (format!("from: {{workload: x}}, {a}, http: {{methods: [TRACE]}}"), "refused everywhere"),
+        (format!("from: {{workload: x}}, {a}, http: {{methods: [TRACE]}}"), "method is never allowed"),
         (format!("from: {{workload: x}}, {a}, http: {{methods: []}}"), "the rule allows nothing"),
         (format!("from: {{workload: x}}, {a}, http: {{paths: ['/v1/a*']}}"), "'*' may only be a whole segment"),
         (format!("from: {{workload: x}}, {a}, http: {{paths: ['/v1/**/x']}}"), "'*' may only be a whole segment"),
@@ -187,12 +188,12 @@ fn rejects_overbroad_or_unmatchable_rules() {
         (format!("from: {{workload: x}}, {a}, http: {{methods: null}}"), "key \"methods\" in http has no value"),
         (format!("from: {{workload: x, cidr: }}, {a}"), "key \"cidr\" in from has no value"),
         ("from: {cidr: 10.0.0.0/8, jwt: }, to: {workload: service-a, port: health}".into(), "key \"jwt\" in from has no value"),
-        (format!("from: {{workload: x}}, {a}, credential: k, http: {{methods: [GET]}}"), "only goes to an external host"),
-        ("from: {workload: x}, to: {external: a.example.com, port: 443}, credential: k".into(), "needs an http block"),
-        ("from: {workload: x}, to: {external: '*.example.com', port: 443}, http: {methods: [GET]}, credential: k".into(), "wildcard host with a credential"),
+        (format!("from: {{workload: x}}, {a}, credential: k, http: {{methods: [GET]}}"), "can only be sent to an external host"),
+        ("from: {workload: x}, to: {external: a.example.com, port: 443}, credential: k".into(), "requires an http block"),
+        ("from: {workload: x}, to: {external: '*.example.com', port: 443}, http: {methods: [GET]}, credential: k".into(), "cannot be used with a wildcard host"),
         ("from: {workload: x}, to: {external: a.example.com, port: 80}, http: {methods: [GET]}, credential: k, tls: none".into(), "plaintext"),
         ("from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}, tls: passthrough".into(), "the http block can never match"),
-        (format!("from: {{workload: x}}, {a}, tls: originate"), "only belongs to rules to an external host"),
+        (format!("from: {{workload: x}}, {a}, tls: originate"), "only applies to a rule to an external host"),
     ] {
         if !want.is_empty() {
             assert_rejected(&rule, want);
@@ -205,10 +206,10 @@ fn rejects_external_ca_for_local_domain() {
     let text = "external_cas: [{name: p, pem_file: p}]\nrules:\n- {id: r, tenant: t, from: {external_ca: p, uri: 'spiffe://n/*'}, to: {workload: service-a, port: https}}\n";
     assert!(
         compile_errors(text, CASE_WORKLOADS)
-            .contains("rules.yaml:3:3: rule r: an external CA cannot speak for our trust domain n")
+            .contains("rules.yaml:3:3: rule r: an external CA cannot issue identities in the local trust domain n")
     );
     let text = "external_cas: [{name: p, pem: 'hello'}]\nrules: []\n";
-    assert!(compile_errors(text, CASE_WORKLOADS).contains("no certificate in it"));
+    assert!(compile_errors(text, CASE_WORKLOADS).contains("no certificate found"));
 }
 
 #[test]
@@ -239,13 +240,13 @@ endpoints:
         "generation \"0\"",
         "link-local",
         "endpoints.yaml:4:",
-        "vsock_cid 2 never belongs to a guest",
+        "vsock_cid 2 is reserved and never belongs to a guest",
         "state \"redy\" is not known (remedy: write one of: pending, ready, draining)",
         "endpoints.yaml:5:",
         "port \"70000\"",
         "mode \"mtsl\"",
-        "port name \"b\" is there twice",
-        "port 1 is there twice",
+        "duplicate port name \"b\"",
+        "duplicate port 1",
         "endpoints.yaml:6:",
         "pod_uid",
         "boot_token",
@@ -261,9 +262,9 @@ endpoints:
 fn rejects_conflicting_rules_for_one_pair() {
     let pair = "from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}";
     for (one, two, want) in [
-        ("credential: k", "credential: l", "with another credential"),
-        ("tls: originate", "tls: none", "with another tls"),
-        ("tls: originate", "tls: intercept", "with another tls"),
+        ("credential: k", "credential: l", "with a different credential"),
+        ("tls: originate", "tls: none", "with a different tls"),
+        ("tls: originate", "tls: intercept", "with a different tls"),
     ] {
         let text = format!(
             "rules:\n- {{id: a, tenant: t, {pair}, {one}}}\n- {{id: b, tenant: t, {pair}, {two}}}\n{CREDENTIALS}"
@@ -295,15 +296,15 @@ fn rejects_mixed_interception_on_overlap() {
         [("*.ex.test", 443, "originate"), ("a.b.c.ex.test", 443, "intercept")],
         [("*.ex.test", 443, "intercept"), ("*.b.ex.test", 443, "originate")],
     ] {
-        let got = compiled(destinations, "x").expect_err("refused").to_string();
-        assert!(got.contains("covers the same source and destination with another tls"), "{destinations:?}: {got}");
+        let got = compiled(destinations, "x").unwrap_err().to_string();
+        assert!(got.contains("covers the same source and destination with a different tls"), "{destinations:?}: {got}");
     }
     for (destinations, from) in [
         ([("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "intercept")], "x"),
-        // Who pins its certificate is left out of interception by name.
+        // A host with a pinned certificate can be exempted from interception by name.
         ([("*.ex.test", 443, "intercept"), ("pinned.ex.test", 443, "passthrough")], "x"),
         ([("*.ex.test", 443, "intercept"), ("api.ex.test", 80, "none")], "x"),
-        // Nobody's TLS is answered here: the app says http:// to both.
+        // No TLS is terminated here: the app uses `http://` for both hosts.
         ([("*.ex.test", 8443, "originate"), ("old.ex.test", 8443, "none")], "x"),
         ([("*.ex.test", 443, "intercept"), ("ex.test", 443, "none")], "x"),
         ([("*.ex.test", 443, "intercept"), ("apiex.test", 443, "none")], "x"),
@@ -335,17 +336,17 @@ fn bounds_diagnostics_for_hostile_input() {
 
 #[test]
 fn emits_deterministic_per_node_data() {
-    let json = |node| serde_json::to_string(&data(CASE_RULES, CASE_WORKLOADS, node).expect("compiles")).expect("json");
+    let json = |node| serde_json::to_string(&data(CASE_RULES, CASE_WORKLOADS, node).unwrap()).unwrap();
     assert_eq!(json("node-1"), json("node-1"));
-    let one = data(CASE_RULES, CASE_WORKLOADS, "node-1").expect("compiles");
-    let two = data(CASE_RULES, CASE_WORKLOADS, "node-2").expect("compiles");
+    let one = data(CASE_RULES, CASE_WORKLOADS, "node-1").unwrap();
+    let two = data(CASE_RULES, CASE_WORKLOADS, "node-2").unwrap();
     assert_eq!(one.egress.keys().collect::<Vec<_>>(), ["service-a", "x"]);
     assert_eq!(one.ingress.keys().collect::<Vec<_>>(), ["service-a"]);
     assert_eq!(two.egress.len(), 0);
     assert_eq!(two.ingress.keys().collect::<Vec<_>>(), ["db", "new"]);
     let egress = &one.egress["x"].exact["service-a.t.nova:443"];
     let ingress = &one.ingress["service-a"]["https"].peer["spiffe://n/t/t/w/x"];
-    assert_eq!(egress, ingress, "one row, the same rule on both sides");
+    assert_eq!(egress, ingress, "egress and ingress entries must be identical");
 }
 
 #[test]
@@ -363,13 +364,16 @@ fn bounds_selector_expansion() {
         format!("- {{id: {id}, tenant: t, from: {{labels: {{a: b}}}}, to: {{labels: {{a: b}}, port: web}}}}\n")
     };
     let got = compile_errors(&[rule("a"), rule("b"), rule("c")].concat(), &workloads);
-    assert!(got.starts_with("rules.yaml:3:3: rule c: with this rule the file covers more than"), "{got}");
+    assert!(got.starts_with("rules.yaml:3:3: rule c: this rule takes the file over the limit of"), "{got}");
     // A million pairs are allowed, but not with a megabyte of paths in each.
     let paths: String = (0..1000).map(|path| format!("/{}{path}, ", "p".repeat(1000))).collect();
     let heavy = rule("a").replace("port: web}}", &format!("port: web}}, http: {{paths: [{paths}]}}}}"));
     let workloads = workloads.replace("mode: mtls", "mode: mtls, protocol: http");
     let got = compile_errors(&heavy, &workloads);
-    assert!(got.starts_with("rules.yaml:1:3: rule a: with this rule the file compiles to more than 2 GiB"), "{got}");
+    assert!(
+        got.starts_with("rules.yaml:1:3: rule a: this rule takes the compiled size over the limit of 2 GiB"),
+        "{got}"
+    );
 }
 
 #[test]
@@ -404,7 +408,7 @@ fn puts_costliest_vector_first() {
         rule("c", "b.test", "methods: [POST], paths: [/user, '/a/*/c/*', '/b/*/c/*', '/*/b']"),
         rule("d", "c.test", "methods: [GET], paths: [/user, '/a/*/c/*/e/**']"),
     ];
-    let vectors = super::test_vectors(&data(&rules.concat(), CASE_WORKLOADS, "node-1").expect("compiles"));
+    let vectors = super::test_vectors(&data(&rules.concat(), CASE_WORKLOADS, "node-1").unwrap());
     let first = &vectors[0].input;
     assert_eq!((first.dest_host(), first.method(), first.path()), (Some("b.test"), Some("POST"), Some("/a/a/a/a")));
 }
@@ -431,7 +435,7 @@ proptest! {
     #[test]
     fn ignores_key_and_endpoint_order(seed in any::<u64>()) {
         let text = |rules: &str, workloads: &str, node: &str| {
-            serde_json::to_string(&data(rules, workloads, node).expect("compiles")).expect("json")
+            serde_json::to_string(&data(rules, workloads, node).unwrap()).unwrap()
         };
         let (rules, workloads) = (shuffled(CASE_RULES, seed, false), shuffled(CASE_WORKLOADS, seed, true));
         for node in ["node-1", "node-2"] {
@@ -440,10 +444,10 @@ proptest! {
     }
 }
 
-/// The same document with the keys of every map, and on demand its endpoints, in another order.
+/// Returns the document with all map keys shuffled, and its lists too if `endpoints` is set.
 fn shuffled(text: &str, seed: u64, endpoints: bool) -> String {
     let mut report = nova_daemon::report::Report::default();
-    let mut root = nova_model::yaml::parse("f.yaml", text, &mut report).expect("YAML");
+    let mut root = nova_model::yaml::parse("f.yaml", text, &mut report).unwrap();
     let mut state = seed | 1;
     shuffle(&mut root, &mut state, endpoints);
     to_flow_yaml(&root)
@@ -477,7 +481,9 @@ fn to_flow_yaml(node: &nova_model::yaml::Node) -> String {
             text.clone()
         }
         nova_model::yaml::Value::Scalar { text, .. } => format!("{text:?}"),
-        nova_model::yaml::Value::List(items) => format!("[{}]", items.iter().map(to_flow_yaml).collect::<Vec<_>>().join(", ")),
+        nova_model::yaml::Value::List(items) => {
+            format!("[{}]", items.iter().map(to_flow_yaml).collect::<Vec<_>>().join(", "))
+        }
         nova_model::yaml::Value::Map(members) => {
             let format_member = |(name, _, node): &(String, nova_model::yaml::Position, nova_model::yaml::Node)| {
                 format!("{name}: {}", to_flow_yaml(node))

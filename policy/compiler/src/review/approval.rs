@@ -1,7 +1,8 @@
-//! An approval: a detached JWS by a key of the approvers file over what exactly may be published instead of what.
+//! Bundle approvals: a detached JWS, made with a key from the approvers file, over one specific
+//! change.
 //!
-//! The signed text is rebuilt from the bundles at hand, never read from the file. What the file says beside the signature
-//! only helps to say why a signature does not fit.
+//! The payload is rebuilt from the bundles being compared and never taken from the approval file.
+//! The file's other fields only serve to explain a mismatch.
 
 use nova_bundle::detached::DetachedSignature;
 use nova_bundle::{BundleError, DetachedError, SigningKey, VerifyKeys, detached, extract_token};
@@ -10,84 +11,85 @@ use thiserror::Error;
 
 use super::Comparison;
 
-/// Set apart from every other thing that such a key may sign.
+/// JWS type, for domain separation from anything else that the key signs.
 const JWS_TYPE: &str = "nova-approval+jws";
 
-/// The file that `approve` writes.
+/// A signed approval, as written by `approve`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Approval {
-    /// Whose key.
+    /// ID of the approver's key.
     pub key_id: String,
-    /// Node.
+    /// ID of the node that both bundles are for.
     pub node: String,
-    /// Serial of the bundle that was live.
+    /// Serial of the live bundle at the time of approval.
     pub live_serial: u64,
-    /// Hash of the bundle that may replace it.
+    /// Hex SHA-256 digest of the approved bundle.
     pub next_sha256: String,
-    /// Hash over the risks that were looked at.
+    /// Hex SHA-256 digest of the reviewed risks.
     pub risks_sha256: String,
     /// Detached JWS: `<header>..<signature>`.
     pub jws: String,
 }
 
-/// Who approved.
+/// A verified approval.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Approved {
-    /// Id of the key in the approvers file.
+    /// ID of the approver's key in the approvers file.
     pub by: String,
 }
 
-/// Why an approval does not count, or cannot be given.
+/// An error creating or verifying an approval.
 #[derive(Debug, Error)]
 pub enum ApprovalError {
-    /// Nothing is held.
-    #[error("nothing is held: publish it")]
+    /// The change has no risks, so it needs no approval.
+    #[error("the change needs no approval: publish it")]
     NotNeeded,
     /// The author of a bundle cannot approve it.
-    #[error("key {0} signed the bundle itself: somebody else must approve it")]
+    #[error("key {0} signed the bundle itself: a different person must approve it")]
     SelfApproval(String),
-    /// The key is of another kind.
+    /// The key uses an unsupported algorithm.
     #[error("key {0} is neither ES256 nor EdDSA")]
     Algorithm(String),
-    /// Not in the approvers file.
+    /// The key ID is not in the approvers file.
     #[error("key {0} is not in the approvers file")]
     UnknownApprover(String),
-    /// The key in the approvers file cannot be used.
-    #[error("key {0} of the approvers file cannot be used")]
+    /// The key in the approvers file is invalid.
+    #[error("key {0} in the approvers file is unusable")]
     Key(String, #[source] BundleError),
-    /// The signature is not that key's.
-    #[error("the signature is not one of key {0} over this change")]
+    /// Signing or signature verification failed.
+    #[error("signature by key {0} does not match this change")]
     Signature(String),
-    /// The live bundle is another one by now.
+    /// The live bundle has changed since the approval.
     #[error(
-        "stale: approved while serial {approved} was live, now it is {live}; look at the difference again and approve that"
+        "stale approval: serial {approved} was live at the time, now {live} is; review the changes and \
+         approve them again"
     )]
     Stale {
-        /// What was live.
+        /// The live serial at the time of approval.
         approved: u64,
-        /// What is live.
+        /// The current live serial.
         live: u64,
     },
-    /// It is about another bundle.
+    /// The approval is for a different bundle.
     #[error("approved for another bundle ({0})")]
     BundleMismatch(String),
-    /// It is about another node.
+    /// The approval is for a different node.
     #[error("approved for node {0}")]
     NodeMismatch(String),
-    /// The risks are not those that were looked at.
-    #[error("the risks are not those that were approved; look at them again and approve them")]
+    /// The risks differ from those that were approved.
+    #[error("the risks differ from those approved; review and approve them again")]
     RisksMismatch,
-    /// Not a detached JWS of ours.
+    /// The JWS is malformed or of the wrong type.
     #[error("not an approval: {0}")]
     Malformed(&'static str),
-    /// The bundle's own signature cannot be read.
-    #[error("the signature of the next bundle cannot be read")]
+    /// The next bundle's own signature is unreadable.
+    #[error("failed to read the signature of the next bundle")]
     Bundle(#[source] BundleError),
 }
 
 impl ApprovalError {
-    /// The code for programs.
+    /// Returns the machine-readable error code.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -119,7 +121,7 @@ impl From<DetachedError> for ApprovalError {
     }
 }
 
-/// What is signed; the order of members is part of the format.
+/// The signed payload. Field order is part of the format.
 #[derive(Serialize)]
 struct SignedPayload<'a> {
     node: &'a str,
@@ -139,10 +141,11 @@ impl<'a> SignedPayload<'a> {
     }
 }
 
-/// Signs what `comparison` holds. `next` are the bytes of the next bundle.
+/// Signs an approval of the change in `comparison`. `next` is the next bundle's file contents.
 ///
 /// # Errors
-/// When nothing is held, or when the key is the author's.
+/// Fails if the change needs no approval, if the key is neither ES256 nor EdDSA, or if it signed
+/// the bundle itself.
 pub fn approve(
     comparison: &Comparison,
     next: &[u8],
@@ -172,10 +175,10 @@ pub fn approve(
     })
 }
 
-/// Checks an approval of `comparison`. `next` are the bytes of the next bundle.
+/// Verifies an approval of the change in `comparison`. `next` is the next bundle's file contents.
 ///
 /// # Errors
-/// Why it does not count.
+/// Fails unless an approver other than the bundle's author signed exactly this change.
 pub fn check(
     approval: &Approval,
     comparison: &Comparison,
@@ -203,7 +206,7 @@ pub fn check(
     Err(if verifies(&claimed) { mismatch_error(approval, comparison) } else { ApprovalError::Signature(id) })
 }
 
-/// A good signature over something else.
+/// Explains how a validly signed approval differs from the current change.
 fn mismatch_error(approval: &Approval, comparison: &Comparison) -> ApprovalError {
     if approval.node != comparison.node {
         ApprovalError::NodeMismatch(approval.node.clone())
@@ -217,6 +220,6 @@ fn mismatch_error(approval: &Approval, comparison: &Comparison) -> ApprovalError
 }
 
 fn encode(payload: &SignedPayload<'_>) -> Vec<u8> {
-    // Plain texts and numbers always have a JSON form.
+    // Serializing strings and numbers cannot fail.
     serde_json::to_vec(payload).unwrap_or_default()
 }

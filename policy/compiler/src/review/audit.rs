@@ -1,13 +1,14 @@
-//! Audit mode: a pair lets would-be denials pass only while every rule of it lets them, patterns included.
+//! Reviews changes to audit mode. A pair allows would-be denials only if all of its rules do,
+//! including those of covering patterns.
 
-use nova_engine::risk::{RiskSet, Kind};
+use nova_engine::risk::{Kind, RiskSet};
 
 use super::compare::{Pairs, covering_rules, patterns};
 use super::cover::format_pair;
 use super::flat::{FlatData, Pair};
 use super::grant::Grant;
 
-/// Audit turned on or off, rule by rule, and pairs that begin or cease to let would-be denials pass.
+/// Reports rules whose audit flag changed, and pairs that start or stop allowing would-be denials.
 pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
     let names = live.names.merged(&next.names);
     for (scope, pairs) in &next.scopes {
@@ -30,7 +31,7 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
     }
 }
 
-/// Every key of both sides once.
+/// Iterates over the union of both sides' pairs, preferring `after`.
 fn union<'p>(before: &'p Pairs, after: &'p Pairs) -> impl Iterator<Item = (&'p super::flat::PairKey, &'p Pair)> {
     let removed = before.iter().filter(|(key, _)| !after.contains_key(*key));
     after.iter().chain(removed)
@@ -47,7 +48,7 @@ fn compare_rules(label: &str, before: Option<&Pair>, after: &Pair, risks: &mut R
     for rule in &after.rules {
         let was_audit = match before.rules.iter().find(|live| live.id == rule.id) {
             Some(live) => live.audit,
-            // A new rule of a live pair: it counts as what the pair was.
+            // A new rule of an existing pair is compared with the pair's previous mode.
             None if rule.audit => before.rules.iter().any(|live| live.audit),
             None => before.rules.iter().all(|live| live.audit),
         };
@@ -58,7 +59,8 @@ fn compare_rules(label: &str, before: Option<&Pair>, after: &Pair, risks: &mut R
     }
 }
 
-/// Whether would-be denials pass for all callers or for some, and the risk that it is when that changes.
+/// Returns the risk, with before and after descriptions, if the set of callers whose would-be
+/// denials pass has changed.
 fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(Kind, &'static str, &'static str)> {
     let describe = |passes: (bool, bool)| match passes {
         (true, _) => "would-be denials pass",
@@ -73,7 +75,8 @@ fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(Kind, &'st
     }
 }
 
-/// For all callers, and for those to whom no rule with a condition applies.
+/// Returns whether would-be denials pass for all callers, and whether they pass for callers that no
+/// conditional rule applies to.
 fn audit_coverage(rules: &[&Grant]) -> (bool, bool) {
     let all = rules.iter().all(|rule| rule.is_audit_only());
     let some = rules.iter().any(|rule| rule.is_audit_only());

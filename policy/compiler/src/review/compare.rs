@@ -1,18 +1,18 @@
-//! Pairs: what the next bundle grants beyond the live one, and what is gone.
+//! Compares the grants of each source and destination pair.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_engine::risk::{RiskSet, Kind, or_none};
+use nova_engine::risk::{Kind, RiskSet, or_none};
 
 use super::cover::{covers, format_pair};
-use super::flat::{DataPath, FlatData, PairKey, DisplayNames, Pair};
+use super::flat::{DataPath, DisplayNames, FlatData, Pair, PairKey};
 use super::grant::{Grant, join};
 use super::in_use::InUse;
 use super::matcher::Matcher;
 
 pub(super) type Pairs = BTreeMap<PairKey, Pair>;
 
-/// What the pairs of the next bundle grant beyond those of the live one, and what is gone.
+/// Reports grants that `next` adds or widens, and grants that it removes.
 pub(super) fn compare_pairs(live: &FlatData, next: &FlatData, in_use: Option<&InUse>, risks: &mut RiskSet) {
     let names = live.names.merged(&next.names);
     let empty = Pairs::new();
@@ -46,7 +46,7 @@ pub(super) fn patterns(pairs: &Pairs) -> Vec<(&PairKey, &Pair)> {
     pairs.iter().filter(|(_, pair)| pair.matcher.is_pattern()).collect()
 }
 
-/// The rules of all pairs that contain this one.
+/// Returns the rules of this pair and of all patterns that cover it.
 pub(super) fn covering_rules<'p>(
     pairs: &'p Pairs,
     patterns: &[(&'p PairKey, &'p Pair)],
@@ -54,12 +54,15 @@ pub(super) fn covering_rules<'p>(
     matcher: &Matcher,
 ) -> Vec<&'p Grant> {
     let same = pairs.get(key).map(|pair| &pair.rules).into_iter().flatten();
-    let wider = patterns.iter().filter(|(pattern_key, pair)| *pattern_key != key && covers((pattern_key, &pair.matcher), (key, matcher)));
+    let wider = patterns
+        .iter()
+        .filter(|(pattern_key, pair)| *pattern_key != key && covers((pattern_key, &pair.matcher), (key, matcher)));
     same.chain(wider.flat_map(|(_, pair)| &pair.rules)).collect()
 }
 
 fn review_new_pair(scope: &DataPath, label: &str, pair: &Pair, names: &DisplayNames, risks: &mut RiskSet) {
-    let is_external = matches!(pair.matcher, Matcher::Destination { .. } | Matcher::Suffix { .. } | Matcher::Range { .. });
+    let is_external =
+        matches!(pair.matcher, Matcher::Destination { .. } | Matcher::Suffix { .. } | Matcher::Range { .. });
     let egress = scope.get(1).is_some_and(|direction| direction == "egress");
     let http = match &pair.matcher {
         Matcher::Destination { host, port } if egress => names.is_http(&names.destination(&format!("{host}:{port}"))),
@@ -94,7 +97,8 @@ fn review_new_pair(scope: &DataPath, label: &str, pair: &Pair, names: &DisplayNa
     }
 }
 
-/// Each rule must be contained in what the rules of the live pair grant together, under conditions that are no looser.
+/// Reports rules that grant more than the pair's live rules do together, or under looser
+/// conditions.
 fn review_existing_pair(label: &str, rules: &[Grant], live_rules: &[&Grant], risks: &mut RiskSet) {
     for rule in rules {
         review_credential(label, rule, live_rules, risks);
@@ -103,7 +107,8 @@ fn review_existing_pair(label: &str, rules: &[Grant], live_rules: &[&Grant], ris
         if widenings.is_empty() && !as_open.is_empty() {
             continue;
         }
-        // The same requests under a condition that is gone: then the condition is what changed.
+        // If a live rule grants the same requests under a stricter condition, report the condition
+        // instead.
         let same = live_rules.iter().find(|live| live.id == rule.id && find_widenings(rule, &[live]).is_empty());
         let stricter = same.or_else(|| live_rules.iter().find(|live| find_widenings(rule, &[live]).is_empty()));
         let nearest = stricter.or_else(|| live_rules.first().filter(|_| as_open.is_empty()));
@@ -126,7 +131,7 @@ fn review_credential(label: &str, rule: &Grant, live_rules: &[&Grant], risks: &m
     }
 }
 
-/// What a rule grants beyond all of `known`, whatever their conditions are.
+/// Returns the risks of granting methods and paths that `live_rules` do not, ignoring conditions.
 fn find_widenings(rule: &Grant, live_rules: &[&Grant]) -> Vec<(Kind, String, String)> {
     if live_rules.iter().any(|live| live.l4) {
         return Vec::new();
@@ -143,7 +148,7 @@ fn find_widenings(rule: &Grant, live_rules: &[&Grant]) -> Vec<(Kind, String, Str
         let before: BTreeSet<&String> = live_rules.iter().flat_map(|live| &live.methods).collect();
         widenings.push((Kind::NewWriteMethod, join(before), rule.methods_text()));
     }
-    // A wildcard for one method is none for another that writes: each must have been there for that path.
+    // Each write method must already have been allowed on the wildcard path, not just some method.
     let covered = |path| {
         live_rules.iter().any(|live| live.covers_path(path))
             && old.iter().all(|name| live_rules.iter().any(|live| live.has_method(name) && live.covers_path(path)))
@@ -155,7 +160,8 @@ fn find_widenings(rule: &Grant, live_rules: &[&Grant]) -> Vec<(Kind, String, Str
     widenings
 }
 
-/// Rules whose grant is no longer there under any id. One that was only narrowed is still there.
+/// Reports rules whose grant no longer exists under any ID. A narrowed rule does not count as
+/// removed.
 fn review_removals(label: &str, rules: &[Grant], remaining: &[&Grant], risks: &mut RiskSet) {
     for rule in rules {
         let narrowed = remaining.iter().any(|next| next.id == rule.id && (!rule.l4 || next.l4));
@@ -168,8 +174,11 @@ fn review_removals(label: &str, rules: &[Grant], remaining: &[&Grant], risks: &m
         };
         if !narrowed && !superseded {
             let paths = if rule.l4 { String::new() } else { format!(" {}", join(&rule.paths)) };
-            let after =
-                if remaining.is_empty() { "(no such pair)".to_owned() } else { join(remaining.iter().map(|next| &next.id)) };
+            let after = if remaining.is_empty() {
+                "(no such pair)".to_owned()
+            } else {
+                join(remaining.iter().map(|next| &next.id))
+            };
             risks.add(Kind::RuleRemoved, label, &rule.id, format!("{}{paths}", rule.methods_text()), after);
         }
     }

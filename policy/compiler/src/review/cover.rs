@@ -1,14 +1,15 @@
-//! Which pairs are part of another one.
+//! Containment between pairs, and their display names.
 
-use super::flat::{PairKey, DisplayNames};
+use super::flat::{DisplayNames, PairKey};
 use super::matcher::Matcher;
 
-/// Whether `own` covers `other`: the same entry, or a wider one of a list about the same kind of peers.
+/// Returns whether `outer` is the same entry as `inner`, or a wider one for the same kind of peer.
 pub(super) fn covers(outer: (&PairKey, &Matcher), inner: (&PairKey, &Matcher)) -> bool {
     outer.0 == inner.0 || (list_group(outer.0) == list_group(inner.0) && outer.1.covers(inner.1))
 }
 
-/// Lists whose entries may contain each other. Peers of one CA are never those of another, and a URI is no DNS name.
+/// Groups the lists whose entries can contain each other. Different CAs never overlap, and neither
+/// do URIs and DNS names.
 fn list_group(key: &PairKey) -> (&str, &str) {
     let part = |index: usize| key.list.get(index).map(String::as_str).unwrap_or_default();
     match (part(0), part(2)) {
@@ -20,7 +21,7 @@ fn list_group(key: &PairKey) -> (&str, &str) {
     }
 }
 
-/// A pair as people write it.
+/// Formats a pair as `caller -> callee`.
 pub(super) fn format_pair(scope: &[String], key: &PairKey, matcher: &Matcher, names: &DisplayNames) -> String {
     let remote = match matcher {
         Matcher::Destination { host, port } => names.destination(&format!("{host}:{port}")),

@@ -1,4 +1,4 @@
-//! Compiled data as a table: lists of rules by pair, what granted rules lead to, and every other value by its path.
+//! Flattens compiled data into rules by pair, dial targets, and all remaining values by path.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,28 +7,28 @@ use nova_bundle::canonical::Json;
 use super::grant::{Grant, GrantTarget};
 use super::matcher::Matcher;
 
-/// Members of a target that name the destination; its other names are pairs of their own.
+/// Target fields that identify the destination. Aliases are compared as separate pairs.
 pub(super) const DESTINATION_FIELDS: [&str; 5] = ["kind", "host", "cidr", "port", "aliases"];
 
-/// A place in the data.
+/// A key path into the data document.
 pub(super) type DataPath = Vec<String>;
 
-/// Everything that two bundles can differ in.
+/// A bundle's data in a form that can be compared.
 #[derive(Default)]
 pub(super) struct FlatData {
     pub(super) node: String,
-    /// By the place that the rules are for (`egress/x`, `ingress/service-a/https`), then by pair.
+    /// Pairs by scope, such as `egress/x` or `ingress/service-a/https`.
     pub(super) scopes: BTreeMap<DataPath, BTreeMap<PairKey, Pair>>,
-    /// By source and destination.
+    /// Dial targets by source and destination.
     pub(super) targets: BTreeMap<(String, String), MergedTarget>,
-    /// By source and rule: every destination that the rule leads to, and what is there.
+    /// Dial targets by source and rule ID, then by destination.
     rule_targets: BTreeMap<(String, String), BTreeMap<String, GrantTarget>>,
-    /// Everything else.
+    /// All other values.
     pub(super) leaves: BTreeMap<DataPath, Json>,
     pub(super) names: DisplayNames,
 }
 
-/// A pair within its scope: the list it stands in, and what the list's entry says.
+/// Identifies a pair within its scope by its list and its entry in that list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PairKey {
     pub(super) list: DataPath,
@@ -36,7 +36,7 @@ pub(super) struct PairKey {
 }
 
 impl PairKey {
-    /// The destination as `targets` name it.
+    /// Returns the destination in the format used by `targets`.
     fn destination(&self, matcher: &Matcher) -> Option<String> {
         match matcher {
             Matcher::Destination { .. } => Some(self.entry.clone()),
@@ -52,22 +52,23 @@ pub(super) struct Pair {
     pub(super) rules: Vec<Grant>,
 }
 
-/// What the rules of one source and destination lead to: every value that each member has in any of them.
+/// The dial targets of all rules for one source and destination, with every value that each field
+/// takes.
 #[derive(Default)]
 pub(super) struct MergedTarget {
     pub(super) fields: BTreeMap<String, BTreeSet<String>>,
-    /// Ranges that the name may resolve to.
+    /// Address ranges that the name may resolve to.
     pub(super) addresses: Vec<ipnet::IpNet>,
 }
 
-/// Names that people know, for what the data knows by address or identity.
+/// Human-readable names for the addresses and identities in the data.
 #[derive(Default, Clone)]
 pub(super) struct DisplayNames {
     /// `host:port` to `workload:port name`.
     destinations: BTreeMap<String, String>,
     /// SPIFFE ID to workload.
     identities: BTreeMap<String, String>,
-    /// `workload:port name` of ports that carry bytes nobody looks at, or that are looked into.
+    /// Whether requests are inspected, by `workload:port name`.
     http: BTreeMap<String, bool>,
 }
 
@@ -80,12 +81,12 @@ impl DisplayNames {
         self.identities.get(id).cloned().unwrap_or_else(|| id.to_owned())
     }
 
-    /// Whether requests on this port are looked into; none when the bundle does not say.
+    /// Returns whether requests on this port are inspected, or `None` if the port is unknown.
     pub(super) fn is_http(&self, port: &str) -> Option<bool> {
         self.http.get(port).copied()
     }
 
-    /// What either side knows; the second one wins.
+    /// Merges both tables, with `other` taking precedence.
     pub(super) fn merged(&self, other: &Self) -> Self {
         let mut merged = self.clone();
         merged.destinations.extend(other.destinations.clone());
@@ -119,7 +120,7 @@ fn walk(path: &mut DataPath, value: &Json, flat: &mut FlatData) {
                 walk(path, value, flat);
                 path.pop();
             }
-            // An empty table among rules grants nothing; anywhere else it may mean something.
+            // An empty rule table grants nothing, but an empty object elsewhere may be significant.
             let is_rule_table = matches!(path.get(1).map(String::as_str), Some("egress" | "ingress" | "targets"));
             if fields.is_empty() && !is_rule_table && path.len() > 2 {
                 flat.leaves.insert(path.clone(), value.clone());
@@ -137,7 +138,8 @@ fn walk(path: &mut DataPath, value: &Json, flat: &mut FlatData) {
     }
 }
 
-/// Where the rules of a path belong: `nova/egress/<source>` or `nova/ingress/<target>/<port>`, and the rest of the path.
+/// Splits a path into its scope (`nova/egress/<source>` or `nova/ingress/<target>/<port>`) and the
+/// remainder.
 fn split_scope(path: &[String]) -> Option<(&[String], &[String])> {
     let length = match path {
         [root, table, ..] if root == "nova" && table == "egress" => 3,
@@ -147,7 +149,8 @@ fn split_scope(path: &[String]) -> Option<(&[String], &[String])> {
     path.split_at_checked(length)
 }
 
-/// A list below a scope: rules of one pair, or entries that each have rules. Anything else is a leaf.
+/// Flattens a list within a scope, which holds either the rules of one pair or entries with their
+/// own rules. Anything else becomes a leaf.
 fn flatten_list(path: &DataPath, items: &[Json], flat: &mut FlatData) {
     let Some((scope, list)) = split_scope(path) else { return };
     for item in items {
@@ -173,12 +176,14 @@ fn flatten_list(path: &DataPath, items: &[Json], flat: &mut FlatData) {
         let pair = pairs.entry(key).or_insert_with(|| Pair { matcher, rules: Vec::new() });
         pair.rules.extend(rules.iter().map(|rule| match rule {
             Json::Object(fields) => Grant::from_json(fields),
-            other => Grant { other_fields: BTreeMap::from([("?".to_owned(), other.to_canonical())]), ..Grant::default() },
+            other => {
+                Grant { other_fields: BTreeMap::from([("?".to_owned(), other.to_canonical())]), ..Grant::default() }
+            }
         }));
     }
 }
 
-/// One item of `nova/targets/<source>/<rule>`.
+/// Flattens one item of `nova/targets/<source>/<rule>`.
 fn flatten_target(item: &Json, flat: &mut FlatData, path: &DataPath) {
     let (Json::Object(fields), [_, _, source, rule]) = (item, path.as_slice()) else {
         flat.leaves.insert(path.clone(), item.clone());
@@ -232,7 +237,7 @@ fn flatten_target(item: &Json, flat: &mut FlatData, path: &DataPath) {
 }
 
 impl FlatData {
-    /// Tells every rule of a destination what it leads to there.
+    /// Attaches its dial target to each egress rule.
     fn attach_targets(&mut self) {
         for (scope, pairs) in &mut self.scopes {
             let [_, _, source] = scope.as_slice() else { continue };
@@ -246,7 +251,7 @@ impl FlatData {
         }
     }
 
-    /// Identities and ports of the node's own workloads.
+    /// Collects the identities and ports of the node's workloads.
     fn collect_names(&mut self) {
         let mut ports: BTreeMap<(String, String), [String; 2]> = BTreeMap::new();
         for (path, value) in &self.leaves {

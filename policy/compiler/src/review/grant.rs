@@ -1,4 +1,4 @@
-//! One rule of the compiled data, as far as this build knows its members; all others are kept as they are.
+//! A compiled rule as parsed for review. Fields unknown to this build are kept verbatim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +10,10 @@ use nova_engine::risk::Kind;
 
 use super::pattern::CompiledPattern;
 
-/// Methods that read. Every other one counts as writing, also those we have never heard of.
+/// Read-only methods. All others, including unknown ones, count as writes.
 const READ_METHODS: [&str; 3] = ["GET", "HEAD", "OPTIONS"];
 
-/// What one rule grants to a pair.
+/// The access that one rule grants to a pair.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Grant {
     pub(super) id: String,
@@ -23,17 +23,17 @@ pub(super) struct Grant {
     pub(super) paths: Vec<CompiledPattern>,
     pub(super) audit: bool,
     pub(super) credential: String,
-    /// Conditions, what it grants beside requests, and members that this build does not know.
+    /// Conditions, extra permissions and unknown fields, as canonical JSON.
     pub(super) other_fields: BTreeMap<String, String>,
-    /// What an egress rule leads to.
+    /// The dial target of an egress rule.
     pub(super) target: GrantTarget,
 }
 
-/// What a granted rule leads to, without what names the destination.
+/// The dial settings of a rule, without the fields that identify the destination.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct GrantTarget {
     pub(super) fields: BTreeMap<String, String>,
-    /// Ranges that the name may resolve to.
+    /// Address ranges that the name may resolve to.
     pub(super) addresses: Vec<IpNet>,
 }
 
@@ -48,7 +48,7 @@ impl Grant {
         grant
     }
 
-    /// Takes a member over; false when its form is not the one we know.
+    /// Parses one field. Returns `false` if its name or shape is not recognized.
     fn parse_field(&mut self, name: &str, value: &Json) -> bool {
         match (name, value) {
             ("id", Json::String(text)) => self.id.clone_from(text),
@@ -69,7 +69,8 @@ impl Grant {
                 None => return false,
             },
             ("prefix", Json::Array(values)) => match parse_strings(values) {
-                // No compiler writes a prefix that ends within a segment, and nothing here compares one rightly.
+                // The compiler never emits a prefix that ends mid-segment, and it could not be
+                // compared correctly.
                 Some(strings) if strings.iter().all(|text| text.starts_with('/') && text.ends_with('/')) => {
                     self.paths.extend(strings.into_iter().map(CompiledPattern::Prefix));
                 }
@@ -86,7 +87,7 @@ impl Grant {
         true
     }
 
-    /// Methods that write; `*` is one of them.
+    /// Returns the write methods, which include `*`.
     pub(super) fn write_methods(&self) -> BTreeSet<&str> {
         self.methods.iter().map(String::as_str).filter(|name| !READ_METHODS.contains(name)).collect()
     }
@@ -95,7 +96,8 @@ impl Grant {
         self.l4 || self.methods.contains("*") || self.methods.contains(name)
     }
 
-    /// Whether this path matches in all that servers read in it, if it does not without that.
+    /// Returns whether the rule allows every ambiguity in `path` and matches all of its other
+    /// interpretations.
     pub(super) fn allows_ambiguities_in(&self, path: &str) -> bool {
         let alternates = CanonicalPath::parse(path.as_bytes()).ok().and_then(|path| path.alternates().cloned());
         Ambiguity::all_in(path).all(|ambiguity| self.other_fields.contains_key(ambiguity.option()))
@@ -110,7 +112,8 @@ impl Grant {
         self.l4 || self.paths.iter().any(|own| own.covers(path))
     }
 
-    /// Whether this rule asks for nothing that `other` does not ask for, and grants beside requests all that it grants.
+    /// Returns whether this rule has no condition that `other` lacks, and all of its extra
+    /// permissions.
     pub(super) fn is_as_open_as(&self, other: &Self) -> bool {
         let names: BTreeSet<&String> = self.other_fields.keys().chain(other.other_fields.keys()).collect();
         names.into_iter().all(|name| self.is_as_open_in(name, other))
@@ -128,9 +131,11 @@ impl Grant {
         }
     }
 
-    /// Whether the member lets a request through that this value of it lets through, or one that has nothing of it.
+    /// Returns whether this rule's `field` allows a request that needs `value`, or that does not
+    /// involve the field if `None`.
     pub(super) fn allows_field_value(&self, field: &ReviewField, value: Option<&str>) -> bool {
-        let covers = |own: &String, value| find_field(field.name).is_some_and(|(condition, _)| condition.covers(own, value));
+        let covers =
+            |own: &String, value| find_field(field.name).is_some_and(|(condition, _)| condition.covers(own, value));
         let own = self.other_fields.get(field.name);
         let is_covered = value.is_some_and(|value| own.is_some_and(|own| own == value || covers(own, value)));
         match field.effect {
@@ -139,7 +144,7 @@ impl Grant {
         }
     }
 
-    /// The members in which `other` is more open, as risks.
+    /// Returns a risk for each field in which `other` is more permissive.
     pub(super) fn widenings<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (Kind, String, String)> + 'a {
         let names: BTreeSet<&String> = self.other_fields.keys().chain(other.other_fields.keys()).collect();
         names.into_iter().filter(move |name| !self.is_as_open_in(name, other)).map(move |name| {
@@ -149,19 +154,20 @@ impl Grant {
         })
     }
 
-    /// Members that make a rule of a new pair grant more than requests, as risks.
+    /// Returns a risk for each field that grants more than plain requests, for rules of a new pair.
     pub(super) fn extra_permissions(&self) -> impl Iterator<Item = (Kind, String)> + '_ {
         let grants_more = |name: &str| find_field(name).is_none_or(|(_, field)| field.effect == FieldEffect::Widens);
         let widening = self.other_fields.iter().filter(move |(name, _)| grants_more(name));
         widening.map(|(name, value)| (risk_kind(name), format!("{name}: {value}")))
     }
 
-    /// Whether the rule lets would-be denials of its pair pass, if all others of the pair do.
+    /// Returns whether the rule allows would-be denials, provided that all other rules of the pair
+    /// do.
     pub(super) fn is_audit_only(&self) -> bool {
         self.audit && self.credential.is_empty() && !self.has_condition_in(ConditionScope::Supervisor)
     }
 
-    /// Whether it is a rule of the pair for some of its callers only.
+    /// Returns whether the rule applies to only some callers of the pair.
     pub(super) fn is_conditional(&self) -> bool {
         self.has_condition_in(ConditionScope::Pair)
     }

@@ -1,20 +1,20 @@
-//! What the audit log says is in use: recorded calls are decided again, on both bundles.
+//! Detects revocation of access that is in use, by replaying audit records against both bundles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use nova_bundle::VerifiedBundle;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::input::{Direction, Input, Phase};
-use nova_engine::risk::{RiskSet, Kind};
+use nova_engine::risk::{Kind, RiskSet};
 use serde_json::Value;
 use thiserror::Error;
 
 use super::flat::DisplayNames;
 
-/// Most different calls that are decided again.
+/// Maximum number of distinct inputs to replay.
 pub(super) const MAX_CALLS: usize = 200_000;
 
-/// Pairs and calls that must go on working.
+/// The pairs and recorded calls that must keep working.
 #[derive(Debug, Clone, Default)]
 pub struct InUse {
     pairs: BTreeSet<String>,
@@ -22,25 +22,28 @@ pub struct InUse {
     truncated_lines: usize,
 }
 
-/// Why a file is no list of what is in use.
+/// An error parsing the `--in-use` file.
 #[derive(Debug, Error)]
 pub enum InUseError {
-    /// A line is neither an audit line nor a pair.
-    #[error("line {0}: neither an audit line (JSON) nor a pair such as \"x -> service-a:https\"")]
+    /// A line is neither an audit record nor a pair.
+    #[error("line {0}: expected an audit record (JSON) or a pair such as \"x -> service-a:https\"")]
     InvalidLine(usize),
-    /// Nothing but half lines: it must not let everything be removed.
-    #[error("no line is whole; give a longer piece of the audit log")]
+    /// Every line is truncated. Accepting this would make all grants look unused.
+    #[error("all lines are truncated; pass a longer audit log excerpt")]
     AllTruncated,
-    /// More than can be decided again.
-    #[error("more than {MAX_CALLS} different calls; give a shorter piece of the audit log")]
+    /// There are too many distinct calls to replay.
+    #[error("more than {MAX_CALLS} different calls; pass a shorter audit log excerpt")]
     TooManyCalls,
 }
 
 impl InUse {
-    /// Reads audit lines, and pairs as a review prints them, one a line. Half lines, as killed processes leave them, are counted.
+    /// Parses one audit record, or one pair as printed by a review, per line.
+    ///
+    /// Truncated records, as left by killed processes, are counted and skipped.
     ///
     /// # Errors
-    /// At the first line that is neither, and when there is nothing but half lines.
+    /// Fails on the first unrecognized line, if all lines are truncated, or if there are too many
+    /// distinct calls.
     pub fn parse(text: &str) -> Result<Self, InUseError> {
         let mut in_use = Self::default();
         let lines = text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty());
@@ -69,21 +72,28 @@ impl InUse {
         Ok(in_use)
     }
 
-    /// How many half lines were left out.
+    /// Returns the number of truncated lines that were skipped.
     #[must_use]
     pub fn truncated_lines(&self) -> usize {
         self.truncated_lines
     }
 
-    /// Whether the list has this pair by its name, with or without the port.
+    /// Returns whether `pair` is listed, with or without its port.
     pub(super) fn contains_pair(&self, pair: &str) -> bool {
         let without_port = pair.rsplit_once(':').map_or(pair, |(pair, _)| pair);
         self.pairs.contains(pair) || self.pairs.contains(without_port)
     }
 
-    /// Calls that the live bundle allows and the next one denies.
-    pub(super) fn report_revoked(&self, live: &VerifiedBundle, next: &Policy, names: &DisplayNames, risks: &mut RiskSet) {
-        // A live bundle of another layout cannot be asked: what was recorded as allowed then counts as allowed.
+    /// Reports calls that the live bundle allows and the next one denies.
+    pub(super) fn report_revoked(
+        &self,
+        live: &VerifiedBundle,
+        next: &Policy,
+        names: &DisplayNames,
+        risks: &mut RiskSet,
+    ) {
+        // If the live bundle has another schema and cannot be loaded, rely on the recorded
+        // verdicts.
         let live = Policy::load(live.clone()).ok();
         let (mut before, mut after) = (Evaluator::new(), Evaluator::new());
         for input in self.calls.values() {
@@ -105,7 +115,8 @@ impl InUse {
     }
 }
 
-/// The call of an audit line, if it was allowed; nothing when it is no audit line.
+/// Returns the input of an audit record if it was allowed. The outer `None` means that the record
+/// is invalid.
 fn allowed_input(record: &Value) -> Option<Option<Input>> {
     let is_allowed = ["allow", "would_deny"].contains(&record["verdict"].as_str()?);
     let input = Input::from_audit_record(record).ok()?;
@@ -126,7 +137,7 @@ fn format_pair(input: &Input, names: &DisplayNames) -> String {
     }
 }
 
-/// Without the path: it would make a risk of every call.
+/// Describes the call without its path, which would turn every call into a separate risk.
 fn describe_call(input: &Input) -> String {
     match input.phase() {
         Phase::Request => format!("in use: {}", input.method().unwrap_or_default()),

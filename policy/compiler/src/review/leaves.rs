@@ -1,11 +1,12 @@
-//! Everything that is not a rule: identities, labels and ports of workloads, CAs, definitions of credentials, the layout.
+//! Compares all data other than rules: workload identities, labels and ports, CAs, credential
+//! definitions and the schema version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_bundle::canonical::Json;
-use nova_engine::risk::{RiskSet, Kind};
+use nova_engine::risk::{Kind, RiskSet};
 
 use super::flat::{FlatData, data_path};
 use super::grant::join;
@@ -20,15 +21,18 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
         let parts: Vec<&str> = path.iter().map(String::as_str).collect();
         match parts.as_slice() {
             ["nova", "external_cas", name] => compare_ca(name, before, after, risks),
-            ["nova", "workloads", name, field @ ..] => compare_workload_field(live, next, name, field, (before, after), risks),
+            ["nova", "workloads", name, field @ ..] => {
+                compare_workload_field(live, next, name, field, (before, after), risks)
+            }
             ["nova", "credentials", name, ..] => {
-                // A definition that nothing names grants nothing, and what names it is a risk of its own.
+                // An unused definition grants nothing, and a rule that uses a new one is reported
+                // separately.
                 let in_both = [live, next].iter().all(|side| has_prefix(side, &["nova", "credentials", name]));
                 if in_both {
                     report_change(Kind::CredentialDefinition, &parts[2..], before, after, risks);
                 }
             }
-            // To revoke grants nothing; to take it back does.
+            // Revoking a profile grants nothing, but undoing a revocation does.
             ["nova", "revoked_profiles"] if string_set(before).is_subset(&string_set(after)) => {}
             ["nova", "schema"] => report_change(Kind::SchemaChanged, &parts, before, after, risks),
             ["nova", "trust_domain"] => report_change(Kind::IdentityChanged, &parts, before, after, risks),
@@ -56,11 +60,11 @@ fn compare_workload_field(
 ) {
     let in_both = [live, next].iter().all(|side| has_prefix(side, &["nova", "workloads", name]));
     let kind = match field {
-        // A workload that comes brings all its members, and one that goes takes them: its pairs tell what that means.
+        // Added and removed workloads are reviewed through their pairs.
         ["tenant" | "spiffe_id"] | ["labels" | "ports", ..] if !in_both => return,
         ["tenant" | "spiffe_id"] => Kind::IdentityChanged,
         ["labels", ..] => Kind::LabelsChanged,
-        // A port that comes or goes has no peers until a pair says so.
+        // An added or removed port only matters if a pair refers to it.
         ["ports", port, ..]
             if ![live, next].iter().all(|side| has_prefix(side, &["nova", "workloads", name, "ports", port])) =>
         {
@@ -78,7 +82,7 @@ fn has_prefix(side: &FlatData, prefix: &[&str]) -> bool {
     side.leaves.range(prefix.clone()..).next().is_some_and(|(path, _)| path.starts_with(&prefix))
 }
 
-/// A CA may lose certificates, or go; what it had before it trusts no more than before.
+/// Reports certificates added to a CA. Removing certificates or the whole CA only reduces trust.
 fn compare_ca(name: &str, before: Option<&Json>, after: Option<&Json>, risks: &mut RiskSet) {
     let (old, new) = (fingerprints(before), fingerprints(after));
     if !new.is_subset(&old) {
@@ -93,12 +97,14 @@ fn fingerprints(side: Option<&Json>) -> BTreeSet<String> {
         Some(other) => std::slice::from_ref(other),
         None => &[],
     };
-    items.iter()
+    items
+        .iter()
         .map(|item| STANDARD.decode(item.to_plain()).map_or_else(|_| item.to_plain(), |der| super::hash(&der)))
         .collect()
 }
 
-/// A new workload has the identity that its tenant and name give it, and nobody else has that.
+/// Reports new workloads whose SPIFFE ID does not follow from tenant and name, and IDs that become
+/// shared.
 fn check_identities(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
     let domain = next.leaves.get(&data_path(&["nova", "trust_domain"])).map(Json::to_plain).unwrap_or_default();
     let identities = workload_identities(next);
@@ -123,8 +129,12 @@ fn workload_identities(side: &FlatData) -> BTreeMap<String, (String, String)> {
     for (path, value) in &side.leaves {
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         match path.as_slice() {
-            ["nova", "workloads", name, "tenant"] => identities.entry((*name).to_owned()).or_default().0 = value.to_plain(),
-            ["nova", "workloads", name, "spiffe_id"] => identities.entry((*name).to_owned()).or_default().1 = value.to_plain(),
+            ["nova", "workloads", name, "tenant"] => {
+                identities.entry((*name).to_owned()).or_default().0 = value.to_plain()
+            }
+            ["nova", "workloads", name, "spiffe_id"] => {
+                identities.entry((*name).to_owned()).or_default().1 = value.to_plain()
+            }
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! The other side of a pair: which peers or destinations an entry of a list stands for.
+//! The set of peers or destinations that a list entry matches.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,27 +7,27 @@ use ipnet::IpNet;
 use nova_bundle::canonical::Json;
 use nova_engine::risk::Kind;
 
-/// The other side of a pair, as the data's list tells it.
+/// The remote side of a pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Matcher {
     /// `host:port`
     Destination { host: String, port: String },
     /// `*suffix:port`
     Suffix { suffix: String, port: String },
-    /// Addresses; the port is the destination's.
+    /// An address range, with a port if it is a TCP destination.
     Range { range: IpNet, port: Option<String> },
-    /// One peer.
+    /// A single peer.
     Peer(String),
-    /// Peers under a prefix.
+    /// Peers whose URI starts with a prefix.
     PeerPrefix(String),
-    /// Peers with a name under a domain.
+    /// Peers whose DNS name is under a domain.
     PeerSuffix(String),
-    /// A list or an entry that this build does not know.
+    /// A list or entry unknown to this build.
     Other,
 }
 
 impl Matcher {
-    /// Of a list whose name is the other side itself.
+    /// Parses a map key that names the remote side.
     pub(super) fn from_key(scope: &[String], list: &[String], entry: &str) -> Self {
         match list_kind(scope, list).as_slice() {
             ["egress", "exact"] => match entry.rsplit_once(':') {
@@ -41,7 +41,7 @@ impl Matcher {
         }
     }
 
-    /// Of an entry with members of its own. A member more than we know makes it unknown.
+    /// Parses a list entry. Any unexpected field makes it [`Matcher::Other`].
     pub(super) fn from_entry(scope: &[String], list: &[String], entry: &BTreeMap<String, Json>) -> Self {
         let fields: Vec<&str> = entry.keys().map(String::as_str).collect();
         let text = |name: &str| entry.get(name).map(Json::to_plain).unwrap_or_default();
@@ -60,7 +60,7 @@ impl Matcher {
         text.parse().map_or(Self::Other, |range| Self::Range { range, port })
     }
 
-    /// Whether it stands for more than one other side.
+    /// Returns whether this matches more than one peer or destination.
     pub(super) fn is_pattern(&self) -> bool {
         match self {
             Self::Suffix { .. } | Self::PeerPrefix(_) | Self::PeerSuffix(_) => true,
@@ -69,7 +69,7 @@ impl Matcher {
         }
     }
 
-    /// The risk that such a pair is when it is new.
+    /// Returns the risk of adding a pair with this matcher.
     pub(super) fn risk(&self) -> Option<Kind> {
         match self {
             Self::Suffix { .. } => Some(Kind::WildcardHost),
@@ -80,7 +80,7 @@ impl Matcher {
         }
     }
 
-    /// Whether every other side of `other` is one of ours.
+    /// Returns whether this matches everything that `other` does.
     pub(super) fn covers(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Suffix { suffix, port }, Self::Destination { host, port: other_port }) => {
@@ -103,7 +103,8 @@ impl Matcher {
     }
 }
 
-/// The direction of a scope and the parts of a list, which together say what the list is of.
+/// Returns the scope's direction followed by the list's path, which together identify the kind of
+/// list.
 fn list_kind<'a>(scope: &'a [String], list: &'a [String]) -> Vec<&'a str> {
     let direction = scope.get(1).map(String::as_str).unwrap_or_default();
     std::iter::once(direction).chain(list.iter().map(String::as_str)).collect()

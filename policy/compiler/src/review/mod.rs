@@ -1,16 +1,17 @@
-//! Review of a change: which part of a new bundle lets more through than the live one, or takes away what is in use.
+//! Change review: finds where a new bundle allows more than the live one, or revokes access that is
+//! in use.
 //!
 //! ```text
-//!   live --flatten--> pairs, targets, leaves --+
-//!                                              +--compare--> risks --> publish | held --approval--> publish
-//!   next --flatten--> pairs, targets, leaves --+
-//!
-//!   compare   who may ask what           audit    what passes without a rule      leaves   everything that is no rule
-//!   targets   where it leads             winner   what it carries there           in_use   what was asked lately
+//!   live --flatten--> pairs, targets, leaves --+             +-- no risks -------------> publish
+//!                                              +--compare--> |
+//!   next --flatten--> pairs, targets, leaves --+             +-- held --> approval ----> publish
 //! ```
-//! Compiled results are compared, never rule texts: whatever road a change takes (a label, a port, a CA file behind its
-//! name), it ends in the data that decides. The data is read as plain JSON, so a member that this build does not know is a
-//! difference like any other, and a difference that has no row of its own is a risk.
+//! The comparison covers the grants of each pair, traffic allowed by audit mode, dial targets, the
+//! settings of the winning rule, all data other than rules, and recently used access.
+//!
+//! It works on compiled data rather than rule text, so indirect changes (a label, a port, the
+//! contents of a CA file) are caught too. The data is read as untyped JSON, so fields unknown to
+//! this build are also compared, and any unclassified difference is a risk.
 
 mod approval;
 mod audit;
@@ -36,21 +37,21 @@ pub use approval::{Approval, ApprovalError, Approved, approve, check};
 pub use in_use::{InUse, InUseError};
 pub use nova_engine::risk::{Kind, Risk};
 
-/// Why two bundles cannot be compared.
+/// An error comparing two bundles.
 #[derive(Debug, Error)]
 pub enum ReviewError {
-    /// A bundle has no serial.
+    /// The named bundle (`live` or `next`) has no serial.
     #[error("the {0} bundle has no metadata.serial; build it with nova-policy")]
     NoSerial(&'static str),
-    /// They are for two nodes.
-    #[error("the live bundle is for node {live:?}, the next one for {next:?}; compare bundles of one node")]
+    /// The bundles are for different nodes.
+    #[error("the live bundle is for node {live:?}, the next one for {next:?}; compare bundles of the same node")]
     NodeMismatch {
         /// Node of the live bundle.
         live: String,
         /// Node of the next bundle.
         next: String,
     },
-    /// The next one would never be activated.
+    /// The next bundle's serial is not higher, so nodes would never activate it.
     #[error("the next bundle has serial {next}, the live one has {live}; build it with a higher serial")]
     OlderSerial {
         /// Serial of the live bundle.
@@ -58,13 +59,13 @@ pub enum ReviewError {
         /// Serial of the next bundle.
         next: u64,
     },
-    /// A node would refuse it.
+    /// The next bundle fails to load or to pass its self-test.
     #[error("no node would activate the next bundle")]
     Load(#[from] LoadError),
 }
 
 impl ReviewError {
-    /// The code for programs.
+    /// Returns the machine-readable error code.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -76,50 +77,51 @@ impl ReviewError {
     }
 }
 
-/// One of the two bundles.
+/// The identity of a compared bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BundleSummary {
-    /// Revision.
+    /// Revision from the manifest.
     pub revision: String,
-    /// Serial.
+    /// Serial number from the manifest.
     pub serial: u64,
-    /// Hash of the file, hex.
+    /// Hex SHA-256 digest of the bundle file.
     pub sha256: String,
 }
 
-/// What the review found.
+/// The result of a review.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Comparison {
     /// Node of both bundles.
     pub node: String,
-    /// What decides now.
+    /// The currently active bundle.
     pub live: BundleSummary,
-    /// What is to be published.
+    /// The bundle to be published.
     pub next: BundleSummary,
-    /// Every risk, sorted; none: publish.
+    /// All risks, sorted. If empty, the bundle can be published without approval.
     pub risks: Vec<Risk>,
 }
 
 impl Comparison {
-    /// Whether somebody must approve it first.
+    /// Returns whether the change needs approval before it is published.
     #[must_use]
     pub fn needs_approval(&self) -> bool {
         !self.risks.is_empty()
     }
 
-    /// Hash over the risks, hex: an approval is for exactly these.
+    /// Returns the hex SHA-256 digest of the risks. An approval is bound to exactly this list.
     #[must_use]
     pub fn risks_sha256(&self) -> String {
-        // A list of plain texts always has a JSON form.
+        // Serializing strings cannot fail.
         let text = serde_json::to_vec(&self.risks).unwrap_or_default();
         hex::encode(digest::digest(&digest::SHA256, &text))
     }
 }
 
-/// Compares what two bundles grant. Without `in_use` every rule counts as used.
+/// Compares the grants of two bundles. Without `in_use`, every rule counts as used.
 ///
 /// # Errors
-/// When the bundles are not two of one node in this order, or when no node would activate the next one.
+/// Fails unless both bundles are for the same node, `next` has the higher serial, and `next` loads
+/// and passes its self-test.
 pub fn compare(
     live: &VerifiedBundle,
     next: &VerifiedBundle,
@@ -144,8 +146,13 @@ pub fn compare(
     Ok(Comparison { node: after.node, live: summaries.0, next: summaries.1, risks: risks.into_risks() })
 }
 
-/// Everything that the compiled data of two bundles differs in.
-fn compare_data(live: &flat::FlatData, next: &flat::FlatData, in_use: Option<&InUse>, risks: &mut nova_engine::risk::RiskSet) {
+/// Reports all differences in the compiled data.
+fn compare_data(
+    live: &flat::FlatData,
+    next: &flat::FlatData,
+    in_use: Option<&InUse>,
+    risks: &mut nova_engine::risk::RiskSet,
+) {
     compare::compare_pairs(live, next, in_use, risks);
     audit::compare(live, next, risks);
     targets::compare(live, next, risks);
@@ -159,7 +166,8 @@ fn summarize(bundle: &VerifiedBundle, label: &'static str) -> Result<BundleSumma
     Ok(BundleSummary { revision: manifest.revision.clone(), serial, sha256: bundle.sha256().to_owned() })
 }
 
-/// The Rego and every other file, but for the self-test's vectors, which grant nothing.
+/// Reports changes to the Rego, the manifest and all other files except the test vectors, which
+/// grant nothing.
 fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut nova_engine::risk::RiskSet) {
     let file_hashes = |bundle: &VerifiedBundle| {
         let modules = bundle.modules.iter().map(|(name, text)| (name.clone(), hash(text.as_bytes())));
@@ -176,7 +184,7 @@ fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut nova_
     risks.add_if_changed(Kind::PolicyCode, ".manifest", "", Some(before), Some(after));
 }
 
-/// The manifest without what every publish changes.
+/// Serializes the manifest without the fields that change on every publish.
 fn manifest_settings(manifest: &Manifest) -> String {
     let mut manifest = manifest.clone();
     manifest.revision = String::new();

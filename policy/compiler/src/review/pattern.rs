@@ -1,17 +1,17 @@
-//! A path pattern of the compiled data: which paths it covers, and paths that two patterns share.
+//! Containment and intersection of compiled path patterns.
 
 use std::collections::BTreeSet;
 
 use nova_engine::path::pattern::segments_match;
 
-/// Stands for any segment; no rule names it.
+/// Placeholder for an arbitrary segment, assumed not to appear in any rule.
 const SAMPLE_SEGMENT: &str = "nova-sample";
-/// The same with what servers read in two ways.
+/// Variants of the placeholder for each ambiguity.
 const AMBIGUOUS_SEGMENTS: [&str; 3] = ["nova%2Fsample", "nova%253Asample", "nova//sample"];
-/// How many lengths of a shared path are tried beyond the shortest; a pattern of segments tells lengths apart.
+/// Number of lengths beyond the shortest to try for a shared path, since segment patterns depend on
+/// length.
 const MAX_LENGTHS: usize = 8;
 
-/// A path pattern of the compiled data.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum CompiledPattern {
     Exact(String),
@@ -25,7 +25,7 @@ impl CompiledPattern {
         !matches!(self, Self::Exact(_))
     }
 
-    /// Whether every path of `other` is one of ours. False when in doubt.
+    /// Returns whether this matches every path that `other` does. Errs on the side of `false`.
     pub(super) fn covers(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Exact(own), Self::Exact(path)) => own == path,
@@ -44,7 +44,9 @@ impl CompiledPattern {
             (Self::Segments(_), _) => false,
             (Self::SegmentsPrefix(own), Self::Exact(path)) => segments_match(own, path, true),
             (Self::SegmentsPrefix(own), Self::Segments(path)) => own.len() < path.len() && segments_cover(own, path),
-            (Self::SegmentsPrefix(own), Self::SegmentsPrefix(path)) => own.len() <= path.len() && segments_cover(own, path),
+            (Self::SegmentsPrefix(own), Self::SegmentsPrefix(path)) => {
+                own.len() <= path.len() && segments_cover(own, path)
+            }
             (Self::SegmentsPrefix(own), Self::Prefix(path)) => {
                 let path = split_prefix(path);
                 own.len() <= path.len() && segments_cover(own, &path)
@@ -52,18 +54,23 @@ impl CompiledPattern {
         }
     }
 
-    /// Paths that both patterns match: one of each length that could matter, and where there may be one, such with what servers
-    /// read in two ways; none when they share no path.
+    /// Returns sample paths that match both patterns, or none if they are disjoint.
+    ///
+    /// There is one for each relevant length, plus ambiguous variants where both patterns allow
+    /// them.
     pub(super) fn shared_paths(&self, other: &Self) -> BTreeSet<String> {
         let plain = self.unambiguous_shared_paths(other);
-        let ambiguous = AMBIGUOUS_SEGMENTS.iter().flat_map(|variant| plain.iter().map(|path| path.replace(SAMPLE_SEGMENT, variant)));
+        let ambiguous = AMBIGUOUS_SEGMENTS
+            .iter()
+            .flat_map(|variant| plain.iter().map(|path| path.replace(SAMPLE_SEGMENT, variant)));
         let is_shared = |path: &String| [self, other].iter().all(|own| own.covers(&Self::Exact(path.clone())));
         let ambiguous: Vec<String> = ambiguous.filter(is_shared).collect();
         plain.into_iter().chain(ambiguous).collect()
     }
 
     fn unambiguous_shared_paths(&self, other: &Self) -> BTreeSet<String> {
-        let (Some(own), Some(others)) = (SegmentPattern::from_pattern(self), SegmentPattern::from_pattern(other)) else {
+        let (Some(own), Some(others)) = (SegmentPattern::from_pattern(self), SegmentPattern::from_pattern(other))
+        else {
             let same = self == other;
             return self.as_exact().filter(|_| same).into_iter().collect();
         };
@@ -88,28 +95,29 @@ impl std::fmt::Display for CompiledPattern {
     }
 }
 
-/// A pattern as segments.
+/// A pattern in uniform segment form.
 struct SegmentPattern {
     segments: Vec<Segment>,
-    /// At least one more segment follows, whatever it is.
+    /// Whether at least one more arbitrary segment must follow.
     is_prefix: bool,
 }
 
 #[derive(Clone)]
 enum Segment {
     Literal(String),
-    /// One segment that `*` may stand for.
+    /// Any segment that `*` matches.
     Wildcard,
-    /// Any segment, also an empty one.
+    /// Any segment, including an empty one.
     Any,
 }
 
 impl SegmentPattern {
-    /// None for `*`, which is no path.
+    /// Returns `None` for the asterisk-form target `*`, which has no segments.
     fn from_pattern(path: &CompiledPattern) -> Option<Self> {
         let literal = |text: &str| text.split('/').map(|part| Segment::Literal(part.to_owned())).collect();
         let with_wildcards = |segments: &[String]| {
-            let to_segment = |part: &String| if part == "*" { Segment::Wildcard } else { Segment::Literal(part.clone()) };
+            let to_segment =
+                |part: &String| if part == "*" { Segment::Wildcard } else { Segment::Literal(part.clone()) };
             segments.iter().map(to_segment).collect()
         };
         let (segments, is_prefix) = match path {
@@ -133,7 +141,7 @@ impl SegmentPattern {
         self.segments.get(index).cloned().unwrap_or(Segment::Any)
     }
 
-    /// A path of so many segments that both match.
+    /// Returns a path with `length` segments that matches both patterns.
     fn common_path(&self, other: &Self, length: usize) -> Option<String> {
         let mut path = String::new();
         for index in 0..length {
@@ -152,14 +160,14 @@ impl SegmentPattern {
     }
 }
 
-/// The segments of a prefix, which begins and ends with `/`.
+/// Splits a prefix, which starts and ends with `/`, into segments.
 fn split_prefix(prefix: &str) -> Vec<String> {
     let inner = prefix.trim_start_matches('/');
     let inner = inner.strip_suffix('/').unwrap_or(inner);
     if inner.is_empty() { Vec::new() } else { inner.split('/').map(str::to_owned).collect() }
 }
 
-/// Segment by segment; `*` covers another `*` and whatever segment the matcher lets it stand for.
+/// Compares segments pairwise. `*` covers another `*` and any segment that it would match.
 fn segments_cover(own: &[String], other: &[String]) -> bool {
     own.iter().zip(other).all(|(own, got)| {
         own == got || (own == "*" && got != "*" && segments_match(std::slice::from_ref(own), &format!("/{got}"), false))
@@ -207,7 +215,8 @@ mod tests {
         for left in patterns {
             for right in patterns {
                 let shared = path(left).shared_paths(&path(right));
-                let both = |text: &str| [left, right].iter().all(|own| PathPattern::parse(own).expect(own).matches(text));
+                let both =
+                    |text: &str| [left, right].iter().all(|own| PathPattern::parse(own).expect(own).matches(text));
                 assert!(shared.iter().all(|text| both(text)), "{left} {right}: {shared:?}");
                 assert_eq!(shared.is_empty(), !probes.iter().any(|text| both(text)), "{left} {right}: {shared:?}");
             }

@@ -1,16 +1,17 @@
-//! What granted rules lead to: TLS, CA, route, identity and port of a destination, and private ranges behind a name.
+//! Compares dial targets: a destination's TLS mode, CA, route, identity, port and allowed private
+//! addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_engine::risk::{RiskSet, Kind, or_none};
+use nova_engine::risk::{Kind, RiskSet, or_none};
 
-use super::flat::{FlatData, DESTINATION_FIELDS, MergedTarget};
+use super::flat::{DESTINATION_FIELDS, FlatData, MergedTarget};
 use super::grant::join;
 use super::matcher::Matcher;
 
 type Targets = BTreeMap<(String, String), MergedTarget>;
 
-/// A destination that was there, under its own name or under a wildcard, must lead to what it led to.
+/// Reports changes to the targets of destinations that existed before, by name or under a wildcard.
 pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
     let names = live.names.merged(&next.names);
     for (key, target) in &next.targets {
@@ -25,7 +26,7 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
     }
 }
 
-/// What the wider destinations of the same source lead to, without what names them.
+/// Merges the source's targets that cover `destination`, omitting the fields that identify them.
 fn covering_target(targets: &Targets, (source, destination): &(String, String)) -> Option<MergedTarget> {
     let own = parse_destination(destination);
     let source_targets = targets.range((source.clone(), String::new())..).take_while(|((name, _), _)| name == source);
@@ -39,7 +40,7 @@ fn covering_target(targets: &Targets, (source, destination): &(String, String)) 
     (!merged.fields.is_empty()).then_some(merged)
 }
 
-/// A destination as targets name it.
+/// Parses a destination in the format used by `targets`.
 fn parse_destination(destination: &str) -> Matcher {
     let (name, port) = destination.rsplit_once(':').unwrap_or((destination, ""));
     let (port, network) = (port.to_owned(), name.parse::<ipnet::IpNet>());
@@ -61,11 +62,13 @@ fn compare_addresses(label: &str, before: Option<&MergedTarget>, after: &MergedT
 fn compare_fields(label: &str, before: &MergedTarget, after: &MergedTarget, risks: &mut RiskSet) {
     let empty = BTreeSet::new();
     let names: BTreeSet<&String> = before.fields.keys().chain(after.fields.keys()).collect();
-    // What is covered by a wider destination has a name of its own.
-    let is_new_identifier = |name: &String| DESTINATION_FIELDS.contains(&name.as_str()) && !before.fields.contains_key(name);
+    // A destination that was only covered by a wider one naturally has its own name.
+    let is_new_identifier =
+        |name: &String| DESTINATION_FIELDS.contains(&name.as_str()) && !before.fields.contains_key(name);
     for name in names.into_iter().filter(|name| !is_new_identifier(name)) {
         let (old, new) = (before.fields.get(name).unwrap_or(&empty), after.fields.get(name).unwrap_or(&empty));
-        // A value that only some rules had may go; one that comes, or a member that goes altogether, is a change.
+        // Dropping one of several values is harmless. A new value, or removal of the whole field,
+        // is a change.
         if new.is_subset(old) && new.is_empty() == old.is_empty() {
             continue;
         }
@@ -74,14 +77,14 @@ fn compare_fields(label: &str, before: &MergedTarget, after: &MergedTarget, risk
     }
 }
 
-/// Nobody says what a member that this build does not know does to a destination that was not there.
+/// Reports unknown fields on a new destination, since their effect cannot be assessed.
 fn report_unknown_fields(label: &str, target: &MergedTarget, risks: &mut RiskSet) {
     for (name, values) in target.fields.iter().filter(|(name, _)| risk_kind(name) == Kind::UnknownDifference) {
         risks.add(Kind::UnknownDifference, label, "", "(no such pair)", format!("{name}: {}", join(values)));
     }
 }
 
-/// The risk that a changed member of a target is.
+/// Returns the risk of changing a target field.
 pub(super) fn risk_kind(field: &str) -> Kind {
     match field {
         "tls" | "intercept" | "sni_optional" => Kind::TlsChanged,
@@ -89,7 +92,7 @@ pub(super) fn risk_kind(field: &str) -> Kind {
         "ca" => Kind::CaChanged,
         "spiffe_id" | "workload" => Kind::IdentityChanged,
         "port_name" | "mode" | "protocol" | "grpc" => Kind::PortChanged,
-        // What names the destination, or the list of its other names, which are pairs of their own.
+        // Fields that identify the destination. Aliases are compared as separate pairs.
         name if DESTINATION_FIELDS.contains(&name) => Kind::PortChanged,
         _ => Kind::UnknownDifference,
     }

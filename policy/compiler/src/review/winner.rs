@@ -1,15 +1,18 @@
-//! Which rule wins: what a request carries that both bundles let through. The lowest rank wins, so a rule that comes, goes,
-//! widens or moves changes what other rules' requests carry, also under another name and across overlapping patterns.
+//! Detects changes in the winning rule for requests that both bundles allow.
 //!
-//! Both bundles are asked about the same requests: for every destination, one for each combination of what its rules tell
-//! apart.
+//! The lowest rank wins, so adding, removing, widening or moving a rule can change the credential
+//! and target of requests that other rules grant. This also holds for renamed rules and across
+//! overlapping host patterns.
+//!
+//! Both bundles are evaluated against the same sample requests: for each destination, one per
+//! combination of attributes that its rules distinguish.
 
 use std::collections::BTreeSet;
 
 use nova_engine::condition;
 use nova_engine::condition::{ConditionScope, FieldEffect, ReviewField, StringSet};
 use nova_engine::path::Ambiguity;
-use nova_engine::risk::{RiskSet, Kind, or_none};
+use nova_engine::risk::{Kind, RiskSet, or_none};
 
 use super::compare::{covering_rules, patterns};
 use super::cover::format_pair;
@@ -18,33 +21,36 @@ use super::grant::{Grant, GrantTarget, join};
 use super::pattern::CompiledPattern;
 use super::targets::risk_kind;
 
-/// More patterns than this for one destination are not asked about one by one.
+/// Maximum number of path patterns, or of attribute combinations, that are sampled for one
+/// destination.
 const MAX_PATTERNS: usize = 128;
-/// A method that only a rule for all methods has.
+/// A method matched only by rules that allow every method.
 const UNLISTED_METHOD: &str = "NOVA-SAMPLE";
 
-/// What a granted request carries.
+/// The credential and target that a rule applies to a request.
 type Outcome<'g> = (&'g str, &'g GrantTarget);
 
-/// One request, or bytes that nobody looks at.
+/// A sample request, or an opaque TCP connection if `request` is `None`.
 struct Sample<'a> {
     request: Option<(&'a str, &'a CompiledPattern)>,
     attributes: &'a Attributes,
 }
 
-/// What else tells requests apart: for each of [`apart`] a value that lets the request through, or none when it has nothing that the
-/// member speaks of.
+/// One value for each of the [`distinguishing_members`]: a value that admits the request, or `None`
+/// if the request lacks the attribute.
 type Attributes = Vec<(&'static ReviewField, Option<String>)>;
 
-/// What may tell requests of one method and path apart: members of conditions that are not about the pair. What a path has that
-/// servers read in two ways it says itself.
+/// Returns the condition members that can distinguish requests with the same method and path.
+///
+/// Excludes conditions on the pair, and path ambiguity options, which follow from the path itself.
 fn distinguishing_members() -> impl Iterator<Item = &'static ReviewField> {
-    let is_path_option = |member: &ReviewField| Ambiguity::ALL.iter().any(|ambiguity| ambiguity.option() == member.name);
+    let is_path_option =
+        |member: &ReviewField| Ambiguity::ALL.iter().any(|ambiguity| ambiguity.option() == member.name);
     let conditions = condition::ALL.iter().filter(|condition| condition.scope() != ConditionScope::Pair);
     conditions.flat_map(|condition| condition.fields()).filter(move |member| !is_path_option(member))
 }
 
-/// What requests carry that both bundles let through.
+/// Reports credential and target changes for requests that both bundles allow.
 pub(super) fn compare(live: &FlatData, next: &FlatData, findings: &mut RiskSet) {
     let names = live.names.merged(&next.names);
     for (scope, after) in next.scopes.iter().filter(|(scope, _)| scope[1] == "egress") {
@@ -80,7 +86,13 @@ fn compare_destination(pair_name: &str, old: &[&Grant], new: &[&Grant], findings
             |rules: &[&Grant]| rules.iter().map(|rule| Grant { rank: 0, ..(*rule).clone() }).collect::<Vec<_>>();
         if content(old) != content(new) {
             let text = format!("one of {} patterns", patterns.len());
-            findings.add(Kind::RuleOrder, pair_name, "", text, "too many rules carry different things to compare them");
+            findings.add(
+                Kind::RuleOrder,
+                pair_name,
+                "",
+                text,
+                "too many rules with different credentials or targets to compare",
+            );
         }
         return;
     }
@@ -97,8 +109,11 @@ fn compare_destination(pair_name: &str, old: &[&Grant], new: &[&Grant], findings
     }
 }
 
-/// Every mix of what rules ask for or grant beside methods and paths. What is granted tells requests apart where no rule names it too,
-/// since rules without an `http` block grant it.
+/// Returns every combination of the values that the rules require or grant, other than methods and
+/// paths.
+///
+/// A widening member distinguishes requests even if no rule names it, because rules without an
+/// `http` block grant it implicitly.
 fn attribute_combinations(old: &[&Grant], new: &[&Grant]) -> Vec<Attributes> {
     let mut combinations = vec![Attributes::new()];
     for member in distinguishing_members() {
@@ -108,8 +123,11 @@ fn attribute_combinations(old: &[&Grant], new: &[&Grant]) -> Vec<Attributes> {
         if values.len() == 1 && member.effect == FieldEffect::Widens {
             values.insert(Some(String::new()));
         }
-        let extend = |combination: &Attributes, value: &Option<String>| combination.iter().cloned().chain([(member, value.clone())]).collect();
-        combinations = combinations.iter().flat_map(|combination| values.iter().map(|value| extend(combination, value))).collect();
+        let extend = |combination: &Attributes, value: &Option<String>| {
+            combination.iter().cloned().chain([(member, value.clone())]).collect()
+        };
+        combinations =
+            combinations.iter().flat_map(|combination| values.iter().map(|value| extend(combination, value))).collect();
         if combinations.len() > MAX_PATTERNS {
             break;
         }
@@ -117,7 +135,8 @@ fn attribute_combinations(old: &[&Grant], new: &[&Grant]) -> Vec<Attributes> {
     combinations
 }
 
-/// The words of a set, each as a set of its own, since a request has one of them; any other value as it is.
+/// Splits a set into singleton sets, since a request has only one of its values. Returns any other
+/// value unchanged.
 fn singletons(value: &str) -> Vec<String> {
     match serde_json::from_str::<StringSet>(value) {
         Ok(set) => set.keys().map(|value| serde_json::json!({value: true}).to_string()).collect(),
@@ -132,16 +151,28 @@ fn compare_sample(pair_name: &str, sample: &Sample<'_>, old: &[&Grant], new: &[&
     if outcome(old_winner) == outcome(new_winner) {
         return;
     }
-    // Both could be had before and after: then they have only swapped places.
+    // If both outcomes were available before and after, the rules were only reordered.
     let offers = |rules: &[&Grant], wanted: &Grant| {
         rules.iter().any(|rule| sample.matches(rule) && outcome(rule) == outcome(wanted))
     };
     if offers(old, new_winner) && offers(new, old_winner) {
-        findings.add(Kind::RuleOrder, pair_name, &new_winner.id, format!("{} first", old_winner.id), format!("{} first", new_winner.id));
+        findings.add(
+            Kind::RuleOrder,
+            pair_name,
+            &new_winner.id,
+            format!("{} first", old_winner.id),
+            format!("{} first", new_winner.id),
+        );
         return;
     }
     if old_winner.credential != new_winner.credential {
-        findings.add(Kind::CredentialChanged, pair_name, &new_winner.id, or_none(&old_winner.credential), or_none(&new_winner.credential));
+        findings.add(
+            Kind::CredentialChanged,
+            pair_name,
+            &new_winner.id,
+            or_none(&old_winner.credential),
+            or_none(&new_winner.credential),
+        );
     }
     compare_targets(pair_name, &old_winner.target, &new_winner.target, findings);
 }
@@ -154,14 +185,16 @@ fn compare_targets(pair_name: &str, old: &GrantTarget, new: &GrantTarget, findin
     }
     let names: BTreeSet<&String> = old.fields.keys().chain(new.fields.keys()).collect();
     for name in names.into_iter().filter(|name| old.fields.get(*name) != new.fields.get(*name)) {
-        let describe = |side: &GrantTarget| format!("{name}: {}", or_none(side.fields.get(name).map_or("", String::as_str)));
+        let describe =
+            |side: &GrantTarget| format!("{name}: {}", or_none(side.fields.get(name).map_or("", String::as_str)));
         findings.add(risk_kind(name), pair_name, "", describe(old), describe(new));
     }
 }
 
 impl Sample<'_> {
     fn matches(&self, rule: &Grant) -> bool {
-        let attributes_match = self.attributes.iter().all(|(member, value)| rule.allows_field_value(member, value.as_deref()));
+        let attributes_match =
+            self.attributes.iter().all(|(member, value)| rule.allows_field_value(member, value.as_deref()));
         let request_matches = match self.request {
             Some((method, path)) => {
                 let is_accepted = !matches!(path, CompiledPattern::Exact(text) if !rule.allows_ambiguities_in(text));

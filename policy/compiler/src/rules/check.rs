@@ -1,4 +1,4 @@
-//! What a rule may not say, whatever the workloads are.
+//! Rule validation that does not depend on the set of workloads.
 
 use ipnet::IpNet;
 use nova_engine::condition;
@@ -8,7 +8,8 @@ use nova_model::yaml::Reader;
 
 use super::{Destination, ExternalCa, HostPattern, Rule, RuleSet, Source, UriPattern};
 
-/// Ranges no rule may open: they reach the machine itself, its metadata service, or everybody at once.
+/// Ranges that no rule may open, because they reach the node itself, a cloud metadata service or
+/// many hosts at once.
 const FORBIDDEN_RANGES: [(&str, &str); 20] = [
     ("0.0.0.0/8", "unspecified"),
     ("169.254.0.0/16", "link-local and metadata"),
@@ -28,19 +29,20 @@ const FORBIDDEN_RANGES: [(&str, &str); 20] = [
     ("fd00:a9fe:a9fe::1/128", "metadata"),
     ("ff00::/8", "multicast"),
     ("::ffff:0.0.0.0/96", "IPv4-mapped"),
-    ("64:ff9b:1::/48", "local NAT64, which hides an IPv4 address"),
-    ("2001::/32", "Teredo, which hides an IPv4 address"),
+    ("64:ff9b:1::/48", "local NAT64, which embeds an IPv4 address"),
+    ("2001::/32", "Teredo, which embeds an IPv4 address"),
 ];
-/// Ranges whose addresses carry an IPv4 address from this bit on, and reach that.
+/// IPv6 ranges that embed an IPv4 address and route to it, each with the bit offset of that
+/// address.
 const IPV4_EMBEDDING_RANGES: [(&str, u8); 3] = [("::/96", 96), ("64:ff9b::/96", 96), ("2002::/16", 16)];
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1/128"];
 
-/// Notes what is wrong with the rule as it stands.
+/// Reports every error in `rule`.
 pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet, lab: bool) {
     let from_workload = matches!(rule.from, Source::Workload(_) | Source::Labels(_));
     let to_workload = matches!(rule.to, Destination::Workload { .. } | Destination::Labels { .. });
     if !from_workload && !to_workload {
-        reader.fail(rule.position, "neither side is a workload", "name a workload in from or in to");
+        reader.fail(rule.position, "neither side is a workload", "name a workload in `from` or `to`");
     } else {
         let to = match &rule.to {
             Destination::Icmp { .. } => DestinationKind::Icmp,
@@ -56,8 +58,8 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet, lab: boo
     if let Destination::External { ca: Some(ca), .. } = &rule.to {
         check_ca_exists(reader, rule, ca, &set.external_cas);
         if set.external_cas.iter().any(|candidate| candidate.name == *ca && candidate.certificates.is_empty()) {
-            let remedy = "name a CA with certificates: a federated trust domain vouches for SPIFFE IDs, not for hosts";
-            reader.fail(rule.position, format!("{ca:?} cannot vouch for a host"), remedy);
+            let remedy = "name a CA with certificates: a federated trust domain authenticates SPIFFE IDs, not hosts";
+            reader.fail(rule.position, format!("{ca:?} cannot authenticate a host"), remedy);
         }
     }
     match &rule.to {
@@ -72,7 +74,8 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet, lab: boo
     check_credential(reader, rule, set);
 }
 
-/// An external CA must not speak for our own trust domain.
+/// Returns whether `uri` lies outside `trust_domain`. An external CA must never authenticate our
+/// own identities.
 pub(crate) fn is_foreign_uri(uri: &UriPattern, trust_domain: &str) -> bool {
     let text = match uri {
         UriPattern::Exact(id) => id.as_str(),
@@ -90,37 +93,39 @@ fn check_ca_exists(reader: &mut Reader<'_>, rule: &Rule, ca: &str, cas: &[Extern
 
 fn check_range(reader: &mut Reader<'_>, rule: &Rule, cidr: &IpNet, lab: bool) {
     let effective = embedded_ipv4(cidr).unwrap_or(*cidr);
-    let overlaps = |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&effective) || effective.contains(&net));
+    let overlaps =
+        |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&effective) || effective.contains(&net));
     for (net, description) in FORBIDDEN_RANGES {
         if overlaps(net) {
             reader.fail(
                 rule.position,
                 format!("destination {cidr} overlaps {net} ({description})"),
-                "list smaller ranges without it",
+                "list smaller ranges that exclude it",
             );
         }
     }
     for (net, _) in IPV4_EMBEDDING_RANGES.into_iter().filter(|(net, _)| effective == *cidr && overlaps(net)) {
         let message = format!("destination {cidr} contains {net}, whose addresses reach any IPv4 address");
-        reader.fail(rule.position, message, "list smaller ranges without it");
+        reader.fail(rule.position, message, "list smaller ranges that exclude it");
     }
     if !lab && LOOPBACK.into_iter().any(overlaps) {
         reader.fail(
             rule.position,
             format!("destination {cidr} overlaps loopback"),
-            "leave loopback out (only labs may, --lab)",
+            "exclude loopback (it is only allowed with --lab)",
         );
     }
 }
 
-/// The IPv4 range that the addresses of an IPv6 range carry.
+/// Returns the IPv4 range embedded in an IPv6 range, if any.
 fn embedded_ipv4(cidr: &IpNet) -> Option<IpNet> {
     let IpNet::V6(v6) = cidr else { return None };
-    // `::` and `::1` are addresses of their own.
+    // `::` and `::1` are not IPv4-compatible addresses.
     if v6.prefix_len() >= 127 && v6.addr().to_bits() <= 1 {
         return None;
     }
-    let (_, offset) = IPV4_EMBEDDING_RANGES.into_iter().find(|(net, _)| net.parse::<IpNet>().is_ok_and(|net| net.contains(cidr)))?;
+    let (_, offset) =
+        IPV4_EMBEDDING_RANGES.into_iter().find(|(net, _)| net.parse::<IpNet>().is_ok_and(|net| net.contains(cidr)))?;
     let bits = u32::try_from(v6.addr().to_bits() >> (96 - offset) & u128::from(u32::MAX)).ok()?;
     let length = v6.prefix_len().saturating_sub(offset).min(32);
     Some(IpNet::V4(ipnet::Ipv4Net::new(bits.into(), length).ok()?.trunc()))
@@ -141,19 +146,27 @@ fn check_credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
             if declared.is_some() && !hosts.iter().any(|candidate| candidate == host.as_str()) {
                 reader.fail(
                     rule.position,
-                    format!("credential {name:?} may not go to {host}, only to {}", hosts.join(", ")),
+                    format!("credential {name:?} may not be sent to {host}, only to {}", hosts.join(", ")),
                     "ask its owner to add the host, or use another credential",
                 );
             }
         }
         Destination::External { .. } => {
-            reader.fail(rule.position, "a wildcard host with a credential", "name the one host that may see the credential");
+            reader.fail(
+                rule.position,
+                "a credential cannot be used with a wildcard host",
+                "name the exact host that may receive the credential",
+            );
         }
-        _ => reader.fail(rule.position, "a credential only goes to an external host", "remove it"),
+        _ => reader.fail(rule.position, "a credential can only be sent to an external host", "remove it"),
     }
     if rule.entry.l4 {
-        reader.fail(rule.position, "a credential needs an http block: it is a header", "add http with methods and paths");
+        reader.fail(
+            rule.position,
+            "a credential requires an http block, because it is injected into requests",
+            "add http with methods and paths",
+        );
     } else if rule.tls != UpstreamTls::Originate {
-        reader.fail(rule.position, "a credential must not leave in plaintext", "use tls: originate");
+        reader.fail(rule.position, "a credential must not be sent in plaintext", "use tls: originate");
     }
 }

@@ -1,4 +1,5 @@
-//! Reads `credentials`: what may be injected, how, and to which hosts. Values are never in a rules file.
+//! Parses the `credentials` section, which declares how each credential is injected and into
+//! requests to which hosts. Secret values never appear in a rules file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +9,14 @@ use nova_model::yaml::{Map, Node, Reader};
 use super::HostPattern;
 use super::names::{parse_host_pattern, read_name};
 
-/// Keys of a credential.
+/// Valid keys of a credential.
 pub(super) const KEYS: [&str; 9] =
     ["name", "form", "header", "parameter", "body", "region", "service", "hosts", "owner"];
-/// Forms of a credential.
+/// Valid values of `form`.
 pub(super) const FORMS: [&str; 6] = ["header", "bearer", "basic", "query", "sigv4", "placeholder"];
-/// Most credentials of a file, and most hosts of a credential.
 const MAX_CREDENTIALS: usize = 1_000;
 const MAX_HOSTS: usize = 64;
-/// Kinds of bodies in which a placeholder may stand.
+/// Body formats in which a placeholder can be replaced.
 pub(super) const BODY_KINDS: [(&str, BodyKind); 3] =
     [("json", BodyKind::Json), ("form", BodyKind::Form), ("text", BodyKind::Text)];
 
@@ -26,7 +26,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> BTreeMap<String, Cre
         reader.subject = String::new();
         let Some((name, entry)) = read_credential(reader, node) else { continue };
         if credentials.contains_key(&name) {
-            reader.fail(node.position, format!("credential {name:?} is there twice"), "rename one");
+            reader.fail(node.position, format!("duplicate credential {name:?}"), "rename one");
         }
         credentials.insert(name, entry);
     }
@@ -43,7 +43,8 @@ fn read_credential(reader: &mut Reader<'_>, node: &Node) -> Option<(String, Cred
     let map = reader.map(node, "the credential", &KEYS)?;
     let form = read_form(reader, &map);
     let hosts = read_hosts(reader, &map);
-    let owner = reader.require(&map, "owner", "security").and_then(|node| super::names::read_name(reader, node, "the owner"));
+    let owner =
+        reader.require(&map, "owner", "security").and_then(|node| super::names::read_name(reader, node, "the owner"));
     Some((name?, CredentialEntry { form: form?, hosts: hosts?, owner: owner? }))
 }
 
@@ -60,7 +61,7 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
     };
     for key in ["header", "parameter", "body", "region", "service"] {
         if let Some(node) = map.get(key).filter(|_| !allowed_keys.contains(&key)) {
-            reader.fail(node.position, format!("{key} does not belong to form {form}"), "remove it");
+            reader.fail(node.position, format!("{key} does not apply to form {form}"), "remove it");
         }
     }
     if form == "placeholder" {
@@ -68,7 +69,7 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
     }
     let mut read_word = |key: &str, example: &str, parse: fn(&str) -> Result<String, &'static str>| {
         let node = reader.require(map, key, example)?;
-        reader.parse_with(node, key, "write one plain word", parse)
+        reader.parse_with(node, key, "use a single word without special characters", parse)
     };
     Some(match form {
         "header" => CredentialForm::Header { header: read_word("header", "x-api-key", parse_header_name)? },
@@ -82,24 +83,30 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
     })
 }
 
-/// Where a placeholder is replaced: one place at least.
+/// Parses the locations where a placeholder is replaced. At least one is required.
 fn read_injection_points(reader: &mut Reader<'_>, map: &Map<'_>, form: &Node) -> Option<InjectionPoints> {
     if ["header", "parameter", "body"].iter().all(|key| map.get(key).is_none()) {
         let remedy = "add header: authorization, parameter: key or body: [json]";
-        reader.fail(form.position, "the placeholder may stand nowhere", remedy);
+        reader.fail(form.position, "the placeholder has no injection point", remedy);
         return None;
     }
     let mut points = InjectionPoints::default();
     if let Some(node) = map.get("header") {
-        points.header = Some(reader.parse_with(node, "header", "write one plain word", parse_header_name)?);
+        points.header = Some(reader.parse_with(
+            node,
+            "header",
+            "use a single word without special characters",
+            parse_header_name,
+        )?);
     }
     if let Some(node) = map.get("parameter") {
-        points.parameter = Some(reader.parse_with(node, "parameter", "write one plain word", parse_word)?);
+        points.parameter =
+            Some(reader.parse_with(node, "parameter", "use a single word without special characters", parse_word)?);
     }
     if let Some(node) = map.get("body") {
         let kinds = reader.list(node, "body", BODY_KINDS.len());
         if kinds.is_empty() {
-            reader.fail(node.position, "body lists no kind", "write one or more of json, form and text");
+            reader.fail(node.position, "body is empty", "list one or more of json, form and text");
         }
         points.body = kinds.iter().map(|kind| reader.choice(kind, "body", &BODY_KINDS)).collect::<Option<_>>()?;
     }
@@ -112,12 +119,21 @@ fn read_hosts(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Vec<String>> {
     for node in reader.list(list, "hosts", MAX_HOSTS) {
         let exact = |text: &str| match parse_host_pattern(text)? {
             HostPattern::Exact(host) => Ok(host.to_string()),
-            HostPattern::Suffix(_) => Err("a wildcard would show the credential to hosts nobody listed".to_owned()),
+            HostPattern::Suffix(_) => Err("a wildcard would expose the credential to unlisted hosts".to_owned()),
         };
-        hosts.insert(reader.parse_with(node, "host", "write every host that may see it, by its whole name", exact)?);
+        hosts.insert(reader.parse_with(
+            node,
+            "host",
+            "list the full name of every host that may receive the credential",
+            exact,
+        )?);
     }
     if list.value.is_empty_list() {
-        reader.fail(list.position, "hosts is empty: the credential can go nowhere", "list the hosts that may see it");
+        reader.fail(
+            list.position,
+            "hosts is empty, so the credential can never be used",
+            "list the hosts that may receive it",
+        );
     }
     (!hosts.is_empty()).then(|| hosts.into_iter().collect())
 }
@@ -125,9 +141,9 @@ fn read_hosts(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Vec<String>> {
 fn parse_header_name(text: &str) -> Result<String, &'static str> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     match (1..=64).contains(&text.len()) && text.bytes().all(is_allowed) {
-        false => Err("1 to 64 of a-z, 0-9 and '-'"),
+        false => Err("expected 1 to 64 of a-z, 0-9 and '-'"),
         true if !CredentialForm::is_allowed_header(text) => {
-            Err("this field frames or routes messages, or belongs to the supervisor")
+            Err("this header controls framing or routing, or is reserved for the supervisor")
         }
         true => Ok(text.to_owned()),
     }
@@ -136,5 +152,5 @@ fn parse_header_name(text: &str) -> Result<String, &'static str> {
 fn parse_word(text: &str) -> Result<String, &'static str> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     let is_valid = (1..=64).contains(&text.len()) && text.bytes().all(is_allowed);
-    if is_valid { Ok(text.to_owned()) } else { Err("1 to 64 of letters, digits, '-', '_' and '.'") }
+    if is_valid { Ok(text.to_owned()) } else { Err("expected 1 to 64 of letters, digits, '-', '_' and '.'") }
 }

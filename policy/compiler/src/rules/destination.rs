@@ -1,14 +1,14 @@
-//! Reads `to`: who is called.
+//! Parses the `to` side of a rule.
 
 use ipnet::IpNet;
 use nova_model::yaml::{Map, Node, Reader};
 use nova_proto::ids::PortName;
 
 use super::Destination;
-use super::names::{read_ca_name, parse_host_pattern, read_name};
+use super::names::{parse_host_pattern, read_ca_name, read_name};
 use super::source::read_workload_id;
 
-/// Keys of `to`.
+/// Valid keys of `to`.
 pub(super) const KEYS: [&str; 9] =
     ["workload", "labels", "external", "cidr", "protocol", "port", "ca", "addresses", "via"];
 
@@ -16,11 +16,15 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
     let map = reader.map(node, "to", &KEYS)?;
     for key in ["ca", "addresses", "via"] {
         if let Some(node) = map.get(key).filter(|_| map.get("external").is_none()) {
-            reader.fail(node.position, format!("{key} only belongs to an external host"), "remove it");
+            reader.fail(node.position, format!("{key} only applies to an external host"), "remove it");
         }
     }
     if let Some(node) = map.get("protocol").filter(|_| map.get("cidr").is_none()) {
-        reader.fail(node.position, "protocol only belongs to a cidr", "remove it: ports know their protocol");
+        reader.fail(
+            node.position,
+            "protocol only applies to a cidr",
+            "remove it: a workload's port declares its own protocol",
+        );
     }
     match (map.get("workload"), map.get("labels"), map.get("external"), map.get("cidr")) {
         (Some(node), None, None, None) => {
@@ -36,14 +40,18 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
         (None, None, Some(node), None) => read_external(reader, &map, node),
         (None, None, None, Some(node)) => read_cidr(reader, &map, node),
         _ => {
-            reader.fail(map.position, "to must have exactly one kind", "write one of workload, labels, external, cidr");
+            reader.fail(
+                map.position,
+                "to must have exactly one kind",
+                "specify one of workload, labels, external, cidr",
+            );
             None
         }
     }
 }
 
 fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Destination> {
-    let remedy = "write a DNS name, or *. and a name with at least two labels; addresses go into `cidr`";
+    let remedy = "use a DNS name, or *. followed by a name with at least two labels; use `cidr` for addresses";
     let host = reader.parse_with(node, "external", remedy, parse_host_pattern);
     let port = read_port_number(reader, map);
     let ca = match map.get("ca") {
@@ -76,9 +84,9 @@ fn read_cidr(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Dest
 
 fn read_port_name(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<PortName> {
     let node = reader.require(map, "port", "https")?;
-    reader.parse_with(node, "port", "write the name of a port, as in the endpoint", |text| {
+    reader.parse_with(node, "port", "use the port name that the endpoint declares", |text| {
         if text.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err("ports of workloads are named, not numbered".to_owned());
+            return Err("workload ports are named, not numbered".to_owned());
         }
         PortName::new(text).map_err(|error| error.to_string())
     })

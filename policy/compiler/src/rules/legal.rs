@@ -1,10 +1,11 @@
-//! Which callers a port can tell apart: the one table of legal combinations, which the documents print too.
+//! The table of caller kinds and request blocks that each port mode and protocol supports. A test
+//! keeps the documentation in sync with it.
 
 use nova_model::{Mode, Protocol};
 
 use super::{Rule, Source};
 
-/// A kind of `from`.
+/// The kind of a rule's `from` side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallerKind {
     /// `workload` or `labels`, with or without `cidr`.
@@ -17,16 +18,16 @@ pub enum CallerKind {
     Token,
 }
 
-/// One row: on ports of this mode and protocol, who may stand in `from` and whether requests can be matched.
+/// The rules that a port with a given mode and protocol supports.
 #[derive(Debug, Clone, Copy)]
 pub struct PortSupport {
-    /// How the port is terminated.
+    /// How the port terminates TLS.
     pub mode: Mode,
-    /// What is spoken on it.
+    /// The port's application protocol.
     pub protocol: Protocol,
-    /// Legal callers.
+    /// Caller kinds allowed in `from`.
     pub from: &'static [CallerKind],
-    /// Which of `http` and `grpc` a rule may have.
+    /// Request blocks (`http`, `grpc`) that a rule may have.
     pub blocks: &'static [&'static str],
 }
 
@@ -34,21 +35,20 @@ const BY_CERTIFICATE: &[CallerKind] = &[CallerKind::Workload, CallerKind::Extern
 const BY_CIDR_OR_TOKEN: &[CallerKind] = &[CallerKind::Cidr, CallerKind::Token];
 const BY_CIDR: &[CallerKind] = &[CallerKind::Cidr];
 
-/// Every combination there is. What is not listed is refused.
+/// Every supported combination. Anything not listed is rejected.
 pub const PORT_SUPPORT: [PortSupport; 9] = [
     PortSupport { mode: Mode::Mtls, protocol: Protocol::Http, from: BY_CERTIFICATE, blocks: &["http"] },
     PortSupport { mode: Mode::Mtls, protocol: Protocol::Grpc, from: BY_CERTIFICATE, blocks: &["http", "grpc"] },
     PortSupport { mode: Mode::Mtls, protocol: Protocol::Tcp, from: BY_CERTIFICATE, blocks: &[] },
     PortSupport { mode: Mode::Tls, protocol: Protocol::Http, from: BY_CIDR_OR_TOKEN, blocks: &["http"] },
     PortSupport { mode: Mode::Tls, protocol: Protocol::Grpc, from: BY_CIDR_OR_TOKEN, blocks: &["http", "grpc"] },
-    // A token stands in a request, and here nobody reads requests.
+    // Tokens are carried in requests, which are not parsed on a TCP port.
     PortSupport { mode: Mode::Tls, protocol: Protocol::Tcp, from: BY_CIDR, blocks: &[] },
     PortSupport { mode: Mode::Tcp, protocol: Protocol::Http, from: BY_CIDR, blocks: &["http"] },
     PortSupport { mode: Mode::Tcp, protocol: Protocol::Grpc, from: BY_CIDR, blocks: &["http", "grpc"] },
     PortSupport { mode: Mode::Tcp, protocol: Protocol::Tcp, from: BY_CIDR, blocks: &[] },
 ];
 
-/// The kind of a rule's caller.
 pub(crate) fn caller_kind(rule: &Rule) -> CallerKind {
     match &rule.from {
         Source::Workload(_) | Source::Labels(_) => CallerKind::Workload,
@@ -58,26 +58,26 @@ pub(crate) fn caller_kind(rule: &Rule) -> CallerKind {
     }
 }
 
-/// Why a rule does not fit a port: message and remedy.
+/// Returns a message and a remedy if `rule` is incompatible with a port's mode and protocol.
 pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Option<(&'static str, &'static str)> {
     let row = PORT_SUPPORT.iter().find(|row| (row.mode, row.protocol) == (mode, protocol))?;
     let caller = caller_kind(rule);
     if !row.from.contains(&caller) {
         return Some(match (caller, mode) {
             (CallerKind::Workload | CallerKind::External, _) => (
-                "asks for no client certificate, so it cannot know its caller",
-                "set the port's mode to mtls, or use a cidr in from",
+                "does not request a client certificate, so it cannot identify its caller",
+                "set the port's mode to mtls, or use a cidr in `from`",
             ),
             (CallerKind::Cidr, _) => (
-                "is mtls: a cidr alone would let any valid certificate in",
-                "name a workload or an external_ca beside the cidr, or set the port's mode to tls or tcp",
+                "is mtls: a cidr alone would admit any valid certificate",
+                "add a workload or an external_ca to the cidr, or set the port's mode to tls or tcp",
             ),
             (CallerKind::Token, Mode::Mtls) => {
-                ("is mtls: its callers are known by certificate, not by token", "set the port's mode to tls")
+                ("is mtls: its callers are identified by certificate, not by token", "set the port's mode to tls")
             }
             (CallerKind::Token, Mode::Tcp) => ("would carry the token in plaintext", "set the port's mode to tls"),
             (CallerKind::Token, Mode::Tls) => {
-                ("has protocol tcp: nobody reads a token there", "set the port's protocol to http or grpc")
+                ("has protocol tcp, so tokens are never read", "set the port's protocol to http or grpc")
             }
         });
     }
@@ -87,9 +87,9 @@ pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Op
     }
     Some(match (protocol, rule.grpc) {
         (Protocol::Tcp, _) => (
-            "has protocol tcp: nobody reads its requests, so the http block never matches",
+            "has protocol tcp: requests are not parsed, so the http block never matches",
             "set the port's protocol to http, or drop the block",
         ),
-        _ => ("has protocol http, not grpc", "set the port's protocol to grpc, or write http instead of grpc"),
+        _ => ("has protocol http, not grpc", "set the port's protocol to grpc, or use an http block instead of grpc"),
     })
 }

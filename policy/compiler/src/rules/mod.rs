@@ -1,4 +1,5 @@
-//! Rules as people write them: one row says who may talk to whom, and is compiled into both directions.
+//! The rules file. Each rule allows a caller to reach a destination, and compiles to both an egress
+//! and an ingress entry.
 
 mod check;
 mod credentials;
@@ -25,164 +26,166 @@ use nova_model::host::Host;
 use nova_model::yaml::Position;
 use nova_proto::ids::{PortName, SpiffeId, TenantId, WorkloadId};
 
-/// Most rules of a file.
+/// Maximum number of rules in one file.
 pub const MAX_RULES: usize = 100_000;
 
 /// A validated rules file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleSet {
-    /// Name of the file, for messages.
+    /// File name shown in diagnostics.
     pub file: String,
-    /// Rules in the order of the file, which is their rank.
+    /// Rules in file order, which determines their rank.
     pub rules: Vec<Rule>,
-    /// CAs of peers and servers outside.
+    /// CAs that authenticate external clients and servers.
     pub external_cas: Vec<ExternalCa>,
-    /// Credentials that rules may name.
+    /// Credential definitions that rules can reference, by name.
     pub credentials: BTreeMap<String, CredentialEntry>,
-    /// SHA-256 of profiles of system calls that no node accepts any more, hex.
+    /// Hex SHA-256 digests of syscall profiles that nodes must no longer accept.
     pub revoked_profiles: BTreeSet<String>,
 }
 
-/// One rule.
+/// A validated rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// The tenant both sides belong to.
+    /// The tenant that both sides belong to.
     pub tenant: TenantId,
-    /// Who calls.
+    /// The callers that the rule matches.
     pub from: Source,
-    /// Who is called.
+    /// The destination that they may reach.
     pub to: Destination,
-    /// Its id, conditions, credential and mode, as they are compiled; but for its rank.
+    /// The compiled ID, conditions, credential and mode. The rank is assigned later.
     pub entry: RuleEntry,
-    /// The requests are gRPC calls: written as `grpc`, kept as `http`.
+    /// Whether the rule was written with a `grpc` block, which compiles to `http` conditions.
     pub grpc: bool,
-    /// TLS towards an external host.
+    /// TLS mode for connections to an external host.
     pub tls: UpstreamTls,
-    /// The app's own TLS is terminated by the supervisor.
+    /// Whether the supervisor terminates the app's own TLS.
     pub intercept: bool,
-    /// A ClientHello without a server name is accepted.
+    /// Whether a ClientHello without SNI is accepted.
     pub sni_optional: bool,
-    /// Where it stands.
+    /// Position in the rules file.
     pub position: Position,
 }
 
-/// Who calls.
+/// The `from` side of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// One workload.
+    /// A single workload.
     Workload(WorkloadId),
-    /// Every workload of the tenant with all these labels.
+    /// Every workload in the tenant that has all of these labels.
     Labels(BTreeMap<String, String>),
-    /// Certificates of an external CA.
+    /// Clients with a certificate from an external CA.
     External {
-        /// Name of the CA.
+        /// Name of an entry in `external_cas`.
         ca: String,
-        /// Which of them.
+        /// The certificate name to match.
         name: PeerPattern,
     },
-    /// Whoever comes from here; on ports without client certificates.
+    /// Any client in this address range. Only valid on ports without client certificates.
     Range(IpNet),
-    /// Whoever brings the token that the rule asks for, of this issuer; on ports without client certificates.
+    /// Any client that presents a matching token from this issuer. Only valid on ports without
+    /// client certificates.
     Token(String),
 }
 
-/// Which certificates of an external CA.
+/// A pattern for the name in a certificate from an external CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerPattern {
-    /// By SPIFFE ID.
+    /// Matches the SPIFFE ID.
     Uri(UriPattern),
-    /// By DNS name.
+    /// Matches a DNS name.
     Dns(HostPattern),
-    /// By common name, exactly.
+    /// Matches the common name exactly.
     CommonName(String),
 }
 
-/// Who is called.
+/// The `to` side of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Destination {
     /// A port of one workload.
     Workload {
-        /// The workload.
+        /// ID of the callee.
         workload: WorkloadId,
-        /// Its port.
+        /// Name of a port that the callee declares.
         port: PortName,
     },
-    /// A port of every workload of the tenant with all these labels.
+    /// A port of every workload in the tenant that has all of these labels.
     Labels {
-        /// The labels.
+        /// The label selector.
         labels: BTreeMap<String, String>,
-        /// The port.
+        /// Name of the port on each selected workload.
         port: PortName,
     },
-    /// A host outside.
+    /// An external host.
     External {
         /// Exact name or suffix.
         host: HostPattern,
-        /// Port.
+        /// TCP port.
         port: u16,
-        /// External CA that must have signed the server.
+        /// External CA that must have issued the server's certificate.
         ca: Option<String>,
-        /// Private ranges the name may resolve to.
+        /// Private ranges that the name may resolve to.
         addresses: Vec<IpNet>,
-        /// Parent proxy to go through, by its name in the supervisor's configuration.
+        /// Parent proxy to connect through, by its name in the supervisor's configuration.
         via: Option<String>,
     },
-    /// Addresses to ping.
+    /// ICMP echo requests.
     Icmp {
-        /// The range.
+        /// Addresses that may be pinged.
         cidr: IpNet,
     },
-    /// Address literals.
+    /// Connections to literal IP addresses.
     Cidr {
-        /// The range.
+        /// Addresses that may be reached.
         cidr: IpNet,
-        /// Port.
+        /// TCP port.
         port: u16,
     },
 }
 
-/// An external host or a family of them.
+/// An exact host name or a wildcard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostPattern {
-    /// This name.
+    /// Matches this name only.
     Exact(Host),
-    /// Every name that ends in this suffix, which starts with a dot.
+    /// Matches every name with this suffix, which starts with a dot.
     Suffix(String),
 }
 
-/// Identities of an external CA.
+/// A pattern for SPIFFE IDs issued by an external CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UriPattern {
-    /// This one.
+    /// Matches this ID only.
     Exact(SpiffeId),
-    /// Every one below; ends in `/`.
+    /// Matches every ID with this prefix, which ends in `/`.
     Prefix(String),
 }
 
-/// A CA outside our trust domain. It travels in the bundle, so that a rule and its CA change together.
+/// A CA outside our trust domain. It is shipped in the bundle so that a rule and its CA change
+/// atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExternalCa {
-    /// Its name.
+    /// The name that rules reference.
     pub name: String,
-    /// Certificates in DER.
+    /// DER-encoded CA certificates.
     pub certificates: Vec<Vec<u8>>,
-    /// Where it stands.
+    /// Position in the rules file.
     pub position: Position,
 }
 
-/// Reads the PEM files that a rules file names. Kept out of the parser, which touches no disk.
+/// A callback that reads the PEM files referenced by a rules file, so that the parser does no I/O.
 pub type PemLoader<'a> = &'a dyn Fn(&str) -> std::io::Result<Vec<u8>>;
 
-/// Parses a rules file. What it says about workloads is checked by [`crate::compile`].
+/// Parses a rules file. References to workloads are checked later, by [`crate::compile`].
 ///
 /// # Errors
-/// Every mistake of the file with line, rule id and remedy.
+/// Returns every diagnostic for the file, each with its line, rule ID and remedy.
 pub fn parse(file: &str, text: &str, lab: bool, load: PemLoader<'_>) -> Result<RuleSet, Report> {
     let (rules, report) = parse_all(file, text, lab, load);
     report.into_result().map(|()| rules)
 }
 
-/// Parses what can be parsed, and says what is wrong with the rest.
+/// Parses the valid parts of a rules file and reports diagnostics for the rest.
 pub(crate) fn parse_all(file: &str, text: &str, lab: bool, load: PemLoader<'_>) -> (RuleSet, Report) {
     let mut report = Report::default();
     let rules = parse::file(file, text, lab, load, &mut report);

@@ -1,4 +1,4 @@
-//! Reads the rules file.
+//! Parses the top level of a rules file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +12,16 @@ use super::{
     ExternalCa, MAX_RULES, PemLoader, Rule, RuleSet, check, credentials, destination, names, requests, source,
 };
 
-/// Most external CAs of a file.
 const MAX_CAS: usize = 64;
-/// Most revoked profiles of a file.
 const MAX_REVOKED_PROFILES: usize = 10_000;
-/// Keys of the file.
+/// Valid top-level keys.
 pub(super) const FILE_KEYS: [&str; 4] = ["rules", "external_cas", "credentials", "revoked_profiles"];
-/// Keys of an external CA.
+/// Valid keys of an external CA.
 pub(super) const CA_KEYS: [&str; 4] = ["name", "pem_file", "pem", "federated"];
-/// Keys of a rule beside those of conditions.
+/// Valid keys of a rule, in addition to those that conditions define.
 const KEYS: [&str; 10] = ["id", "tenant", "from", "to", "http", "grpc", "credential", "audit", "tls", "sni"];
 
-/// Reads the file.
+/// Parses a rules file, adding its diagnostics to `report`.
 pub(super) fn file(file: &str, text: &str, lab: bool, load: PemLoader<'_>, report: &mut Report) -> RuleSet {
     let mut set = RuleSet { file: file.to_owned(), ..RuleSet::default() };
     let Some(root) = yaml::parse(file, text, report) else { return set };
@@ -53,7 +51,7 @@ pub(super) fn file(file: &str, text: &str, lab: bool, load: PemLoader<'_>, repor
         reader.subject = String::new();
         let Some(rule) = read_rule(&mut reader, node) else { continue };
         if let Some(line) = id_lines.insert(rule.entry.id.clone(), rule.position.line) {
-            reader.fail(rule.position, format!("the id is already used on line {line}"), "give every rule an id of its own");
+            reader.fail(rule.position, format!("the id is already used on line {line}"), "give every rule a unique id");
         }
         check::rule(&mut reader, &rule, &set, lab);
         set.rules.push(rule);
@@ -63,7 +61,7 @@ pub(super) fn file(file: &str, text: &str, lab: bool, load: PemLoader<'_>, repor
 
 fn read_rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
     let map = reader.any_map(node, "the rule")?;
-    // The id first, so that every later message can name the rule.
+    // Read the ID first so that later diagnostics can name the rule.
     let id = reader
         .require(&map, "id", "x-to-a")
         .and_then(|node| reader.parse_with(node, "id", "use 1 to 63 of a-z, 0-9 and '-'", |text| RuleId::new(text)));
@@ -93,8 +91,9 @@ fn read_rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
 }
 
 fn read_revoked_profiles(reader: &mut Reader<'_>, node: &Node) -> BTreeSet<String> {
-    let remedy = "write the hash that `nova-policy profile verify` prints";
-    let parse_hash = |text: &str| if is_sha256(text) { Ok(text.to_owned()) } else { Err("not 64 of 0-9 and a-f") };
+    let remedy = "use the hash that `nova-policy profile verify` prints";
+    let parse_hash =
+        |text: &str| if is_sha256(text) { Ok(text.to_owned()) } else { Err("expected 64 lowercase hex digits") };
     let nodes = reader.list(node, "revoked_profiles", MAX_REVOKED_PROFILES).iter();
     nodes.filter_map(|node| reader.parse_with(node, "revoked_profiles", remedy, parse_hash)).collect()
 }
@@ -104,7 +103,7 @@ fn read_external_cas(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) 
     for node in reader.list(node, "external_cas", MAX_CAS) {
         let Some(ca) = read_external_ca(reader, node, load) else { continue };
         if cas.iter().any(|other| other.name == ca.name) {
-            reader.fail(ca.position, format!("external CA {:?} is there twice", ca.name), "rename one");
+            reader.fail(ca.position, format!("duplicate external CA {:?}", ca.name), "rename one");
         }
         cas.push(ca);
     }
@@ -121,8 +120,8 @@ fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -
     let (position, pem) = match (map.get("pem_file"), map.get("pem")) {
         _ if is_federated => {
             let remedy =
-                "remove the certificates: those of a federated trust domain come from the node's identity source";
-            reader.fail(map.position, "an external CA has certificates or is federated", remedy);
+                "remove the certificates: the node's identity source provides those of a federated trust domain";
+            reader.fail(map.position, "a federated external CA cannot have certificates", remedy);
             return None;
         }
         (Some(node), None) => {
@@ -130,7 +129,11 @@ fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -
             match load(file) {
                 Ok(pem) => (node.position, pem),
                 Err(error) => {
-                    reader.fail(node.position, format!("{file}: {error}"), "name a readable PEM file, relative to the rules");
+                    reader.fail(
+                        node.position,
+                        format!("{file}: {error}"),
+                        "name a readable PEM file, relative to the rules file",
+                    );
                     return None;
                 }
             }
@@ -146,7 +149,7 @@ fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -
     match names::parse_certificates(&pem) {
         Ok(certificates) => Some(ExternalCa { name: name?, certificates, position: map.position }),
         Err(message) => {
-            reader.fail(position, message, "give the CA's own certificate in PEM");
+            reader.fail(position, message, "provide the CA's own certificate in PEM format");
             None
         }
     }

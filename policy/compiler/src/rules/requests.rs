@@ -1,4 +1,4 @@
-//! Reads what a rule says about requests: `http`, `grpc` and `tls`.
+//! Parses the request-level keys of a rule: `http`, `grpc`, `tls` and `sni`.
 
 use nova_engine::condition::{Block, MAX_PATHS, RuleEntry, StringSet, parse_string_set};
 use nova_engine::data::UpstreamTls;
@@ -7,13 +7,14 @@ use nova_model::yaml::{Map, Node, Reader};
 
 use super::Destination;
 
-/// Keys of `grpc`, which is `http` with other words.
+/// Valid keys of `grpc`, which is shorthand for an `http` block.
 pub(super) const GRPC_KEYS: [&str; 2] = ["services", "methods"];
-/// Most services, and most methods of them.
+/// Maximum length of the `services` and `methods` lists.
 const MAX_NAMES: usize = 256;
 
-/// Which requests are allowed, and whether they are gRPC calls. `None` when a block cannot be read: a rule must never lose it and
-/// become wider.
+/// Reads the `http` or `grpc` block into `rule`, and returns whether it is `grpc`.
+///
+/// Returns `None` if the block is invalid, because a rule without its block would allow more.
 pub(super) fn read(reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<bool> {
     let (http, grpc) = (map.get("http"), map.get("grpc"));
     rule.l4 = http.is_none() && grpc.is_none();
@@ -25,28 +26,36 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry)
         }
         (None, Some(node)) => self::read_grpc(reader, node, rule)?,
         (Some(_), Some(_)) => {
-            reader.fail(map.position, "both http and grpc", "keep one: grpc is http with other words");
+            reader.fail(
+                map.position,
+                "a rule cannot have both http and grpc",
+                "keep one: grpc is shorthand for an http block",
+            );
             return None;
         }
     }
     Some(grpc.is_some())
 }
 
-/// gRPC calls are POST requests to `/service/method`.
+/// Compiles a `grpc` block to POST requests for `/service/method`.
 fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Option<()> {
     let map = reader.map(node, "grpc", &GRPC_KEYS)?;
     let services = reader.require(&map, "services", "[orders.v1.Orders]")?;
-    let remedy = "write full names like orders.v1.Orders";
+    let remedy = "use fully qualified names like orders.v1.Orders";
     let services = parse_string_set(reader, services, ("services", MAX_NAMES), remedy, validate_grpc_service)?;
     let methods = match map.get("methods") {
         Some(list) => {
-            let remedy = "write names like GetOrder, or leave methods out";
+            let remedy = "use names like GetOrder, or omit methods";
             parse_string_set(reader, list, ("methods", MAX_NAMES), remedy, validate_grpc_method)?
         }
         None => StringSet::new(),
     };
     if services.len() * methods.len().max(1) > MAX_PATHS {
-        reader.fail(map.position, format!("more than {MAX_PATHS} services and methods together"), "write several rules");
+        reader.fail(
+            map.position,
+            format!("more than {MAX_PATHS} combinations of service and method"),
+            "split the rule",
+        );
         return None;
     }
     rule.methods.insert("POST".to_owned(), true);
@@ -61,7 +70,7 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
     Some(())
 }
 
-/// How TLS is handled, and whether the app's own is terminated.
+/// Reads `tls`. Returns the upstream TLS mode and whether the app's own TLS is intercepted.
 pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> (UpstreamTls, bool) {
     let default = if http { UpstreamTls::Originate } else { UpstreamTls::Passthrough };
     let Some(node) = map.get("tls") else { return (default, false) };
@@ -78,9 +87,9 @@ pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination,
         reader.fail(node.position, "tls: intercept needs a host or a workload as destination", "remove it");
     } else if intercept && !http {
         let remedy = "add http with methods and paths, or use tls: passthrough";
-        reader.fail(node.position, "tls: intercept is for reading requests and needs an http block", remedy);
+        reader.fail(node.position, "tls: intercept inspects requests and needs an http block", remedy);
     } else if !intercept && !external {
-        reader.fail(node.position, "tls only belongs to rules to an external host", "remove it");
+        reader.fail(node.position, "tls only applies to a rule to an external host", "remove it");
     } else if http && tls == UpstreamTls::Passthrough {
         reader.fail(
             node.position,
@@ -112,7 +121,7 @@ fn validate_grpc_method(text: &str) -> Result<(), &'static str> {
     if text.len() <= 255 && is_identifier(text) { Ok(()) } else { Err("not a method name") }
 }
 
-/// An identifier of a `.proto` file.
+/// Returns whether `text` is a Protocol Buffers identifier.
 fn is_identifier(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')

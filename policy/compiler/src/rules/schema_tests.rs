@@ -1,8 +1,8 @@
-//! The schema and the parser agree: the same keys, and the same verdict on files whose form is wrong.
+//! Checks that the schema and the parser accept the same keys and reject the same malformed files.
 //!
-//! What follows is as much of JSON Schema as that file uses; a word it does not know fails the test.
+//! Includes a minimal JSON Schema validator. A keyword that it does not implement fails the test.
 
-#![allow(clippy::panic, reason = "a test that cannot go on")]
+#![allow(clippy::panic, reason = "tests abort by panicking")]
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ const VALID_RULES: [&str; 17] = [
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {encoded_slash: false}",
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {encoded_percent: true, empty_segments: true}",
 ];
-/// Wrong in form: both refuse.
+/// Malformed rules that both the schema and the parser must reject.
 const MALFORMED_RULES: [&str; 31] = [
     "from: {workload: x}",
     "from: {}, to: {workload: service-a, port: https}",
@@ -74,17 +74,17 @@ const MALFORMED_RULES: [&str; 31] = [
 ];
 
 fn schema() -> Json {
-    written().expect("JSON")
+    written().unwrap()
 }
 
 #[test]
 fn published_schema_is_current() {
-    let document: Json = serde_json::from_str(include_str!("../../../../docs/rules.schema.json")).expect("JSON");
-    assert!(document == schema(), "renew it: cargo run -p nova-policy -- schema > docs/rules.schema.json");
+    let document: Json = serde_json::from_str(include_str!("../../../../docs/rules.schema.json")).unwrap();
+    assert!(document == schema(), "regenerate it: cargo run -p nova-policy -- schema > docs/rules.schema.json");
 }
 
 fn conforms(schema: &Json, text: &str) -> bool {
-    let root = yaml::parse("f.yaml", text, &mut Report::default()).expect("YAML");
+    let root = yaml::parse("f.yaml", text, &mut Report::default()).unwrap();
     is_valid(schema, schema, &root)
 }
 
@@ -107,7 +107,13 @@ fn agrees_with_parser() {
 fn lists_every_parser_key() {
     let schema = schema();
     let keys = |pointer: &str| -> BTreeSet<String> {
-        schema.pointer(&format!("{pointer}/properties")).and_then(Json::as_object).expect(pointer).keys().cloned().collect()
+        schema
+            .pointer(&format!("{pointer}/properties"))
+            .and_then(Json::as_object)
+            .expect(pointer)
+            .keys()
+            .cloned()
+            .collect()
     };
     for (pointer, parser_keys) in [
         ("/oneOf/1", &parse::FILE_KEYS[..]),
@@ -118,7 +124,7 @@ fn lists_every_parser_key() {
     ] {
         assert_eq!(keys(pointer), parser_keys.iter().map(|key| (*key).to_owned()).collect(), "{pointer}");
     }
-    // What the parser says that it knows, where conditions are written and within them.
+    // For blocks that hold conditions, take the parser's keys from its "unknown key" diagnostic.
     for (pointer, rule) in [
         ("/$defs/rule", "nope: 1"),
         ("/$defs/from", "from: {nope: 1}"),
@@ -126,12 +132,14 @@ fn lists_every_parser_key() {
         ("/$defs/from/properties/jwt", "from: {jwt: {nope: 1}}"),
         ("/$defs/rule/properties/icmp", "icmp: {nope: 1}"),
     ] {
-        let report = data(&format!("rules:\n- {{id: r, tenant: t, {rule}}}\n"), CASE_WORKLOADS, "node-1").expect_err(rule);
-        let unknown_key = report.problems.iter().find(|diagnostic| diagnostic.message.starts_with("unknown key")).expect(rule);
+        let report =
+            data(&format!("rules:\n- {{id: r, tenant: t, {rule}}}\n"), CASE_WORKLOADS, "node-1").expect_err(rule);
+        let unknown_key =
+            report.problems.iter().find(|diagnostic| diagnostic.message.starts_with("unknown key")).expect(rule);
         let known_keys = unknown_key.remedy.trim_start_matches("known keys: ").split(", ").map(str::to_owned);
         assert_eq!(keys(pointer), known_keys.collect(), "{pointer}");
     }
-    let forms = schema.pointer("/$defs/credential/properties/form/enum").expect("forms");
+    let forms = schema.pointer("/$defs/credential/properties/form/enum").unwrap();
     assert_eq!(*forms, serde_json::json!(credentials::FORMS));
 }
 
@@ -158,26 +166,33 @@ fn documents_port_support_table() {
 }
 
 fn is_valid(root: &Json, schema: &Json, node: &Node) -> bool {
-    let schema = schema.as_object().expect("a schema is an object");
+    let schema = schema.as_object().unwrap();
     schema.iter().all(|(keyword, expected)| keyword_holds(root, schema, keyword, expected, node))
 }
 
-fn keyword_holds(root: &Json, schema: &serde_json::Map<String, Json>, keyword: &str, expected: &Json, node: &Node) -> bool {
-    let count_matching = |check: &dyn Fn(&Json) -> bool| expected.as_array().expect(keyword).iter().filter(|item| check(item)).count();
+fn keyword_holds(
+    root: &Json,
+    schema: &serde_json::Map<String, Json>,
+    keyword: &str,
+    expected: &Json,
+    node: &Node,
+) -> bool {
+    let count_matching =
+        |check: &dyn Fn(&Json) -> bool| expected.as_array().expect(keyword).iter().filter(|item| check(item)).count();
     let total = expected.as_array().map_or(0, Vec::len);
     let matches_subschema = |schema: &Json| is_valid(root, schema, node);
     let limit = usize::try_from(expected.as_u64().unwrap_or(0)).unwrap_or(usize::MAX);
     match keyword {
         "$schema" | "$defs" | "title" | "description" | "then" | "else" => true,
-        "$ref" => is_valid(root, root.pointer(&expected.as_str().expect("a text")[1..]).expect("a definition"), node),
-        "type" => has_type(expected.as_str().expect("a text"), node),
+        "$ref" => is_valid(root, root.pointer(&expected.as_str().unwrap()[1..]).unwrap(), node),
+        "type" => has_type(expected.as_str().unwrap(), node),
         "oneOf" => count_matching(&matches_subschema) == 1,
         "anyOf" => count_matching(&matches_subschema) > 0,
         "allOf" => count_matching(&matches_subschema) == total,
         "not" => !matches_subschema(expected),
         "if" => schema.get(if matches_subschema(expected) { "then" } else { "else" }).is_none_or(matches_subschema),
         "enum" => scalar(node).is_none_or(|text| count_matching(&|item| item.as_str() == Some(text)) == 1),
-        "pattern" => scalar(node).is_none_or(|text| matches(expected.as_str().expect("a text"), text)),
+        "pattern" => scalar(node).is_none_or(|text| matches(expected.as_str().unwrap(), text)),
         "minimum" => number(node).is_none_or(|number| number >= limit),
         "maximum" => number(node).is_none_or(|number| number <= limit),
         "minItems" => items(node).is_none_or(|items| items.len() >= limit),
@@ -192,10 +207,14 @@ fn keyword_holds(root: &Json, schema: &serde_json::Map<String, Json>, keyword: &
             members.iter().all(|(key, _, node)| expected.get(key).is_none_or(|schema| is_valid(root, schema, node)))
         }),
         "additionalProperties" => members(node).is_none_or(|members| {
-            let is_declared = |key: &str| schema.get("properties").is_some_and(|properties| properties.get(key).is_some());
-            members.iter().filter(|(key, ..)| !is_declared(key)).all(|(_, _, node)| expected != false && is_valid(root, expected, node))
+            let is_declared =
+                |key: &str| schema.get("properties").is_some_and(|properties| properties.get(key).is_some());
+            members
+                .iter()
+                .filter(|(key, ..)| !is_declared(key))
+                .all(|(_, _, node)| expected != false && is_valid(root, expected, node))
         }),
-        _ => panic!("this test does not know {keyword:?}"),
+        _ => panic!("unsupported schema keyword {keyword:?}"),
     }
 }
 
@@ -206,7 +225,7 @@ fn has_type(kind: &str, node: &Node) -> bool {
         ("integer", _) => number(node).is_some(),
         ("boolean", Value::Scalar { text, plain: true }) => text == "true" || text == "false",
         ("object" | "array" | "string" | "boolean", _) => false,
-        _ => panic!("this test does not know the type {kind:?}"),
+        _ => panic!("unsupported schema type {kind:?}"),
     }
 }
 

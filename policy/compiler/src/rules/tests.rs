@@ -1,4 +1,4 @@
-//! Every form of a rule, from its text to the engine's answer and the explanation, refusals first.
+//! End-to-end tests of every rule form, from YAML to the engine's decision and its explanation.
 
 use std::sync::Arc;
 
@@ -28,15 +28,15 @@ fn load(rules: &[&str]) -> Policy {
     let text: String =
         rules.iter().enumerate().map(|(index, rule)| format!("- {{id: r{index}, tenant: t, {rule}}}\n")).collect();
     let policy = policy(&format!("{PREAMBLE}{text}"), WORKLOADS, "n1");
-    policy.self_test().expect("the engine says what the compiler says");
+    policy.self_test().unwrap();
     policy
 }
 
-/// The decision, which engine and explanation agree on.
+/// Evaluates `input`, and asserts that the engine and `explain` agree.
 fn decide(policy: &Policy, input: &Input) -> Decision {
     let decision = Evaluator::new().decide(policy, input);
-    let text = serde_json::to_string(input).expect("serialises");
-    assert_eq!(serde_json::from_str::<Input>(&text).expect("reads back"), *input, "{text}");
+    let text = serde_json::to_string(input).unwrap();
+    assert_eq!(serde_json::from_str::<Input>(&text).unwrap(), *input, "{text}");
     let explained = explain(policy, input);
     assert_eq!(explained.decision, decision, "{explained}");
     decision
@@ -52,7 +52,7 @@ fn path(text: &str) -> CanonicalPath {
 }
 
 fn named_peer(ca: &str, dns: &[&str], cn: Option<&str>) -> Peer {
-    let dns = dns.iter().map(|name| Host::parse(name).expect("a name")).collect();
+    let dns = dns.iter().map(|name| Host::parse(name).unwrap()).collect();
     Peer::Named { ca: ca.into(), id: None, dns, cn: cn.map(Into::into) }
 }
 
@@ -77,7 +77,7 @@ fn matches_dns_and_cn_only_under_own_ca() {
         (named_peer("p", &[], Some("billing robot")), None),
         (named_peer("p", &[], Some("Billing Robot 2")), None),
         (named_peer("q", &["a.many.example"], Some("Billing Robot")), None),
-        (Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").expect("valid")), None),
+        (Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").unwrap()), None),
         (named_peer("p", &["other.example", "one.partner.example"], None), Some("r0")),
         (named_peer("p", &["a.b.many.example"], None), Some("r1")),
         (named_peer("p", &[], Some("Billing Robot")), Some("r2")),
@@ -85,7 +85,10 @@ fn matches_dns_and_cn_only_under_own_ca() {
         let decision = decide(&policy, &connect_from(&peer, [10, 9, 9, 9]).opaque());
         assert_eq!(decision.allow.then_some(&*decision.rule_id), expected, "{peer:?}");
     }
-    assert_eq!(failed_checks(&policy, &connect_from(&named_peer("p", &["two.example"], None), [10, 0, 0, 9])), ["peer_dns"]);
+    assert_eq!(
+        failed_checks(&policy, &connect_from(&named_peer("p", &["two.example"], None), [10, 0, 0, 9])),
+        ["peer_dns"]
+    );
 }
 
 #[test]
@@ -94,8 +97,8 @@ fn narrows_mtls_peer_by_cidr() {
         "from: {workload: x, cidr: 10.0.0.0/24}, to: {workload: a, port: web}",
         "from: {external_ca: p, uri: 'spiffe://partner/*', cidr: 10.7.0.0/16}, to: {workload: a, port: web}",
     ]);
-    let own = Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").expect("valid"));
-    let partner = Peer::External { ca: "p".into(), id: SpiffeId::new("spiffe://partner/z").expect("valid") };
+    let own = Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").unwrap());
+    let partner = Peer::External { ca: "p".into(), id: SpiffeId::new("spiffe://partner/z").unwrap() };
     for (peer, address, allow) in [
         (&own, [10, 0, 1, 1], false),
         (&partner, [10, 8, 0, 1], false),
@@ -145,7 +148,10 @@ fn requires_both_token_and_cidr() {
     ] {
         assert_eq!(decide(&policy, &input).reason, expected, "{input:?}");
     }
-    assert_eq!(failed_checks(&policy, &get(outside, token("i", Some("z"), &[]))), ["source_address", "subject", "claims"]);
+    assert_eq!(
+        failed_checks(&policy, &get(outside, token("i", Some("z"), &[]))),
+        ["source_address", "subject", "claims"]
+    );
     assert_eq!(failed_checks(&policy, &connect(inside).request("GET", &path("/"))), ["issuer", "subject", "claims"]);
 }
 
@@ -168,7 +174,7 @@ fn separates_icmp_and_tcp_grants() {
     ] {
         assert_eq!(decide(&policy, &input).allow, allow, "{input:?}");
     }
-    assert!(policy.egress_target("x", "r0", &host("10.64.0.1"), 7).is_none(), "it leads nowhere");
+    assert!(policy.egress_target("x", "r0", &host("10.64.0.1"), 7).is_none(), "an ICMP rule has no egress target");
     assert_eq!(policy.data().egress["x"].icmp[0].rules[0].icmp.as_ref().map(|icmp| icmp.rate_per_s), Some(5));
 }
 
@@ -179,7 +185,7 @@ fn compiles_grpc_to_post_paths() {
         "from: {workload: x}, to: {workload: a, port: rpc}, grpc: {services: [o.v1.Admin]}",
     ]);
     let call = |method: &str, target: &str| {
-        let host = Host::parse("a.t.nova").expect("a name");
+        let host = Host::parse("a.t.nova").unwrap();
         decide(&policy, &Input::egress_request("x", &host, 50051, method, &path(target))).allow
     };
     for target in ["/o.v1.Orders/Get", "/o.v1.Orders/List", "/o.v1.Admin/Any"] {
@@ -201,7 +207,7 @@ fn requires_opt_in_for_encoded_slash() {
         Input::egress_request("x", &Host::parse(host).expect(host), 443, "GET", &path(target))
     };
     for (input, expected) in [
-        (get("nobody.test", "/@s%2fp"), DecisionReason::NoGrant),
+        (get("unknown.test", "/@s%2fp"), DecisionReason::NoGrant),
         (get("closed.test", "/@s%2fp"), DecisionReason::EscapedSlash),
         (get("bytes.test", "/@s%2fp"), DecisionReason::EscapedSlash),
         (get("open.test", "/@s%2fp/q"), DecisionReason::L7Mismatch),
@@ -233,7 +239,7 @@ fn matches_every_reading_of_ambiguous_path() {
         Input::egress_request("x", &Host::parse(host).expect(host), 443, "GET", &path(target))
     };
     for (host, target, expected) in [
-        ("nobody.test", "/a//b", DecisionReason::NoGrant),
+        ("unknown.test", "/a//b", DecisionReason::NoGrant),
         ("closed.test", "/t/ts=00%253A00/p", DecisionReason::EscapedPercent),
         ("closed.test", "/a//b", DecisionReason::EmptySegment),
         ("closed.test", "/a//%253A", DecisionReason::EscapedPercent),
@@ -275,10 +281,13 @@ fn rejects_encoded_slash_pattern_without_opt_in() {
         }
         assert!(rule(&format!("encoded_slash: true, paths: ['{paths}']")).is_ok(), "{paths}");
     }
-    let message = rule("paths: [/@s%2Fp], encoded_slash: maybe").expect_err("no flag").to_string();
-    assert!(message.contains("encoded_slash is neither true nor false") && !message.contains("no request"), "{message}");
-    let compiled_json = |http: &str| serde_json::to_string(&rule(http).expect(http)).expect("JSON");
-    // Nodes of an earlier version go on reading bundles in which no rule says so.
+    let message = rule("paths: [/@s%2Fp], encoded_slash: maybe").expect_err("not a boolean").to_string();
+    assert!(
+        message.contains("encoded_slash is neither true nor false") && !message.contains("no request"),
+        "{message}"
+    );
+    let compiled_json = |http: &str| serde_json::to_string(&rule(http).expect(http)).unwrap();
+    // The member is omitted when false, so older nodes can still load bundles that do not use it.
     assert!(
         !compiled_json("encoded_slash: false").contains("encoded_slash")
             && compiled_json("encoded_slash: true").contains("encoded_slash")
@@ -315,11 +324,15 @@ fn denies_unsupported_features() {
         let hint = explain(&policy, &input).hint;
         assert!(hint.contains("rule r0 needs a supervisor that supports via"), "{hint}");
     }
-    let host = Host::parse("tls.example.com").expect("a name");
+    let host = Host::parse("tls.example.com").unwrap();
     let Some(EgressTarget::External { tls, intercept, .. }) = policy.egress_target("x", "r2", &host, 443) else {
         unreachable!("the rule has a target")
     };
-    assert_eq!((tls, intercept), (&nova_engine::data::UpstreamTls::Originate, &true), "the host gets TLS in any case");
+    assert_eq!(
+        (tls, intercept),
+        (&nova_engine::data::UpstreamTls::Originate, &true),
+        "the upstream connection still uses TLS"
+    );
 }
 
 #[test]
@@ -329,12 +342,12 @@ fn restricts_credential_to_declared_hosts() {
             "{PREAMBLE}- {{id: r, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}, http: {{methods: [GET]}}, credential: k}}\n"
         )
     };
-    let message = data(&rule("other.example.com"), WORKLOADS, "n1").expect_err("another host").to_string();
+    let message = data(&rule("other.example.com"), WORKLOADS, "n1").unwrap_err().to_string();
     assert!(
-        message.contains("rule r: credential \"k\" may not go to other.example.com, only to api.example.com"),
+        message.contains("rule r: credential \"k\" may not be sent to other.example.com, only to api.example.com"),
         "{message}"
     );
-    let data = data(&rule("api.example.com"), WORKLOADS, "n1").expect("its host");
+    let data = data(&rule("api.example.com"), WORKLOADS, "n1").unwrap();
     let entry = &data.credentials["k"];
     assert_eq!(entry.form, CredentialForm::Header { header: "x-api-key".to_owned() });
     assert_eq!((entry.hosts.as_slice(), entry.owner.as_str()), (&["api.example.com".to_owned()][..], "security"));
@@ -344,13 +357,13 @@ fn restricts_credential_to_declared_hosts() {
 fn compiles_placeholder_injection_points() {
     let text = "credentials:\n- {name: k, form: placeholder, header: x-key, parameter: key, body: [text, json], hosts: [api.example.com], owner: o}\n\
                 rules:\n- {id: r, tenant: t, from: {workload: x}, to: {external: api.example.com, port: 443}, http: {methods: [GET]}, credential: k}\n";
-    let entry = &data(text, WORKLOADS, "n1").expect("it compiles").credentials["k"];
-    let json = serde_json::to_value(&entry.form).expect("JSON");
+    let entry = &data(text, WORKLOADS, "n1").unwrap().credentials["k"];
+    let json = serde_json::to_value(&entry.form).unwrap();
     assert_eq!(
         json,
         serde_json::json!({"placeholder": {"header": "x-key", "parameter": "key", "body": ["json", "text"]}})
     );
-    assert_eq!(serde_json::from_value::<CredentialForm>(json).expect("reads back"), entry.form);
+    assert_eq!(serde_json::from_value::<CredentialForm>(json).unwrap(), entry.form);
 }
 
 #[test]
@@ -360,21 +373,21 @@ fn rejects_invalid_credentials() {
         ("name: k, hosts: [a.example], owner: o", "key \"form\" is missing"),
         ("name: k, form: cookie, hosts: [a.example], owner: o", "form \"cookie\" is not known"),
         ("name: k, form: header, hosts: [a.example], owner: o", "key \"header\" is missing"),
-        ("name: k, form: header, header: host, hosts: [a.example], owner: o", "frames or routes"),
-        ("name: k, form: header, header: x-nova-id, hosts: [a.example], owner: o", "belongs to the supervisor"),
-        ("name: k, form: bearer, header: x-key, hosts: [a.example], owner: o", "does not belong to form bearer"),
+        ("name: k, form: header, header: host, hosts: [a.example], owner: o", "controls framing or routing"),
+        ("name: k, form: header, header: x-nova-id, hosts: [a.example], owner: o", "reserved for the supervisor"),
+        ("name: k, form: bearer, header: x-key, hosts: [a.example], owner: o", "does not apply to form bearer"),
         ("name: k, form: sigv4, region: r, hosts: [a.example], owner: o", "key \"service\" is missing"),
-        ("name: k, form: placeholder, hosts: [a.example], owner: o", "may stand nowhere"),
-        ("name: k, form: placeholder, body: [], hosts: [a.example], owner: o", "body lists no kind"),
+        ("name: k, form: placeholder, hosts: [a.example], owner: o", "has no injection point"),
+        ("name: k, form: placeholder, body: [], hosts: [a.example], owner: o", "body is empty"),
         ("name: k, form: placeholder, body: [xml], hosts: [a.example], owner: o", "body \"xml\" is not known"),
-        ("name: k, form: placeholder, header: host, hosts: [a.example], owner: o", "frames or routes"),
+        ("name: k, form: placeholder, header: host, hosts: [a.example], owner: o", "controls framing or routing"),
         (
             "name: k, form: header, header: a, body: [json], hosts: [a.example], owner: o",
-            "does not belong to form header",
+            "does not apply to form header",
         ),
-        ("name: k, form: bearer, hosts: ['*.a.example'], owner: o", "hosts nobody listed"),
-        ("name: k, form: bearer, hosts: [10.0.0.1], owner: o", "not a name"),
-        ("name: k, form: bearer, hosts: [], owner: o", "can go nowhere"),
+        ("name: k, form: bearer, hosts: ['*.a.example'], owner: o", "unlisted hosts"),
+        ("name: k, form: bearer, hosts: [10.0.0.1], owner: o", "not an IP address"),
+        ("name: k, form: bearer, hosts: [], owner: o", "can never be used"),
         ("name: k, form: bearer, hosts: [a.example]", "key \"owner\" is missing"),
         ("name: k, form: bearer, hosts: [a.example], owner: o, value: hunter2", "unknown key \"value\""),
     ] {

@@ -1,4 +1,5 @@
-//! Cases of our own beside the published vectors: rollback, expiry, duplicate members, key and algorithm confusion.
+//! Cases that the published test vectors do not cover: rollback, expiry, duplicate members, and key
+//! and algorithm confusion.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ struct Signer {
 fn signer(pair: &KeyPair) -> Signer {
     let mut keys = VerifyKeys::default();
     keys.insert("k1", pair.algorithm, &pair.public_pem);
-    Signer { keys, key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key") }
+    Signer { keys, key: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap() }
 }
 
 fn files(manifest: &str) -> BTreeMap<String, Vec<u8>> {
@@ -44,9 +45,9 @@ fn reason(bundle: &[u8], options: &VerifyOptions<'_>) -> &'static str {
 }
 
 fn rs256() -> KeyPair {
-    let pair = aws_lc_rs::rsa::KeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).expect("a key");
-    let private = AsDer::<Pkcs8V1Der<'_>>::as_der(&pair).expect("der");
-    let public = AsDer::<PublicKeyX509Der<'_>>::as_der(aws_lc_rs::signature::KeyPair::public_key(&pair)).expect("der");
+    let pair = aws_lc_rs::rsa::KeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
+    let private = AsDer::<Pkcs8V1Der<'_>>::as_der(&pair).unwrap();
+    let public = AsDer::<PublicKeyX509Der<'_>>::as_der(aws_lc_rs::signature::KeyPair::public_key(&pair)).unwrap();
     let pem =
         |label: &str, der: &[u8]| format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der));
     KeyPair {
@@ -58,15 +59,16 @@ fn rs256() -> KeyPair {
 
 #[test]
 fn verifies_only_with_matching_key() {
-    let pairs = [KeyPair::es256().expect("key"), KeyPair::eddsa().expect("key"), rs256()];
+    let pairs = [KeyPair::es256().unwrap(), KeyPair::eddsa().unwrap(), rs256()];
     for pair in &pairs {
         let signer = signer(pair);
-        let bundle = build(&files(MANIFEST), &signer.key, &claims()).expect("signs");
+        let bundle = build(&files(MANIFEST), &signer.key, &claims()).unwrap();
         let verified = verify(&bundle, &options(&signer.keys)).expect(pair.algorithm);
         assert_eq!((verified.manifest().serial(), verified.expires()), (Some(7), Some(1_800_000_100)));
         assert_eq!(verified.data_json(), "{\"nova\":{\"n\":1.0,\"u\":\"\\u2028\"}}");
         for other in &pairs {
-            // Another key of another kind under the same id: the algorithm is the key's, never the token's.
+            // A different key type under the same ID. The algorithm must come from the key, not the
+            // token.
             let mut keys = VerifyKeys::default();
             keys.insert("k1", other.algorithm, &other.public_pem);
             let same = other.algorithm == pair.algorithm;
@@ -81,8 +83,8 @@ fn verifies_only_with_matching_key() {
 
 #[test]
 fn rejects_expired_older_or_misscoped() {
-    let signer = signer(&KeyPair::eddsa().expect("key"));
-    let bundle = build(&files(MANIFEST), &signer.key, &claims()).expect("signs");
+    let signer = signer(&KeyPair::eddsa().unwrap());
+    let bundle = build(&files(MANIFEST), &signer.key, &claims()).unwrap();
     let base = options(&signer.keys);
     for (options, expected) in [
         (VerifyOptions { now: NOW + 99, ..base.clone() }, "accepted"),
@@ -100,16 +102,16 @@ fn rejects_expired_older_or_misscoped() {
         assert_eq!(reason(&bundle, &options), expected, "{options:?}");
     }
     let token_first = Claims { expires: Some(NOW + 5), ..claims() };
-    let bundle = build(&files(MANIFEST), &signer.key, &token_first).expect("signs");
+    let bundle = build(&files(MANIFEST), &signer.key, &token_first).unwrap();
     assert_eq!(reason(&bundle, &VerifyOptions { now: NOW + 5, ..base.clone() }), "expired");
-    let no_serial = build(&files(r#"{"roots":["nova"]}"#), &signer.key, &claims()).expect("signs");
+    let no_serial = build(&files(r#"{"roots":["nova"]}"#), &signer.key, &claims()).unwrap();
     assert_eq!(reason(&no_serial, &base), "accepted");
     assert_eq!(reason(&no_serial, &VerifyOptions { newer_than: Some(0), ..base }), "older_serial");
 }
 
 #[test]
 fn rejects_ambiguous_files() {
-    let signer = signer(&KeyPair::eddsa().expect("key"));
+    let signer = signer(&KeyPair::eddsa().unwrap());
     let base = options(&signer.keys);
     for (name, content, expected) in [
         ("patch.json", "{\"data\":[]}", "delta_bundle"),
@@ -140,28 +142,33 @@ fn rejects_ambiguous_files() {
 
 #[test]
 fn detects_bit_flips_and_truncation() {
-    let signer = signer(&KeyPair::eddsa().expect("key"));
-    let bundle = build(&files(MANIFEST), &signer.key, &claims()).expect("signs");
+    let signer = signer(&KeyPair::eddsa().unwrap());
+    let bundle = build(&files(MANIFEST), &signer.key, &claims()).unwrap();
     let base = options(&signer.keys);
-    let original = verify(&bundle, &base).expect("verifies");
+    let original = verify(&bundle, &base).unwrap();
     for index in 0..bundle.len() {
         let mut changed = bundle.clone();
         changed[index] ^= 1;
-        // Header fields of gzip carry no content; whatever still verifies must mean exactly the same.
+        // Some gzip header fields do not affect the contents. Anything that still verifies must be
+        // identical.
         if let Ok(reverified) = verify(&changed, &base) {
-            assert_eq!((reverified.data_json(), reverified.manifest()), (original.data_json(), original.manifest()), "byte {index}");
+            assert_eq!(
+                (reverified.data_json(), reverified.manifest()),
+                (original.data_json(), original.manifest()),
+                "byte {index}"
+            );
             assert_eq!(reverified.modules, original.modules, "byte {index}");
         }
-        assert!(verify(&bundle[..index], &base).is_err(), "cut at {index}");
+        assert!(verify(&bundle[..index], &base).is_err(), "truncated at {index}");
     }
 }
 
 #[test]
 fn build_rejects_oversized_bundle() {
-    let signer = signer(&KeyPair::eddsa().expect("key"));
+    let signer = signer(&KeyPair::eddsa().unwrap());
     let mut entries = files(MANIFEST);
     entries.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED - 64 * 1024]);
-    let bundle = build(&entries, &signer.key, &claims()).expect("signs");
+    let bundle = build(&entries, &signer.key, &claims()).unwrap();
     assert_eq!(reason(&bundle, &options(&signer.keys)), "accepted");
     entries.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED]);
     assert!(matches!(build(&entries, &signer.key, &claims()), Err(SignError::TooLarge(_))));
@@ -170,9 +177,9 @@ fn build_rejects_oversized_bundle() {
     assert!(matches!(build(&many, &signer.key, &claims()), Err(SignError::TooLarge(_))));
 }
 
-/// A signed bundle of hostile content, as a node would read it.
+/// Signs a bundle that contains a hostile file and loads it as a node would.
 fn load_hostile(name: &str, content: &str) -> Result<nova_engine::engine::Policy, &'static str> {
-    let signer = signer(&KeyPair::eddsa().expect("key"));
+    let signer = signer(&KeyPair::eddsa().unwrap());
     let mut entries = files(r#"{"revision":"r","roots":["nova","x"],"metadata":{"serial":7,"expires":1800000100}}"#);
     let data = nova_engine::data::NodeData { schema: nova_engine::data::SCHEMA, ..Default::default() };
     entries.insert("data.json".to_owned(), serde_json::json!({ "nova": data }).to_string().into_bytes());
@@ -187,7 +194,7 @@ fn load_hostile(name: &str, content: &str) -> Result<nova_engine::engine::Policy
 fn bounds_stack_and_time_when_loading() {
     let repeat = |text: &str, count: usize| text.repeat(count);
     let rego = |text: String| ("nova/a.rego", format!("package nova.a\n\nimport rego.v1\n\n{text}\n"));
-    // What it refuses would overflow the stack, or take for ever.
+    // These would overflow the stack or never finish parsing, so they must be rejected.
     for (name, content) in [
         rego(format!("x := {}1{}", repeat("[", 30), repeat("]", 30))),
         rego(format!("x := {}1{}", repeat("{[", 12), repeat("]}", 12))),
@@ -201,7 +208,7 @@ fn bounds_stack_and_time_when_loading() {
         let result = load_hostile(name, &content).map(|_| ());
         assert!(matches!(result, Err("bad_module" | "unsigned")), "{result:?} {}", &content[..60]);
     }
-    // What it takes, the engine must get through, as do numbers of any size.
+    // The engine must cope with anything within the limits, and with numbers of any size.
     for (name, content) in [
         rego(format!("x := {}1{}", repeat("[", 15), repeat("]", 15))),
         rego(format!("x := 1{}", repeat(" + 1", 60))),
@@ -215,9 +222,9 @@ fn bounds_stack_and_time_when_loading() {
         ("x/data.json", format!("{{\"a\":{}{}}}", repeat("[", 60), repeat("]", 60))),
     ] {
         let started = std::time::Instant::now();
-        // Whether a number or a name is good is the engine's affair.
+        // Only termination matters; the engine may still reject the number or name.
         drop(load_hostile(name, &content));
         assert!(started.elapsed() < std::time::Duration::from_secs(60), "{name} {}", &content[..content.len().min(60)]);
     }
-    assert!(load_hostile("x/data.json", "{\"a\":1}").is_ok(), "the fixture itself is good");
+    assert!(load_hostile("x/data.json", "{\"a\":1}").is_ok(), "the fixture itself must load");
 }

@@ -1,4 +1,4 @@
-//! What the part of one workload has.
+//! Tests for restricting node data to one workload.
 
 use crate::testing::{CASE_WORKLOADS, data, load_policy};
 
@@ -13,13 +13,13 @@ rules:
 
 #[test]
 fn restricts_data_to_one_workload() {
-    let full = data(RULES, CASE_WORKLOADS, "node-1").expect("good rules");
+    let full = data(RULES, CASE_WORKLOADS, "node-1").unwrap();
     let restricted = full.clone().restrict_to("service-a");
     assert_eq!(restricted.workloads.keys().collect::<Vec<_>>(), ["service-a"]);
     assert_eq!(restricted.egress.keys().collect::<Vec<_>>(), ["service-a"]);
     assert_eq!(restricted.ingress.get("service-a"), full.ingress.get("service-a"));
     assert!(restricted.ingress.keys().chain(restricted.targets.keys()).all(|workload| workload == "service-a"));
     assert_eq!(restricted.credentials.keys().collect::<Vec<_>>(), ["of-a"]);
-    // A node takes it: its own samples are decided as they say.
+    // The restricted data must still pass its self-test.
     load_policy(&restricted);
 }

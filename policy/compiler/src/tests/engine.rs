@@ -1,6 +1,6 @@
-//! The engine against the published decision cases and the attacks on the first proposal.
+//! Engine tests: the published decision cases, and attacks on the original policy proposal.
 
-#![allow(clippy::panic, reason = "a test that cannot go on")]
+#![allow(clippy::panic, reason = "tests abort by panicking")]
 
 use nova_engine::data::EgressTarget;
 use nova_engine::decision::{Decision, DecisionReason};
@@ -23,7 +23,7 @@ fn case_policy() -> Policy {
     policy(CASE_RULES, CASE_WORKLOADS, "node-1")
 }
 
-/// The same policy with other Rego.
+/// Returns `policy` with its Rego replaced by `text`.
 fn with_rego(policy: &Policy, text: &str) -> Policy {
     let data = serde_json::json!({ "nova": policy.data() }).to_string();
     let engine = RegoEngine::new(&[("a.rego".to_owned(), text.to_owned())], &data).expect(text);
@@ -49,13 +49,13 @@ fn decide_json(policy: &Policy, input: &str) -> Decision {
 #[test]
 fn matches_published_cases() {
     let policy = case_policy();
-    let cases: Vec<Case> = serde_json::from_str(include_str!("../../tests/data/decision-cases.json")).expect("cases");
+    let cases: Vec<Case> = serde_json::from_str(include_str!("../../tests/data/decision-cases.json")).unwrap();
     assert_eq!(cases.len(), 26);
     let mut evaluator = Evaluator::new();
     for case in cases {
-        let result = evaluator.evaluate_raw(&policy, &case.input).expect("an answer");
+        let result = evaluator.evaluate_raw(&policy, &case.input).unwrap();
         let allowed = result["allow"] == true;
-        let rule = result["rule_id"].as_str().expect("always an object").to_owned();
+        let rule = result["rule_id"].as_str().unwrap().to_owned();
         assert_eq!(allowed.then_some(rule), case.want_rule, "{}", case.name);
     }
 }
@@ -84,7 +84,7 @@ fn decides_each_phase_separately() {
         (Input::egress_connect("x", &host("service-a"), 443).request("GET", &orders), DecisionReason::Rule),
         (Input::egress_connect("x", &host("service-b.t.nova"), 443), DecisionReason::NoGrant),
         (Input::egress_opaque("service-a", &host("db.t.nova"), 5432), DecisionReason::Rule),
-        (Input::egress_opaque("nobody", &host("db.t.nova"), 5432), DecisionReason::NoGrant),
+        (Input::egress_opaque("unknown", &host("db.t.nova"), 5432), DecisionReason::NoGrant),
     ] {
         let got = decide(&policy, &input);
         assert_eq!(got.reason, want, "{input:?}");
@@ -150,7 +150,7 @@ rules:
 - {id: above, tenant: t, from: {external_ca: p, uri: 'spiffe://partner/*'}, to: {workload: service-a, port: https}}
 ";
     let policy = policy(rules, CASE_WORKLOADS, "node-1");
-    let peer = Peer::External { ca: "p".into(), id: SpiffeId::new("spiffe://partner/a/b").expect("valid") };
+    let peer = Peer::External { ca: "p".into(), id: SpiffeId::new("spiffe://partner/a/b").unwrap() };
     for (input, want) in [
         (Input::egress_opaque("x", &host("a.example.com"), 443), "exact"),
         (Input::egress_opaque("x", &host("b.a.example.com"), 443), "wide"),
@@ -201,7 +201,7 @@ fn wildcard_excludes_path_parameters() {
 #[test]
 fn looks_up_egress_target() {
     let policy = case_policy();
-    let target = policy.egress_target("x", "x-to-a", &host("service-a"), 443).expect("a target");
+    let target = policy.egress_target("x", "x-to-a", &host("service-a"), 443).unwrap();
     let EgressTarget::Workload { spiffe_id, port_name, host: name, .. } = target else { panic!("{target:?}") };
     assert_eq!(
         (spiffe_id.as_str(), port_name.as_str(), name.as_str()),
@@ -217,7 +217,7 @@ fn looks_up_egress_target() {
 #[test]
 fn self_test_detects_modified_rego() {
     let policy = case_policy();
-    assert!(policy.self_test().expect("self-test") > 40);
+    assert!(policy.self_test().unwrap() > 40);
     let allow_all = "package nova.authz\nimport rego.v1\ndecision := {\"allow\": true, \"audit\": false, \"rule_id\": \"\", \"credential\": \"\", \"reason\": \"connect\"}\n";
     let policy = with_rego(&policy, allow_all);
     assert_eq!(policy.self_test().map_err(|error| error.reason()), Err("self_test_failed"));
@@ -285,6 +285,10 @@ fn denies_on_failure_or_invalid_result() {
         "decision := {\"allow\": true} if input.source == \"x\"\ndecision := {\"allow\": false} if input.dest_port == 443",
     ] {
         let text = format!("package nova.authz\nimport rego.v1\n{body}\n");
-        assert_eq!(decide_json(&with_rego(&policy, &text), input), Decision::deny(DecisionReason::EngineError), "{body}");
+        assert_eq!(
+            decide_json(&with_rego(&policy, &text), input),
+            Decision::deny(DecisionReason::EngineError),
+            "{body}"
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! Properties over random rule sets: engine and explanation agree, and both ends of a call agree.
+//! Property tests over random rule sets: the engine agrees with `explain`, and egress agrees with
+//! ingress.
 
-#![allow(clippy::panic, reason = "a test that cannot go on")]
+#![allow(clippy::panic, reason = "tests abort by panicking")]
 
 use std::fmt::Write;
 
@@ -42,7 +43,7 @@ const PATHS: [&str; 19] = [
 ];
 const METHODS: [&str; 4] = ["GET", "POST", "DELETE", "get"];
 
-/// Two nodes, four workloads; every workload has a port of each legal kind.
+/// Four workloads on two nodes, each with one port of every valid kind.
 fn workloads() -> String {
     let mut text = "trust_domain: n\nendpoints:\n".to_owned();
     for (index, name) in WORKLOADS.iter().enumerate() {
@@ -72,7 +73,7 @@ fn workload_side() -> impl Strategy<Value = String> {
     ]
 }
 
-/// An `http` block, with any of the conditions that may be written there.
+/// Generates an `http` block with any combination of its conditions.
 fn http() -> impl Strategy<Value = String> {
     let http_conditions = condition::ALL.iter().filter(|condition| condition.keys().0 == Block::Http);
     let parts: Vec<_> = http_conditions.map(|condition| prop::option::of(select(condition.examples()))).collect();
@@ -85,7 +86,7 @@ fn http() -> impl Strategy<Value = String> {
 }
 
 fn rule() -> impl Strategy<Value = RuleText> {
-    // All callers live in this range; the question of the other property is asked from elsewhere too.
+    // All workloads are in this range. The `explain` property also uses addresses outside it.
     let caller =
         (workload_side(), select(vec!["", ", cidr: 10.0.0.0/24"])).prop_map(|(from, cidr)| format!("{from}{cidr}"));
     let internal = (caller, workload_side(), select(vec!["web", "raw", "rpc"]), http(), any::<bool>()).prop_map(
@@ -152,7 +153,7 @@ fn host(text: &str) -> Host {
     Host::parse(text).expect(text)
 }
 
-/// Every pair worth asking about, hostile ones included.
+/// Returns the connect inputs to test, including hostile ones.
 fn pairs() -> Vec<Input> {
     let mut inputs = Vec::new();
     let names = [
@@ -172,7 +173,7 @@ fn pairs() -> Vec<Input> {
         "10.1.2.3.example.com",
         "via.example.com",
     ];
-    for source in ["w0", "w1", "nobody"] {
+    for source in ["w0", "w1", "unknown"] {
         for name in names {
             for port in [443, 9000, 8080] {
                 inputs.push(Input::egress_connect(source, &host(name), port));
@@ -196,7 +197,7 @@ fn pairs() -> Vec<Input> {
         named_peer("p", "a.partner.example", "Robot"),
         named_peer("q", "partner.example", "Robot"),
     ];
-    for target in ["w0", "w1", "nobody"] {
+    for target in ["w0", "w1", "unknown"] {
         for port in ["web", "raw", "lb", "rpc", "none"] {
             for peer in &peers {
                 for address in [[10, 1, 0, 1], [10, 9, 0, 1], [192, 0, 2, 1]] {
@@ -212,14 +213,14 @@ fn named_peer(ca: &str, dns: &str, cn: &str) -> Peer {
     Peer::Named { ca: ca.into(), id: None, dns: vec![host(dns)], cn: Some(cn.into()) }
 }
 
-/// All three phases. ICMP messages are no requests.
+/// Returns inputs for all three phases. ICMP has no request phase.
 fn phase_inputs(pair: &Input, method: &str, path: &str) -> Vec<Input> {
     let path = CanonicalPath::parse(path.as_bytes()).expect(path);
     let request = Some(pair.request(method, &path)).filter(|_| pair.icmp().is_none());
     [pair.connect(), pair.opaque()].into_iter().chain(request).collect()
 }
 
-/// The same with what a request may bring along, one thing at a time.
+/// Adds an upgrade, feature or token to `input`, depending on `step`.
 fn with_extra(input: Input, step: usize) -> Input {
     let token = |subject: &str, role: &str| {
         let claims = [("role".into(), vec![role.into()])].into_iter().collect();
@@ -282,7 +283,7 @@ proptest! {
         for (from, source) in WORKLOADS.iter().enumerate() {
             for (to, target) in WORKLOADS.iter().enumerate() {
                 for (port, name) in [(443, "web"), (9000, "raw"), (50051, "rpc")] {
-                    let peer = Peer::Local(SpiffeId::new(format!("spiffe://n/t/t/w/{source}")).expect("valid"));
+                    let peer = Peer::Local(SpiffeId::new(format!("spiffe://n/t/t/w/{source}")).unwrap());
                     let callee = host(&format!("{target}.t.nova"));
                     let outbound = phase_inputs(&Input::egress_connect(*source, &callee, port), method, path);
                     let inbound = Input::ingress_connect(*target, name, &peer, [10, 0, 0, 1].into());

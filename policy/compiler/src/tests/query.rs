@@ -10,7 +10,7 @@ use nova_model::host::Host;
 
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, policy};
 
-/// What a bundle alone knows of addresses.
+/// An address lookup that knows no workloads.
 fn no_addresses(_: &str) -> Vec<IpAddr> {
     Vec::new()
 }
@@ -19,7 +19,7 @@ fn evaluate(text: &str) -> Vec<(String, bool)> {
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
     let inputs = text.parse::<Query>().expect(text).inputs(&policy, &no_addresses).expect(text);
     let evaluate_input = |input: &Input| {
-        let json = serde_json::to_string(input).expect("an input has a JSON form");
+        let json = serde_json::to_string(input).unwrap();
         (json, explain::explain(&policy, input).decision.allow)
     };
     inputs.iter().map(evaluate_input).collect()
@@ -45,22 +45,26 @@ fn rejects_invalid_queries() {
         let query = bad.parse::<Query>();
         assert!(query.is_err(), "{bad}: {query:?}");
     }
-    for (request, expected) in [("TRACE /v1", MethodError::Forbidden), ("GET /v1?_method=TRACE", MethodError::Override)] {
+    for (request, expected) in [("TRACE /v1", MethodError::Forbidden), ("GET /v1?_method=TRACE", MethodError::Override)]
+    {
         let query = format!("x -> service-a {request}").parse::<Query>();
         assert!(matches!(query, Err(QueryError::Method(got)) if got == expected), "{request}: {query:?}");
     }
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
-    let not_on_node = "nobody -> elsewhere:443".parse::<Query>().expect("a pair").inputs(&policy, &no_addresses);
+    let not_on_node = "unknown -> elsewhere:443".parse::<Query>().unwrap().inputs(&policy, &no_addresses);
     assert!(matches!(not_on_node, Err(QueryError::NotOnNode(_))), "{not_on_node:?}");
-    let ambiguous = "10.64.1.1 -> service-a".parse::<Query>().expect("a pair").inputs(&policy, &no_addresses);
+    let ambiguous = "10.64.1.1 -> service-a".parse::<Query>().unwrap().inputs(&policy, &no_addresses);
     assert!(matches!(&ambiguous, Err(QueryError::Port { known, .. }) if known.len() > 1), "{ambiguous:?}");
 }
 
 #[test]
 fn suggests_similar_names() {
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
-    let unknown = "servcie-a -> elsewhere:443".parse::<Query>().expect("a pair").inputs(&policy, &no_addresses);
-    assert!(matches!(&unknown, Err(QueryError::Unknown { suggestion, .. }) if suggestion == "service-a"), "{unknown:?}");
+    let unknown = "servcie-a -> elsewhere:443".parse::<Query>().unwrap().inputs(&policy, &no_addresses);
+    assert!(
+        matches!(&unknown, Err(QueryError::Unknown { suggestion, .. }) if suggestion == "service-a"),
+        "{unknown:?}"
+    );
     for (query, hint) in [
         ("service-a -> api.strpie.com", "did you mean api.stripe.com?"),
         ("10.64.9.9 -> service-a:helth", "only health, https"),
@@ -71,7 +75,7 @@ fn suggests_similar_names() {
         let explained = explain::explain(&policy, &inputs[0]).hint;
         assert!(explained.contains(hint), "{query}: {explained}");
     }
-    let input = Input::egress_connect("servcie-a", &Host::parse("api.stripe.com").expect("a host"), 443);
+    let input = Input::egress_connect("servcie-a", &Host::parse("api.stripe.com").unwrap(), 443);
     assert!(explain::explain(&policy, &input).hint.contains("did you mean service-a?"));
 }
 
@@ -115,10 +119,10 @@ fn requires_caller_address_for_cidr_rules() {
         Ok(inputs[1..].iter().map(|input| explain::explain(&policy, input).decision.allow).collect())
     };
     let (near, far): (IpAddr, IpAddr) = (Ipv4Addr::new(10, 0, 0, 1).into(), Ipv4Addr::new(10, 0, 1, 1).into());
-    let unknown = callee("x -> a PUT /p", &[]).expect_err("nobody says where x is").to_string();
+    let unknown = callee("x -> a PUT /p", &[]).expect_err("the address of x is unknown").to_string();
     assert!(unknown.contains("x@ADDRESS"), "{unknown}");
-    assert_eq!(callee("x -> a PUT /p", &[near]).expect("known"), [true]);
-    assert_eq!(callee("x -> a PUT /p", &[far, near]).expect("known"), [false, true], "each of them");
-    assert_eq!(callee("x@10.0.0.3 -> a PUT /p", &[far]).expect("given"), [true]);
-    assert_eq!(callee("x@10.0.1.3 -> a PUT /p", &[near]).expect("given"), [false]);
+    assert_eq!(callee("x -> a PUT /p", &[near]).unwrap(), [true]);
+    assert_eq!(callee("x -> a PUT /p", &[far, near]).unwrap(), [false, true], "one input per address");
+    assert_eq!(callee("x@10.0.0.3 -> a PUT /p", &[far]).unwrap(), [true]);
+    assert_eq!(callee("x@10.0.1.3 -> a PUT /p", &[near]).unwrap(), [false]);
 }

@@ -1,4 +1,5 @@
-//! Policies that mean harm, compiled by real OPA: they are stopped, they deny, and the next decision has a new machine.
+//! Malicious policies compiled by the real OPA. Evaluation must be aborted with a denial, and the
+//! next decision must get a fresh engine instance.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use nova_policy::publish::EngineKind;
 use super::process;
 use super::worlds::{NOW, Signer, compile_node_data};
 
-/// One module for all kinds of harm, chosen by the source: compiling one takes seconds in a debug build.
+/// A single module for all attacks, selected by `input.source`, because compiling a module takes
+/// seconds in a debug build.
 const MALICIOUS_POLICY: &str = r#"package nova.authz
 
 import rego.v1
@@ -64,18 +66,24 @@ fn load(files: &BTreeMap<String, Vec<u8>>) -> Result<Policy, nova_engine::engine
     signer.load(&signer.sign(files, "node-1"), "node-1")
 }
 
-/// A policy that does harm denies in time, again and again, and the thread's other policy is not affected.
+/// Asserts that every attack is denied within the budget, repeatedly, without affecting another
+/// policy on the same thread.
 fn assert_denies_attacks(policy: &Policy, healthy: &Policy) {
     let input_from = |source: &str| {
         let text = format!(
             r#"{{"direction":"egress","phase":"connect","source":"{source}","dest_host":"service-a.t.nova","dest_port":443}}"#
         );
-        serde_json::from_str(&text).expect("an input")
+        serde_json::from_str(&text).unwrap()
     };
     let mut evaluator = Evaluator::new();
     for attack in ATTACKS.iter().chain(&ATTACKS) {
         let decision = evaluator.decide(policy, &input_from(attack));
-        assert_eq!((decision.allow, decision.reason.as_str()), (false, "engine_error"), "{}: {attack}", policy.engine_name());
+        assert_eq!(
+            (decision.allow, decision.reason.as_str()),
+            (false, "engine_error"),
+            "{}: {attack}",
+            policy.engine_name()
+        );
         assert!(evaluator.decide(healthy, &input_from("x")).allow);
     }
 }
@@ -84,28 +92,35 @@ fn assert_denies_attacks(policy: &Policy, healthy: &Policy) {
 #[ignore = "interop: needs OPA"]
 fn malicious_policies_fail_closed() {
     let healthy = Signer::new().policy(&node_data(), EngineKind::Rego);
-    assert_denies_attacks(&load(&bundle_files(MALICIOUS_POLICY, None)).expect("it loads"), &healthy);
+    assert_denies_attacks(&load(&bundle_files(MALICIOUS_POLICY, None)).unwrap(), &healthy);
     let program = process::find_opa();
-    assert_denies_attacks(&load(&bundle_files(MALICIOUS_POLICY, Some(compile_to_wasm(&program, "a.rego", MALICIOUS_POLICY)))).expect("it loads"), &healthy);
+    assert_denies_attacks(
+        &load(&bundle_files(MALICIOUS_POLICY, Some(compile_to_wasm(&program, "a.rego", MALICIOUS_POLICY)))).unwrap(),
+        &healthy,
+    );
 }
 
 fn node_data() -> NodeData {
-    compile_node_data(include_str!("../data/decision-rules.yaml"), include_str!("../data/decision-workloads.yaml"), "node-1")
+    compile_node_data(
+        include_str!("../data/decision-rules.yaml"),
+        include_str!("../data/decision-workloads.yaml"),
+        "node-1",
+    )
 }
 
-/// What OPA compiles Rego to. The file name ends up in the module.
+/// Compiles Rego to Wasm with OPA. The file name is embedded in the module.
 pub(crate) fn compile_to_wasm(program: &std::path::Path, name: &str, rego: &str) -> Vec<u8> {
-    let dir = tempfile::tempdir().expect("temp dir");
-    std::fs::write(dir.path().join(name), rego).expect("write");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join(name), rego).unwrap();
     let build = ["build", "-t", "wasm", "-e", "nova/authz/decision", "-o", "b.tar.gz", name];
-    process::run(program, dir.path(), &build).expect("OPA compiles it");
-    let bundle = std::fs::File::open(dir.path().join("b.tar.gz")).expect("a bundle");
+    process::run(program, dir.path(), &build).unwrap();
+    let bundle = std::fs::File::open(dir.path().join("b.tar.gz")).unwrap();
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(bundle));
-    for entry in archive.entries().expect("entries") {
-        let mut entry = entry.expect("an entry");
+    for entry in archive.entries().unwrap() {
+        let mut entry = entry.unwrap();
         if entry.path_bytes().ends_with(b"/policy.wasm") {
             let mut wasm = Vec::new();
-            std::io::Read::read_to_end(&mut entry, &mut wasm).expect("content");
+            std::io::Read::read_to_end(&mut entry, &mut wasm).unwrap();
             return wasm;
         }
     }

@@ -1,4 +1,5 @@
-//! OPA bundles in both directions: real OPA verifies, runs and inspects ours, and we verify and run what it made.
+//! Bundle interoperability: the real OPA verifies, runs and inspects our bundles, and we verify and
+//! run the bundles it builds.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,13 +23,12 @@ const WORKLOADS: &str = include_str!("../data/decision-workloads.yaml");
 const SCOPE: &str = "node-1";
 
 fn rs256() -> KeyPair {
-    let pair = aws_lc_rs::rsa::KeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).expect("a key");
-    let private = AsDer::<Pkcs8V1Der<'_>>::as_der(&pair).expect("der");
-    let public = AsDer::<PublicKeyX509Der<'_>>::as_der(aws_lc_rs::signature::KeyPair::public_key(&pair)).expect("der");
+    let pair = aws_lc_rs::rsa::KeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
+    let private = AsDer::<Pkcs8V1Der<'_>>::as_der(&pair).unwrap();
+    let public = AsDer::<PublicKeyX509Der<'_>>::as_der(aws_lc_rs::signature::KeyPair::public_key(&pair)).unwrap();
     let pem = |label: &str, der: &[u8]| {
         let text = STANDARD.encode(der);
-        let lines: Vec<&str> =
-            text.as_bytes().chunks(64).map(|line| std::str::from_utf8(line).expect("ASCII")).collect();
+        let lines: Vec<&str> = text.as_bytes().chunks(64).map(|line| std::str::from_utf8(line).unwrap()).collect();
         format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
     };
     KeyPair {
@@ -39,14 +39,14 @@ fn rs256() -> KeyPair {
 }
 
 fn key_pairs() -> [KeyPair; 3] {
-    [KeyPair::es256().expect("a key"), rs256(), KeyPair::eddsa().expect("a key")]
+    [KeyPair::es256().unwrap(), rs256(), KeyPair::eddsa().unwrap()]
 }
 
 fn node_data() -> NodeData {
     compile_node_data(RULES, WORKLOADS, SCOPE)
 }
 
-/// Flags with which OPA verifies a bundle.
+/// Returns the OPA flags that enable signature verification.
 fn verification_flags<'a>(pair: &'a KeyPair, scope: &'a str) -> [&'a str; 8] {
     [
         "--verification-key",
@@ -66,14 +66,14 @@ fn opa_verifies_and_runs_our_bundles() {
     let program = process::find_opa();
     let data = node_data();
     for pair in key_pairs() {
-        let dir = tempfile::tempdir().expect("temp dir");
+        let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         let signer = Signer::from_key_pair(&pair, "k");
         let bundle = signer.bundle(&data, EngineKind::Rego);
-        std::fs::write(root.join("public.pem"), &pair.public_pem).expect("write");
-        std::fs::write(root.join("ours.tar.gz"), &bundle).expect("write");
-        std::fs::write(root.join("wasm.tar.gz"), signer.bundle(&data, EngineKind::Wasm)).expect("write");
-        std::fs::write(root.join("changed.tar.gz"), tamper(&bundle)).expect("write");
+        std::fs::write(root.join("public.pem"), &pair.public_pem).unwrap();
+        std::fs::write(root.join("ours.tar.gz"), &bundle).unwrap();
+        std::fs::write(root.join("wasm.tar.gz"), signer.bundle(&data, EngineKind::Wasm)).unwrap();
+        std::fs::write(root.join("changed.tar.gz"), tamper(&bundle)).unwrap();
         let opa_verify = |file: &str, scope: &str| {
             let mut arguments = vec!["build", "-b", file, "-o", "out.tar.gz"];
             arguments.extend(verification_flags(&pair, scope));
@@ -85,10 +85,9 @@ fn opa_verifies_and_runs_our_bundles() {
         assert!(opa_verify("changed.tar.gz", SCOPE).is_err_and(|error| error.contains("digest")), "{}", pair.algorithm);
         let mut arguments = vec!["-b", "ours.tar.gz"];
         arguments.extend(verification_flags(&pair, SCOPE));
-        let server = OpaServer::start(&program, root, &arguments).expect("OPA serves our bundle");
+        let server = OpaServer::start(&program, root, &arguments).unwrap();
         let policy = signer.policy(&data, EngineKind::Rego);
-        let vectors =
-            policy.with_engine(RemoteEngine::new(&server.socket)).self_test().expect("OPA answers as the bundle says");
+        let vectors = policy.with_engine(RemoteEngine::new(&server.socket)).self_test().unwrap();
         assert!(vectors > 40, "{vectors}");
         arguments[1] = "changed.tar.gz";
         drop(server);
@@ -96,21 +95,21 @@ fn opa_verifies_and_runs_our_bundles() {
     }
 }
 
-/// The same bundle with one byte of a file changed.
+/// Returns `bundle` with one byte appended to a signed file.
 fn tamper(bundle: &[u8]) -> Vec<u8> {
     let mut files = unpack(bundle);
-    files.get_mut("nova/authz.rego").expect("the Rego").push(b'\n');
+    files.get_mut("nova/authz.rego").unwrap().push(b'\n');
     pack(&files)
 }
 
 fn unpack(bundle: &[u8]) -> BTreeMap<String, Vec<u8>> {
     let mut archive = tar::Archive::new(flate2::bufread::GzDecoder::new(bundle));
     let mut files = BTreeMap::new();
-    for entry in archive.entries().expect("entries") {
-        let mut entry = entry.expect("an entry");
-        let name = String::from_utf8(entry.path_bytes().into_owned()).expect("UTF-8");
+    for entry in archive.entries().unwrap() {
+        let mut entry = entry.unwrap();
+        let name = String::from_utf8(entry.path_bytes().into_owned()).unwrap();
         let mut content = Vec::new();
-        std::io::Read::read_to_end(&mut entry, &mut content).expect("content");
+        std::io::Read::read_to_end(&mut entry, &mut content).unwrap();
         files.insert(name.trim_start_matches('/').to_owned(), content);
     }
     files
@@ -121,22 +120,22 @@ fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
     for (name, content) in files {
         let mut header = tar::Header::new_ustar();
         header.set_mode(0o644);
-        header.set_size(content.len().try_into().expect("small"));
-        builder.append_data(&mut header, name, &content[..]).expect("memory");
+        header.set_size(content.len().try_into().unwrap());
+        builder.append_data(&mut header, name, &content[..]).unwrap();
     }
-    builder.into_inner().expect("memory").finish().expect("memory")
+    builder.into_inner().unwrap().finish().unwrap()
 }
 
 #[test]
 #[ignore = "interop: needs OPA"]
 fn opa_inspects_our_bundles() {
     let program = process::find_opa();
-    let dir = tempfile::tempdir().expect("temp dir");
+    let dir = tempfile::tempdir().unwrap();
     for (engine_kind, wasm) in [(EngineKind::Rego, false), (EngineKind::Wasm, true)] {
         let bundle = Signer::new().bundle(&node_data(), engine_kind);
-        std::fs::write(dir.path().join("ours.tar.gz"), bundle).expect("write");
-        let text = process::run(&program, dir.path(), &["inspect", "ours.tar.gz", "-f", "json"]).expect("OPA reads it");
-        let report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        std::fs::write(dir.path().join("ours.tar.gz"), bundle).unwrap();
+        let text = process::run(&program, dir.path(), &["inspect", "ours.tar.gz", "-f", "json"]).unwrap();
+        let report: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(report["manifest"]["revision"], "node-1@1");
         assert_eq!(report["manifest"]["roots"], serde_json::json!(["nova"]));
         assert_eq!(report["namespaces"]["data.nova.authz"][0], "nova/authz.rego");
@@ -145,24 +144,24 @@ fn opa_inspects_our_bundles() {
     }
 }
 
-/// A folder as an author has it before OPA builds or signs it.
+/// Writes the source directory that `opa build` and `opa sign` take as input.
 fn write_source_dir(root: &Path, pair: &KeyPair) {
     let nova = root.join("source/nova");
-    std::fs::create_dir_all(&nova).expect("mkdir");
+    std::fs::create_dir_all(&nova).unwrap();
     let manifest = serde_json::json!({"revision": "theirs", "roots": ["nova"], "rego_version": 1, "metadata": {"serial": 7, "expires": NOW + 60}});
-    std::fs::write(root.join("source/.manifest"), manifest.to_string()).expect("write");
+    std::fs::write(root.join("source/.manifest"), manifest.to_string()).unwrap();
     let data = serde_json::json!({ "nova": node_data() });
-    std::fs::write(root.join("source/data.json"), data.to_string()).expect("write");
-    std::fs::copy(REGO, nova.join("authz.rego")).expect("copy");
-    std::fs::write(root.join("private.pem"), &pair.private_pem).expect("write");
-    std::fs::write(root.join("claims.json"), r#"{"keyid": "k", "scope": "node-1", "iss": "test"}"#).expect("write");
+    std::fs::write(root.join("source/data.json"), data.to_string()).unwrap();
+    std::fs::copy(REGO, nova.join("authz.rego")).unwrap();
+    std::fs::write(root.join("private.pem"), &pair.private_pem).unwrap();
+    std::fs::write(root.join("claims.json"), r#"{"keyid": "k", "scope": "node-1", "iss": "test"}"#).unwrap();
 }
 
 fn assert_decisions(policy: &Policy) {
     let is_allowed = |host: &str| {
         let text =
             format!(r#"{{"direction":"egress","phase":"connect","source":"x","dest_host":"{host}","dest_port":443}}"#);
-        let input: Input = serde_json::from_str(&text).expect("an input");
+        let input: Input = serde_json::from_str(&text).unwrap();
         Evaluator::new().decide(policy, &input).allow
     };
     assert!(is_allowed("service-a.t.nova") && !is_allowed("service-b.t.nova"));
@@ -173,7 +172,7 @@ fn assert_decisions(policy: &Policy) {
 fn loads_bundles_signed_by_opa() {
     let program = process::find_opa();
     for pair in key_pairs() {
-        let dir = tempfile::tempdir().expect("temp dir");
+        let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         write_source_dir(root, &pair);
         let signer = Signer::from_key_pair(&pair, "k");
@@ -187,33 +186,34 @@ fn loads_bundles_signed_by_opa() {
         run(&["build", "-b", ".", "-o", "../rego.tar.gz"]);
         run(&["build", "-b", ".", "-t", "wasm", "-e", "nova/authz/decision", "-o", "../wasm.tar.gz"]);
         for (file, engine) in [("rego.tar.gz", "regorus"), ("wasm.tar.gz", "opa-wasm")] {
-            let bundle = std::fs::read(root.join(file)).expect("a bundle");
+            let bundle = std::fs::read(root.join(file)).unwrap();
             let policy = signer.load(&bundle, SCOPE).expect(file);
             assert_eq!((policy.engine_name(), policy.serial()), (engine, 7), "{file}");
             assert_decisions(&policy);
-            let rejection = |options: &VerifyOptions<'_>| verify(&bundle, options).map_err(|error| error.reason()).err();
+            let rejection =
+                |options: &VerifyOptions<'_>| verify(&bundle, options).map_err(|error| error.reason()).err();
             assert_eq!(rejection(&verify_options(&signer.keys, "node-2")), Some("scope_mismatch"));
             let other = Signer::from_key_pair(&same_algorithm_key(&pair), "k");
             assert_eq!(rejection(&verify_options(&other.keys, SCOPE)), Some("bad_signature"));
         }
-        // `opa sign` only writes the signature file; the author packs the folder.
+        // `opa sign` only writes the signature file, so the archive is packed here.
         run(&["sign", "-b", "."]);
         let mut files = BTreeMap::new();
         for name in [".manifest", ".signatures.json", "data.json", "nova/authz.rego"] {
             files.insert(name.to_owned(), std::fs::read(source.join(name)).expect(name));
         }
-        assert_decisions(&signer.load(&pack(&files), SCOPE).expect("it loads"));
+        assert_decisions(&signer.load(&pack(&files), SCOPE).unwrap());
         files.insert("data.json".to_owned(), br#"{"nova":{}}"#.to_vec());
         let error = verify(&pack(&files), &verify_options(&signer.keys, SCOPE)).map_err(|error| error.reason());
         assert_eq!(error.err(), Some("digest_mismatch"));
     }
 }
 
-/// Another key of the same kind.
+/// Generates another key pair with the same algorithm.
 fn same_algorithm_key(pair: &KeyPair) -> KeyPair {
     match pair.algorithm {
-        "ES256" => KeyPair::es256().expect("a key"),
-        "EdDSA" => KeyPair::eddsa().expect("a key"),
+        "ES256" => KeyPair::es256().unwrap(),
+        "EdDSA" => KeyPair::eddsa().unwrap(),
         _ => rs256(),
     }
 }
@@ -221,7 +221,7 @@ fn same_algorithm_key(pair: &KeyPair) -> KeyPair {
 #[test]
 fn supports_signing_key_rotation() {
     let data = node_data();
-    let (old, new) = (KeyPair::es256().expect("a key"), KeyPair::eddsa().expect("a key"));
+    let (old, new) = (KeyPair::es256().unwrap(), KeyPair::eddsa().unwrap());
     let sign = |pair: &KeyPair, id: &str| {
         let publish_options = nova_policy::publish::PublishOptions {
             key: &Signer::from_key_pair(pair, id).key,
@@ -230,7 +230,7 @@ fn supports_signing_key_rotation() {
             now: NOW,
             expires_in: 60,
         };
-        nova_policy::publish::build_bundle(&data, &publish_options).expect("a bundle")
+        nova_policy::publish::build_bundle(&data, &publish_options).unwrap()
     };
     let (by_old, by_new) = (sign(&old, "2026-11"), sign(&new, "2026-12"));
     let keys = |known: &[(&str, &KeyPair)]| {
@@ -245,10 +245,16 @@ fn supports_signing_key_rotation() {
         Err(error) => error.reason().to_owned(),
     };
     let both = keys(&[("2026-11", &old), ("2026-12", &new)]);
-    assert_eq!((key_id_or_reason(&by_old, &both), key_id_or_reason(&by_new, &both)), ("2026-11".to_owned(), "2026-12".to_owned()));
+    assert_eq!(
+        (key_id_or_reason(&by_old, &both), key_id_or_reason(&by_new, &both)),
+        ("2026-11".to_owned(), "2026-12".to_owned())
+    );
     let rotated = keys(&[("2026-12", &new)]);
-    assert_eq!((key_id_or_reason(&by_old, &rotated), key_id_or_reason(&by_new, &rotated)), ("unknown_key".to_owned(), "2026-12".to_owned()));
-    // A token chooses among the keys by id, and only by id: the right key under another's id is the wrong key.
+    assert_eq!(
+        (key_id_or_reason(&by_old, &rotated), key_id_or_reason(&by_new, &rotated)),
+        ("unknown_key".to_owned(), "2026-12".to_owned())
+    );
+    // Keys are selected by id alone, so the right key under another id does not verify.
     let swapped = keys(&[("2026-11", &new), ("2026-12", &old)]);
     assert_eq!(
         (key_id_or_reason(&by_old, &swapped), key_id_or_reason(&by_new, &swapped)),

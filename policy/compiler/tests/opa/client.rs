@@ -1,4 +1,4 @@
-//! A real OPA on a Unix socket, asked over HTTP/1.1, as one more engine.
+//! An [`Engine`] that queries a real OPA server over HTTP/1.1 on a Unix socket.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nova_engine::decision::Decision;
-use nova_engine::engine::{Engine, LoadError, EngineInstance};
+use nova_engine::engine::{Engine, EngineInstance, LoadError};
 use nova_engine::input::Input;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-/// How long one read or write may wait, also on a busy machine.
+/// Timeout for one read or write, generous enough for a busy machine.
 const IO_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest line of a response's head, most lines, and largest body, in bytes.
+/// Maximum length of a response header line, in bytes.
 const MAX_LINE_LEN: u64 = 8 * 1024;
 const MAX_HEADERS: usize = 64;
 const MAX_BODY_LEN: usize = 4 * 1024 * 1024;
 
-/// The engine.
+/// An engine backed by an OPA server.
 pub(crate) struct RemoteEngine {
     socket: PathBuf,
 }
@@ -40,22 +40,21 @@ impl Engine for RemoteEngine {
     }
 }
 
-/// A kept-alive connection to an OPA server.
+/// A keep-alive connection to an OPA server.
 pub(crate) struct OpaClient {
     stream: BufReader<UnixStream>,
 }
 
-/// Why an OPA server gave no answer.
+/// An error from an OPA request. The connection must not be reused afterwards.
 #[derive(Debug, Error)]
 pub(crate) enum OpaError {
-    /// The socket does not answer.
-    #[error("the OPA server does not answer")]
+    #[error("failed to communicate with the OPA server")]
     Socket(#[from] std::io::Error),
-    /// Not the HTTP that this client reads.
-    #[error("the OPA server's answer cannot be read: {0}")]
+    /// The message is outside the HTTP and JSON subset that this client supports.
+    #[error("invalid OPA request or response: {0}")]
     Http(&'static str),
-    /// It refused.
-    #[error("the OPA server answered {0}: {1}")]
+    /// An error status, with the start of the response body.
+    #[error("OPA server returned status {0}: {1}")]
     Status(u16, String),
 }
 
@@ -66,9 +65,6 @@ struct DataResponse<T> {
 
 impl OpaClient {
     /// Connects to `opa run --server --addr unix://SOCKET`.
-    ///
-    /// # Errors
-    /// When nothing listens there.
     pub(crate) fn connect(socket: &Path) -> Result<Self, OpaError> {
         let stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(IO_TIMEOUT))?;
@@ -77,26 +73,17 @@ impl OpaClient {
     }
 
     /// Replaces the document at a data path such as `nova/egress`.
-    ///
-    /// # Errors
-    /// When the server refuses it. The connection is of no use after an error.
     pub(crate) fn put_data(&mut self, path: &str, document: &impl serde::Serialize) -> Result<(), OpaError> {
-        let body = serde_json::to_vec(document).map_err(|_| OpaError::Http("the document is no JSON"))?;
+        let body = serde_json::to_vec(document).map_err(|_| OpaError::Http("failed to serialize the document"))?;
         self.request("PUT", &format!("/v1/data/{path}"), &body).map(drop)
     }
 
-    /// The decision on an input; `None` when it is undefined.
-    ///
-    /// # Errors
-    /// When the server does not answer or fails. The connection is of no use after an error.
+    /// Evaluates `nova/authz/decision`. Returns `None` if the result is undefined.
     pub(crate) fn query<T: DeserializeOwned>(&mut self, input: &impl serde::Serialize) -> Result<Option<T>, OpaError> {
         self.query_path("nova/authz/decision", input)
     }
 
-    /// What the policy says at another path than the decision; `None` when it is undefined.
-    ///
-    /// # Errors
-    /// When the server does not answer or fails. The connection is of no use after an error.
+    /// Evaluates the document at `path`. Returns `None` if the result is undefined.
     pub(crate) fn query_path<T: DeserializeOwned>(
         &mut self,
         path: &str,
@@ -106,9 +93,11 @@ impl OpaClient {
         struct DataRequest<'a, I> {
             input: &'a I,
         }
-        let body = serde_json::to_vec(&DataRequest { input }).map_err(|_| OpaError::Http("the input is no JSON"))?;
+        let body =
+            serde_json::to_vec(&DataRequest { input }).map_err(|_| OpaError::Http("failed to serialize the input"))?;
         let response = self.request("POST", &format!("/v1/data/{path}"), &body)?;
-        let response: DataResponse<T> = serde_json::from_slice(&response).map_err(|_| OpaError::Http("not the JSON expected"))?;
+        let response: DataResponse<T> =
+            serde_json::from_slice(&response).map_err(|_| OpaError::Http("unexpected JSON in response body"))?;
         Ok(response.result)
     }
 
@@ -129,21 +118,21 @@ impl OpaClient {
         }
     }
 
-    /// Status and length of the body.
+    /// Reads the response head and returns the status and content length.
     fn read_head(&mut self) -> Result<(u16, usize), OpaError> {
         let status_line = self.read_line()?;
         let status = status_line.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
-        let status = status.ok_or(OpaError::Http("no status line"))?;
+        let status = status.ok_or(OpaError::Http("missing status line"))?;
         let mut length = (status == 204).then_some(0);
         for _ in 0..MAX_HEADERS {
             let line = self.read_line()?;
             if line.is_empty() {
-                return length.map(|length| (status, length)).ok_or(OpaError::Http("no Content-Length"));
+                return length.map(|length| (status, length)).ok_or(OpaError::Http("missing Content-Length"));
             }
-            let (name, value) = line.split_once(':').ok_or(OpaError::Http("a header without a colon"))?;
+            let (name, value) = line.split_once(':').ok_or(OpaError::Http("malformed header"))?;
             if name.eq_ignore_ascii_case("content-length") {
                 let declared = value.trim().parse().ok().filter(|length| *length <= MAX_BODY_LEN);
-                length = Some(declared.ok_or(OpaError::Http("the body is too large"))?);
+                length = Some(declared.ok_or(OpaError::Http("invalid or too large Content-Length"))?);
             }
         }
         Err(OpaError::Http("too many headers"))
@@ -154,7 +143,7 @@ impl OpaClient {
         (&mut self.stream).take(MAX_LINE_LEN).read_line(&mut line)?;
         match line.strip_suffix("\r\n") {
             Some(line) => Ok(line.to_owned()),
-            None => Err(OpaError::Http("the head is cut short")),
+            None => Err(OpaError::Http("truncated response head")),
         }
     }
 }
@@ -175,15 +164,15 @@ mod tests {
 
     use super::*;
 
-    /// Answers one request with `response` and returns what the client made of it.
+    /// Returns the result of a query to a server that sends `response`.
     fn query_with_response(response: &str) -> Result<Option<serde_json::Value>, OpaError> {
-        let dir = tempfile::tempdir().expect("temp dir");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("opa.sock");
-        let listener = UnixListener::bind(&path).expect("bind");
-        let mut client = OpaClient::connect(&path).expect("connect");
-        let (mut server, _) = listener.accept().expect("accept");
-        server.write_all(response.as_bytes()).expect("write");
-        server.shutdown(std::net::Shutdown::Write).expect("shutdown");
+        let listener = UnixListener::bind(&path).unwrap();
+        let mut client = OpaClient::connect(&path).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        server.write_all(response.as_bytes()).unwrap();
+        server.shutdown(std::net::Shutdown::Write).unwrap();
         client.query(&serde_json::json!({}))
     }
 

@@ -1,4 +1,5 @@
-//! The decision vectors on every engine and on real OPA. Any difference fails, in any member of the answer.
+//! Runs the decision vectors on every engine and on the real OPA, comparing every field of the
+//! decision.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +25,8 @@ struct Suite {
 struct Case {
     name: String,
     input: Value,
-    /// `allow` follows from the reason; rule, audit and credential are empty when absent.
+    /// Expected decision. `allow` and `audit` are derived from the reason; `rule` and `credential`
+    /// default to empty.
     want: Expected,
 }
 
@@ -53,14 +55,14 @@ impl Expected {
 const NODE: &str = "node-1";
 
 fn load_suites() -> Vec<Suite> {
-    let suites: Vec<Suite> = serde_json::from_str(include_str!("../data/decisions.json")).expect("decisions.json");
+    let suites: Vec<Suite> = serde_json::from_str(include_str!("../data/decisions.json")).unwrap();
     let cases: usize = suites.iter().map(|suite| suite.cases.len()).sum();
     assert!(cases > 500, "only {cases} cases");
     suites
 }
 
 fn compile(suite: &Suite) -> worlds::TestPolicies {
-    // JSON is YAML, so the files of a world can stand in the vectors as they are.
+    // JSON is valid YAML, so the vectors embed the rule and workload files directly.
     worlds::TestPolicies::new(compile_node_data(&suite.rules.to_string(), &suite.workloads.to_string(), NODE))
 }
 
@@ -69,7 +71,11 @@ fn assert_cases(name: &str, engine: &str, suite: &Suite, mut evaluate: impl FnMu
     for case in &suite.cases {
         let actual = evaluate(&case.input);
         if actual.as_ref() != Some(&case.want.to_json()) {
-            mismatches.push(format!("{name}/{}: {engine} says {actual:?}, not {:?}", case.name, case.want.to_json()));
+            mismatches.push(format!(
+                "{name}/{}: {engine} returned {actual:?}, expected {:?}",
+                case.name,
+                case.want.to_json()
+            ));
         }
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
@@ -99,9 +105,9 @@ fn opa_matches_decision_vectors() {
     let program = process::find_opa();
     for suite in load_suites() {
         let policies = compile(&suite);
-        let dir = tempfile::tempdir().expect("temp dir");
-        let server = process::OpaServer::start(&program, dir.path(), &[REGO]).expect("OPA serves");
-        server.client().put_data("nova", &policies.data).expect("OPA takes the data");
+        let dir = tempfile::tempdir().unwrap();
+        let server = process::OpaServer::start(&program, dir.path(), &[REGO]).unwrap();
+        server.client().put_data("nova", &policies.data).unwrap();
         let remote = policies.rego.with_engine(RemoteEngine::new(&server.socket));
         assert_eq!(remote.engine_name(), "opa-server");
         assert_cases(&suite.name, "OPA", &suite, raw_evaluator(&remote));
@@ -109,10 +115,11 @@ fn opa_matches_decision_vectors() {
     }
 }
 
-/// The rules that OPA itself finds at a place of the policy: `candidates` is a set of rules, the others are rules by rank.
+/// Returns the ids of the rules in the document `nova/authz/<path>`, as evaluated by OPA.
+/// `candidates` is a set; the other documents are maps keyed by rank.
 fn rules_at(server: &process::OpaServer, path: &str, input: &Value) -> BTreeSet<String> {
-    let result: Option<Value> = server.client().query_path(&format!("nova/authz/{path}"), input).expect("OPA answers");
-    let id = |rule: &Value| rule["id"].as_str().expect("a rule has an id").to_owned();
+    let result: Option<Value> = server.client().query_path(&format!("nova/authz/{path}"), input).unwrap();
+    let id = |rule: &Value| rule["id"].as_str().unwrap().to_owned();
     match result {
         None => BTreeSet::new(),
         Some(Value::Array(rules)) => rules.iter().map(id).collect(),
@@ -121,7 +128,10 @@ fn rules_at(server: &process::OpaServer, path: &str, input: &Value) -> BTreeSet<
     }
 }
 
-fn explained_rules(explanation: &Explanation, predicate: fn(&nova_engine::explain::RuleEvaluation) -> bool) -> BTreeSet<String> {
+fn explained_rules(
+    explanation: &Explanation,
+    predicate: fn(&nova_engine::explain::RuleEvaluation) -> bool,
+) -> BTreeSet<String> {
     explanation.rules.iter().filter(|rule| predicate(rule)).map(|rule| rule.rule.clone()).collect()
 }
 
@@ -132,17 +142,17 @@ fn opa_agrees_with_explanations() {
     let mut explanations = 0;
     for suite in load_suites() {
         let policies = compile(&suite);
-        let dir = tempfile::tempdir().expect("temp dir");
-        let server = process::OpaServer::start(&program, dir.path(), &[REGO]).expect("OPA serves");
-        server.client().put_data("nova", &policies.data).expect("OPA takes the data");
+        let dir = tempfile::tempdir().unwrap();
+        let server = process::OpaServer::start(&program, dir.path(), &[REGO]).unwrap();
+        server.client().put_data("nova", &policies.data).unwrap();
         let mut opa = (policies.rego.with_engine(RemoteEngine::new(&server.socket)), Evaluator::new());
         for case in &suite.cases {
-            // Some vectors are what no supervisor would ever ask; those have no explanation.
+            // Vectors that are not a valid `Input` cannot be explained.
             let Ok(input) = serde_json::from_value::<Input>(case.input.clone()) else { continue };
             let explanation = explain(&policies.rego, &input);
             let context = format!("{}/{}\n{explanation}", suite.name, case.name);
             assert_eq!(explanation.decision, opa.1.decide(&opa.0, &input), "{context}");
-            let input_json = serde_json::to_value(&input).expect("an input has a JSON form");
+            let input_json = serde_json::to_value(&input).unwrap();
             let candidates = rules_at(&server, "candidates", &input_json);
             assert_eq!(explained_rules(&explanation, |rule| rule.candidate), candidates, "candidates of {context}");
             let consistent = explanation.rules.iter().all(|rule| rule.matches == rule.tests.iter().all(|test| test.ok));
@@ -151,11 +161,15 @@ fn opa_agrees_with_explanations() {
             let path = match case.input["phase"].as_str() {
                 Some("request") => "matched",
                 Some("opaque") => "opaque",
-                // Whichever rule of the pair can be used will do.
+                // In the connect phase, any usable rule for the pair is acceptable.
                 _ => continue,
             };
-            assert_eq!(explained_rules(&explanation, |rule| rule.matches), rules_at(&server, path, &input_json), "{context}");
+            assert_eq!(
+                explained_rules(&explanation, |rule| rule.matches),
+                rules_at(&server, path, &input_json),
+                "{context}"
+            );
         }
     }
-    assert!(explanations > 500, "only {explanations}");
+    assert!(explanations > 500, "only {explanations} explanations checked");
 }

@@ -1,5 +1,6 @@
-//! Random rule sets with overlapping ranges, suffixes and prefixes, every form of a caller and of a condition, and hostile
-//! peers: regorus, wasm, the native judge behind `explain` and real OPA must agree on every input.
+//! Differential test over random rule sets (overlapping ranges, suffixes and prefixes, every caller
+//! and condition type) and hostile peers. regorus, Wasm, the reference evaluator behind `explain`
+//! and the real OPA must agree on every input.
 
 use std::time::{Duration, Instant};
 
@@ -14,13 +15,13 @@ use super::random_inputs::input;
 use super::random_rules::{rules, workloads};
 use super::worlds::{REGO, TestPolicies, compile_node_data};
 
-/// Inputs that real OPA is asked.
+/// Total number of inputs per test.
 const INPUT_COUNT: usize = 10_000;
 const INPUTS_PER_RULE_SET: usize = 200;
-/// More than the whole takes on a slow machine; an OPA that hangs must not hang the tests.
+/// Generous even for a slow machine, so that a stalled OPA cannot hang the test run.
 const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// xorshift64*: the same inputs on every machine.
+/// An xorshift64* generator, which yields the same inputs on every machine.
 pub(crate) struct Random(u64);
 
 impl Random {
@@ -41,14 +42,15 @@ impl Random {
     }
 }
 
-/// Asks `inputs` inputs about random rule sets; `other` gets each set's data first and then answers each input.
+/// Compares the engines on `inputs` random inputs. `other` is an additional engine that decides
+/// each rule set's batch.
 fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, inputs: usize, seed: u64) {
     let mut random = Random(seed);
     let workloads = workloads();
     let start = Instant::now();
     let (mut evaluated, mut allowed) = (0, 0);
     while evaluated < inputs {
-        assert!(start.elapsed() < TEST_TIMEOUT, "{evaluated} inputs after {TEST_TIMEOUT:?}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "only {evaluated} inputs evaluated after {TEST_TIMEOUT:?}");
         let rules = rules(&mut random);
         let policies = TestPolicies::new(compile_node_data(&rules, &workloads, "node-1"));
         let batch: Vec<Input> = (0..INPUTS_PER_RULE_SET).map(|_| input(&mut random)).collect();
@@ -56,9 +58,19 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, inpu
         for (input, other) in batch.iter().zip(other(&policies, &batch)) {
             let context = || format!("{}\n{rules}", serde_json::to_string(input).unwrap_or_default());
             let reference = explain(&policies.rego, input).decision;
-            assert_eq!(rego.decide(&policies.rego, input), reference, "regorus and judge: {}", context());
-            assert_eq!(wasm.decide(&policies.wasm, input), reference, "opa-wasm and judge: {}", context());
-            assert_eq!(other, reference, "the other and judge: {}", context());
+            assert_eq!(
+                rego.decide(&policies.rego, input),
+                reference,
+                "regorus differs from the reference evaluator: {}",
+                context()
+            );
+            assert_eq!(
+                wasm.decide(&policies.wasm, input),
+                reference,
+                "opa-wasm differs from the reference evaluator: {}",
+                context()
+            );
+            assert_eq!(other, reference, "additional engine differs from the reference evaluator: {}", context());
             allowed += usize::from(reference.allow);
         }
         evaluated += batch.len();
@@ -66,7 +78,7 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, inpu
     println!("{evaluated} inputs, {allowed} allowed, {:.0} s", start.elapsed().as_secs_f64());
     assert!(
         allowed * 33 > evaluated && allowed * 2 < evaluated,
-        "{allowed} of {evaluated} allowed: the generator asks the wrong things"
+        "{allowed} of {evaluated} inputs allowed: the generator is skewed"
     );
 }
 
@@ -82,10 +94,10 @@ fn engines_agree_on_random_inputs() {
 #[ignore = "interop: needs OPA"]
 fn opa_agrees_on_random_inputs() {
     let program = process::find_opa();
-    let dir = tempfile::tempdir().expect("temp dir");
-    let server = process::OpaServer::start(&program, dir.path(), &[REGO]).expect("OPA serves");
+    let dir = tempfile::tempdir().unwrap();
+    let server = process::OpaServer::start(&program, dir.path(), &[REGO]).unwrap();
     let opa = |policies: &TestPolicies, batch: &[Input]| {
-        server.client().put_data("nova", &policies.data).expect("OPA takes the data");
+        server.client().put_data("nova", &policies.data).unwrap();
         let remote = policies.rego.with_engine(RemoteEngine::new(&server.socket));
         let mut evaluator = Evaluator::new();
         batch.iter().map(|input| evaluator.decide(&remote, input)).collect::<Vec<_>>()

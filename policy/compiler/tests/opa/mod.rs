@@ -1,4 +1,5 @@
-//! Real OPA against us: decisions of every engine, bundles in both directions, and policies that mean harm.
+//! Differential tests against the real OPA: decisions from every engine, bundle interoperability
+//! and malicious policies.
 
 mod budget;
 mod bundles;

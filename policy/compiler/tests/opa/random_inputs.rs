@@ -1,4 +1,4 @@
-//! Random inputs, hostile ones among them.
+//! Generates random policy inputs, including hostile ones.
 
 use nova_engine::input::Input;
 use serde_json::{Value, json};
@@ -28,7 +28,8 @@ const HOSTS: [&str; 21] = [
     "b.via.example.com",
     "rpc.example.com",
 ];
-/// What a peer says it is, and who vouches for it: ours, each partner, a CA of no rule, and names that look like ours.
+/// Peer URIs, including lookalikes. Each is combined with one of `CAS`: the cluster CA, a partner
+/// CA or a CA that no rule names.
 const PEERS: [&str; 8] = [
     "spiffe://n/t/t/w/w0",
     "spiffe://n/t/t/w/w1",
@@ -76,7 +77,7 @@ const REQUEST_PATHS: [&str; 25] = [
     "/a%2Fb/c",
 ];
 
-/// An input as a supervisor might write it.
+/// Generates an input of the shape that the supervisor produces.
 pub(crate) fn input(random: &mut Random) -> Input {
     let mut input = if random.one_in(2) { egress(random) } else { ingress(random) };
     match random.below(4) {
@@ -94,14 +95,14 @@ pub(crate) fn input(random: &mut Random) -> Input {
 fn egress(random: &mut Random) -> Value {
     let mut input = json!({
         "direction": "egress",
-        "source": random.pick(&["w0", "w1", "w2", "nobody"]),
+        "source": random.pick(&["w0", "w1", "w2", "unknown"]),
         "dest_host": random.pick(&HOSTS),
         "dest_port": random.pick(&[443, 443, 443, 9000, 8080, 50051]),
     });
     if random.one_in(8) {
         input["dest_host"] = Value::from(*random.pick(&["10.1.2.3", "10.9.9.9", "11.1.2.3", "fd00:1::1", "fd00:2::1"]));
         input["icmp"] = Value::from(*random.pick(&["echo", "echo", "redirect"]));
-        input.as_object_mut().expect("an object").remove("dest_port");
+        input.as_object_mut().unwrap().remove("dest_port");
     }
     input
 }
@@ -109,7 +110,7 @@ fn egress(random: &mut Random) -> Value {
 fn ingress(random: &mut Random) -> Value {
     let mut input = json!({
         "direction": "ingress",
-        "target": random.pick(&["w0", "w1", "w2", "nobody"]),
+        "target": random.pick(&["w0", "w1", "w2", "unknown"]),
         "port": random.pick(&["web", "web", "raw", "lb", "lb", "rpc", "api", "none"]),
         "src_ip": random.pick(&SOURCE_IPS),
     });
@@ -139,7 +140,8 @@ fn add_request_fields(random: &mut Random, input: &mut Value) {
         input["upgrade"] = Value::from(*random.pick(&["websocket", "websocket", "h2c", ""]));
     }
     if input["direction"] == "ingress" && random.one_in(2) {
-        let values = |random: &mut Random| (0..random.below(3)).map(|_| *random.pick(&CLAIM_VALUES)).collect::<Vec<_>>();
+        let values =
+            |random: &mut Random| (0..random.below(3)).map(|_| *random.pick(&CLAIM_VALUES)).collect::<Vec<_>>();
         let claims = json!({"role": values(random), "team": values(random)});
         input["jwt"] = json!({"issuer": random.pick(&ISSUERS), "subject": random.pick(&SUBJECTS), "claims": claims});
     }

@@ -1,10 +1,10 @@
-//! Random rule sets.
+//! Generates random rule sets.
 
 use std::fmt::Write;
 
 use super::generator::Random;
 
-/// The table of all rule sets.
+/// Returns the workload file shared by all rule sets.
 pub(crate) fn workloads() -> String {
     WORKLOADS.replace("PORTS", PORTS)
 }
@@ -20,7 +20,7 @@ endpoints:
 const PORTS: &str = "[{name: web, port: 443, mode: mtls, protocol: http}, {name: raw, port: 9000, mode: mtls}, {name: lb, port: 8080, mode: tls, protocol: http}, {name: rpc, port: 50051, mode: mtls, protocol: grpc}, {name: api, port: 8443, mode: tls, protocol: grpc}]";
 const WORKLOAD_SELECTORS: [&str; 5] =
     ["workload: w0", "workload: w1", "workload: w2", "labels: {parity: even}", "labels: {parity: odd}"];
-/// What may stand beside a caller as one more condition.
+/// Optional source CIDR conditions for a caller.
 const SOURCE_CIDRS: [&str; 3] = ["", ", cidr: 10.1.0.0/16", ", cidr: 'fd00::/16'"];
 const EXTERNAL_DESTINATIONS: [&str; 18] = [
     "external: api.example.com, port: 443",
@@ -42,11 +42,11 @@ const EXTERNAL_DESTINATIONS: [&str; 18] = [
     "cidr: 10.1.2.0/24, protocol: icmp",
     "cidr: 'fd00:1::/32', protocol: icmp",
 ];
-/// A host behind a parent proxy, below wildcards that go there directly.
+/// A host reached through a parent proxy, although wildcard rules that cover it connect directly.
 const VIA: &str = "external: a.via.example.com, port: 443, via: corp";
-/// A host that gRPC is spoken with; `grpc` and `http` do not go together there.
+/// A gRPC host. Its rules cannot mix `grpc` and `http`.
 const RPC: &str = "external: rpc.example.com, port: 443";
-/// Callers from outside, each with the port they may come to.
+/// External callers, each with its target port.
 const EXTERNAL_CALLERS: [(&str, &str); 19] = [
     ("external_ca: p, uri: 'spiffe://partner/*'", "web"),
     ("external_ca: p, uri: 'spiffe://partner/a/*'", "web"),
@@ -88,7 +88,7 @@ const PATHS: [&str; 11] = [
     "paths: ['/*/**']",
 ];
 
-/// Whether paths match that servers read in two ways, and may be named.
+/// Options that allow ambiguous paths to match and to appear in patterns.
 const PATH_OPTIONS: [&str; 7] = [
     "",
     "encoded_slash: false",
@@ -99,7 +99,6 @@ const PATH_OPTIONS: [&str; 7] = [
     "encoded_slash: true, encoded_percent: true, empty_segments: true",
 ];
 
-/// A rule set.
 pub(crate) fn rules(random: &mut Random) -> String {
     let mut text = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]\nrules:\n".to_owned();
     for index in 0..=random.below(60) {
@@ -109,7 +108,9 @@ pub(crate) fn rules(random: &mut Random) -> String {
                 let from = format!("{}{}", random.pick(&WORKLOAD_SELECTORS), random.pick(&SOURCE_CIDRS));
                 (from, format!("{}, port: {port}", random.pick(&WORKLOAD_SELECTORS)), port)
             }
-            1 => ((*random.pick(&WORKLOAD_SELECTORS)).to_owned(), (*random.pick(&EXTERNAL_DESTINATIONS)).to_owned(), ""),
+            1 => {
+                ((*random.pick(&WORKLOAD_SELECTORS)).to_owned(), (*random.pick(&EXTERNAL_DESTINATIONS)).to_owned(), "")
+            }
             _ => {
                 let (from, port) = *random.pick(&EXTERNAL_CALLERS);
                 (from.to_owned(), format!("{}, port: {port}", random.pick(&WORKLOAD_SELECTORS)), port)
@@ -117,12 +118,13 @@ pub(crate) fn rules(random: &mut Random) -> String {
         };
         let conditions = protocol_conditions(random, &to, port);
         let audit = random.one_in(3);
-        let _ = writeln!(text, "- {{id: r{index}, tenant: t, from: {{{from}}}, to: {{{to}}}{conditions}, audit: {audit}}}");
+        let _ =
+            writeln!(text, "- {{id: r{index}, tenant: t, from: {{{from}}}, to: {{{to}}}{conditions}, audit: {audit}}}");
     }
     text
 }
 
-/// What a rule says about requests, where anything may be said.
+/// Generates the protocol-level conditions that are valid for this destination.
 fn protocol_conditions(random: &mut Random, to: &str, port: &str) -> String {
     if to.contains("icmp") {
         return ", icmp: {types: [echo], rate_per_s: 5}".to_owned();

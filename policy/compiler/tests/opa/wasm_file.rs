@@ -1,4 +1,4 @@
-//! The committed policy.wasm is what OPA makes of the committed Rego.
+//! Checks that the committed `policy.wasm` is built from the committed Rego.
 
 use aws_lc_rs::digest;
 use nova_engine::{REGO, WASM};
@@ -20,7 +20,7 @@ fn wasm_checksum_matches_rego() {
 fn opa_reproduces_committed_wasm() {
     let program = process::find_opa();
     let compiled = budget::compile_to_wasm(&program, "authz.rego", REGO);
-    assert!(compiled == WASM, "policy.wasm is not what OPA makes of authz.rego; run: cargo xtask policy-wasm");
+    assert!(compiled == WASM, "policy.wasm differs from OPA's output for authz.rego; run: cargo xtask policy-wasm");
 }
 
 #[test]

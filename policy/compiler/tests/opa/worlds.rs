@@ -1,4 +1,4 @@
-//! From rules and workloads to policies on every engine, through real signed bundles.
+//! Compiles rules and workloads into signed bundles and loads them on each engine.
 
 use nova_bundle::{Claims, KeyPair, SigningKey, VerifyKeys, VerifyOptions};
 use nova_engine::data::NodeData;
@@ -10,7 +10,7 @@ use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_engine}
 pub(crate) const NOW: u64 = 1_800_000_000;
 pub(crate) const REGO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../rego/authz.rego");
 
-/// Compiles for a node; every PEM file is the test CA.
+/// Compiles the data for `node`. Every PEM file reference resolves to the test CA.
 pub(crate) fn compile_node_data(rules: &str, workloads: &str, node: &str) -> NodeData {
     let load = |_: &str| Ok(include_bytes!("../data/partner-ca.pem").to_vec());
     let options = CompileOptions { node: node.to_owned(), lab: false };
@@ -21,7 +21,7 @@ pub(crate) fn compile_node_data(rules: &str, workloads: &str, node: &str) -> Nod
     }
 }
 
-/// One set of rules on both engines.
+/// One rule set loaded on both engines.
 pub(crate) struct TestPolicies {
     pub(crate) data: NodeData,
     pub(crate) rego: Policy,
@@ -37,7 +37,7 @@ impl TestPolicies {
     }
 }
 
-/// A key that signs and the keys that verify it.
+/// A signing key and the matching verification keys.
 pub(crate) struct Signer {
     pub(crate) key: SigningKey,
     pub(crate) keys: VerifyKeys,
@@ -45,32 +45,32 @@ pub(crate) struct Signer {
 
 impl Signer {
     pub(crate) fn new() -> Self {
-        Self::from_key_pair(&KeyPair::eddsa().expect("a key"), "k")
+        Self::from_key_pair(&KeyPair::eddsa().unwrap(), "k")
     }
 
     pub(crate) fn from_key_pair(pair: &KeyPair, id: &str) -> Self {
         let mut keys = VerifyKeys::default();
         keys.insert(id, pair.algorithm, &pair.public_pem);
-        Self { key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key"), keys }
+        Self { key: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(), keys }
     }
 
     pub(crate) fn bundle(&self, data: &NodeData, engine_kind: EngineKind) -> Vec<u8> {
         let publish_options = PublishOptions { key: &self.key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
-        build_bundle_with_engine(data, engine_kind, &publish_options).expect("a bundle")
+        build_bundle_with_engine(data, engine_kind, &publish_options).unwrap()
     }
 
     pub(crate) fn policy(&self, data: &NodeData, engine_kind: EngineKind) -> Policy {
-        self.load(&self.bundle(data, engine_kind), &data.node).expect("it loads")
+        self.load(&self.bundle(data, engine_kind), &data.node).unwrap()
     }
 
     pub(crate) fn load(&self, bundle: &[u8], scope: &str) -> Result<Policy, nova_engine::engine::LoadError> {
-        Policy::load(verify(bundle, &verify_options(&self.keys, scope)).expect("it verifies"))
+        Policy::load(verify(bundle, &verify_options(&self.keys, scope)).unwrap())
     }
 
-    /// A bundle of any files.
+    /// Signs a bundle of arbitrary files.
     pub(crate) fn sign(&self, files: &std::collections::BTreeMap<String, Vec<u8>>, scope: &str) -> Vec<u8> {
         let claims = Claims { key_id: "k", scope, issued_at: NOW, expires: Some(NOW + 60) };
-        nova_bundle::build(files, &self.key, &claims).expect("signs")
+        nova_bundle::build(files, &self.key, &claims).unwrap()
     }
 }
 

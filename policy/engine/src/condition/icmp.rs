@@ -1,10 +1,13 @@
-//! `icmp`: which messages may be sent, and how many.
+//! The `icmp` condition: allowed message types and rate.
 
 use nova_model::yaml::{Map, Reader};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{ConditionScope, Block, DestinationKind, Condition, Key, RuleEntry, Check, StringSet, set_contains, join, parse_string_set};
+use super::{
+    Block, Check, Condition, ConditionScope, DestinationKind, Key, RuleEntry, StringSet, join, parse_string_set,
+    set_contains,
+};
 use crate::input::Input;
 
 const MAX_TYPES: usize = 256;
@@ -21,13 +24,13 @@ const KEYS: [Key; 1] = [Key {
     },
 }];
 
-/// What a rule allows by ICMP.
+/// The ICMP permissions of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IcmpEntry {
-    /// Types, by name.
+    /// Allowed message types by name. Only `echo` is supported.
     pub types: StringSet,
-    /// Messages per second and workload.
+    /// Maximum messages per second for each workload.
     pub rate_per_s: u32,
 }
 
@@ -42,8 +45,9 @@ impl Condition for Icmp {
         let Some(node) = map.get("icmp") else { return Some(()) };
         let map = reader.map(node, "icmp", &["types", "rate_per_s"])?;
         let types = reader.require(&map, "types", "[echo]")?;
-        let validate_type = |text: &str| if text == "echo" { Ok(()) } else { Err("no such type") };
-        let types = parse_string_set(reader, types, ("types", MAX_TYPES), "only echo is carried: write [echo]", validate_type)?;
+        let validate_type = |text: &str| if text == "echo" { Ok(()) } else { Err("unsupported ICMP type") };
+        let types =
+            parse_string_set(reader, types, ("types", MAX_TYPES), "only echo is supported: use [echo]", validate_type)?;
         let rate = reader.require(&map, "rate_per_s", "5")?;
         let rate_per_s = u32::try_from(reader.number(rate, "rate_per_s", 1..=MAX_RATE)?).ok()?;
         rule.icmp = Some(IcmpEntry { types, rate_per_s });
@@ -55,9 +59,13 @@ impl Condition for Icmp {
             (DestinationKind::Icmp, None) => {
                 ("protocol icmp needs an icmp block", "add `icmp: { types: [echo], rate_per_s: 5 }`")
             }
-            (DestinationKind::Icmp, Some(_)) if !rule.l4 => ("ICMP carries no requests", "remove http or grpc"),
+            (DestinationKind::Icmp, Some(_)) if !rule.l4 => {
+                ("HTTP conditions do not apply to ICMP", "remove http or grpc")
+            }
             (DestinationKind::Icmp, Some(_)) | (_, None) => return None,
-            (_, Some(_)) => ("an icmp block needs `to: { cidr, protocol: icmp }`", "write it so, or remove the block"),
+            (_, Some(_)) => {
+                ("an icmp block needs `to: { cidr, protocol: icmp }`", "change the destination, or remove the block")
+            }
         };
         Some((message.to_owned(), remedy))
     }

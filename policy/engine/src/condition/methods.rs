@@ -1,19 +1,20 @@
-//! `http.methods`: what may be done.
+//! The `http.methods` condition.
 
 use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
-use super::{ConditionScope, Block, Condition, Key, RuleEntry, Check, StringSet, set_contains, join, parse_string_set};
+use super::{Block, Check, Condition, ConditionScope, Key, RuleEntry, StringSet, join, parse_string_set, set_contains};
 use crate::input::Input;
 
-/// Refused everywhere: they echo credentials, or are not requests to a path.
+/// Methods that no rule may allow: they echo credentials or do not target a path.
 const FORBIDDEN_METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
 const MAX_METHODS: usize = 64;
 
 const KEYS: [Key; 1] = [Key {
     name: "methods",
     schema: || {
-        let method = json!({"type": "string", "pattern": "^([*]|[A-Z0-9_-]{1,32})$", "not": {"enum": FORBIDDEN_METHODS}});
+        let method =
+            json!({"type": "string", "pattern": "^([*]|[A-Z0-9_-]{1,32})$", "not": {"enum": FORBIDDEN_METHODS}});
         json!({"type": "array", "minItems": 1, "maxItems": MAX_METHODS, "items": method})
     },
 }];
@@ -26,7 +27,7 @@ impl Condition for Methods {
     }
 
     fn read(&self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
-        let remedy = "write upper-case names like GET, or leave methods out for all";
+        let remedy = "use upper-case names such as GET, or omit methods to allow all";
         rule.methods = match map.get("methods") {
             Some(list) => parse_string_set(reader, list, ("methods", MAX_METHODS), remedy, validate_method)?,
             None => StringSet::from([("*".to_owned(), true)]),
@@ -39,7 +40,9 @@ impl Condition for Methods {
     }
 
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        rule.l4 || allows(rule, input.method()) && input.method_override().is_none_or(|overridden| allows(rule, Some(overridden)))
+        rule.l4
+            || allows(rule, input.method())
+                && input.method_override().is_none_or(|overridden| allows(rule, Some(overridden)))
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
@@ -76,7 +79,7 @@ fn validate_method(text: &str) -> Result<(), &'static str> {
     let valid = (1..=32).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_'));
     match valid || text == "*" {
-        true if FORBIDDEN_METHODS.contains(&text) => Err("this method is refused everywhere"),
+        true if FORBIDDEN_METHODS.contains(&text) => Err("method is never allowed"),
         true => Ok(()),
         false => Err("not an upper-case method name"),
     }

@@ -1,12 +1,15 @@
-//! What a rule asks of a call beside its two sides, and what it grants beyond methods and paths.
+//! Rule conditions: the constraints and extra permissions of a rule, apart from its source and
+//! destination.
 //!
 //! ```text
-//!   rules file --read--> RuleEntry --holds, tests--> judge, explain
-//!       |                    |  +--inside, outside--> vectors of bundles
-//!      keys --> schema       +--members--> review
+//!   rules file --read--> RuleEntry --holds, checks--> reference evaluator, explain
+//!       |                    |  +--satisfy, variations--> bundle test vectors
+//!      keys --> schema       +--fields--> review
 //! ```
-//! A condition is one module with all of that. The rest of the crate goes over [`ALL`] and knows none by name. A new one is a
-//! module, its line in that list and its members of [`RuleEntry`]; and a line of Rego, which the property tests hold to it.
+//! Each condition is one module that implements all of the above. The rest of the crate iterates
+//! over [`ALL`] and never names a condition. To add one, write the module, list it in [`ALL`], add
+//! its fields to [`RuleEntry`] and mirror it in the Rego policy. Property tests check that the two
+//! agree.
 
 mod icmp;
 mod methods;
@@ -34,7 +37,7 @@ pub use icmp::IcmpEntry;
 pub use paths::MAX_PATHS;
 pub use token::TokenEntry;
 
-/// Every condition, in the order in which `explain` lists them.
+/// All conditions, in the order that `explain` lists them.
 pub const ALL: [&dyn Condition; 7] = [
     &source_range::SourceRange,
     &token::BearerToken,
@@ -45,199 +48,208 @@ pub const ALL: [&dyn Condition; 7] = [
     &needs::RequiredFeatures,
 ];
 
-/// One rule as the engines read it.
+/// A compiled rule, as read by the policy engines.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RuleEntry {
-    /// Rule id.
+    /// Rule ID from the rules file.
     pub id: String,
-    /// Position in the rules file; unique in the bundle; the lowest one that matches wins.
+    /// Position in the rules file, unique within the bundle. The matching rule with the lowest rank
+    /// wins.
     pub rank: u32,
-    /// No `http` block: matches every request and grants opaque bytes.
+    /// Set if the rule has no `http` block. It then matches every request and also allows opaque
+    /// streams.
     #[serde(skip_serializing_if = "Not::not")]
     pub l4: bool,
-    /// Methods, or `*`.
+    /// Allowed HTTP methods, or `*` for all.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub methods: StringSet,
-    /// Exact paths.
+    /// Paths that must match exactly.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub exact: StringSet,
-    /// Path prefixes, each ends in `/`.
+    /// Path prefixes, each ending in `/`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub prefix: Vec<String>,
-    /// Patterns with as many segments as the path.
+    /// Segment patterns that match paths of the same length.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub segs: Vec<Vec<String>>,
-    /// Patterns with fewer segments than the path.
+    /// Segment patterns that match the start of a longer path.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub segs_prefix: Vec<Vec<String>>,
-    /// Requests with an escaped slash in the path match too. Without it no rule matches one, whatever its paths say.
+    /// Whether paths with an encoded slash can match. If unset, they never do, regardless of the
+    /// path patterns.
     #[serde(skip_serializing_if = "Not::not")]
     pub encoded_slash: bool,
-    /// The same for an escape that is escaped itself.
+    /// Whether double-encoded paths can match.
     #[serde(skip_serializing_if = "Not::not")]
     pub encoded_percent: bool,
-    /// The same for an empty segment.
+    /// Whether paths with empty segments can match.
     #[serde(skip_serializing_if = "Not::not")]
     pub empty_segments: bool,
-    /// The server treats paths as opaque keys, so requests that only [`crate::path::CanonicalPath::literal`] parses match too.
+    /// Whether the upstream treats paths as opaque keys, so that paths accepted only by
+    /// `CanonicalPath::literal` can match.
     #[serde(skip_serializing_if = "Not::not")]
     pub literal_paths: bool,
-    /// Audit mode.
+    /// Audit mode: mismatching requests are logged but allowed, unless another rule of the pair
+    /// enforces.
     #[serde(skip_serializing_if = "Not::not")]
     pub audit: bool,
-    /// Name of the credential to inject.
+    /// Name of the credential to inject, or empty for none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub credential: String,
-    /// Source range the caller must also come from.
+    /// Additional restriction on the caller's source address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub src: Option<IpNet>,
-    /// What a token must say, beside its issuer.
+    /// Requirements on the bearer token, in addition to its issuer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jwt: Option<TokenEntry>,
-    /// Protocols a request may change to.
+    /// Protocols that a request may upgrade to.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub upgrade: StringSet,
-    /// What may be sent by ICMP.
+    /// Allowed ICMP types and rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpEntry>,
-    /// What the supervisor must be able to do; the rule grants nothing to one that does not say so in `can`.
+    /// Required supervisor features. The rule grants nothing unless the input's `can` lists all of
+    /// them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
 }
 
-/// A set of words as Rego looks things up: each is `true`.
+/// A set of strings, encoded for Rego lookups as a map whose values are all `true`.
 pub type StringSet = BTreeMap<String, bool>;
 
-/// Everything about one condition.
+/// Parsing, evaluation, explanation and review of one rule condition.
 pub trait Condition: Sync {
-    /// The block of a rule that it is written in, and its keys there.
+    /// Returns the block that holds this condition, and its keys in that block.
     fn keys(&self) -> (Block, &'static [Key]) {
         (Block::Rule, &[])
     }
 
-    /// Reads its keys, also when none of them is there. `None` when one cannot be read: a rule must never lose a condition and
-    /// become wider.
+    /// Parses the condition's keys into the rule. Called even if none of them is present.
+    ///
+    /// Returns `None` if a key is invalid, because silently dropping a condition would widen the
+    /// rule.
     fn read(&self, _reader: &mut Reader<'_>, _map: &Map<'_>, _rule: &mut RuleEntry) -> Option<()> {
         Some(())
     }
 
-    /// Why it cannot stand in such a rule, and the remedy.
+    /// Returns a message and remedy if the condition is invalid for this rule and destination.
     fn validate(&self, _rule: &RuleEntry, _to: DestinationKind) -> Option<(String, &'static str)> {
         None
     }
 
-    /// What it asks about.
+    /// Returns the aspect of a call that the condition constrains.
     fn scope(&self) -> ConditionScope;
 
-    /// Whether it lets the input through; a rule without the condition lets everything through.
+    /// Returns whether `input` satisfies the condition. Always true if the rule does not set it.
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool;
 
-    /// The same for people; nothing when it asks nothing of this input.
+    /// Returns the comparisons behind `holds` for `explain`, or none if the condition does not
+    /// apply to `input`.
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check>;
 
-    /// The reason of a denial when none of the rules of a pair accepts the input, if the condition has one of its own.
+    /// Returns a condition-specific denial reason for an input that no rule of the pair accepts.
     fn denial_reason(&self, _rules: &[&RuleEntry], _input: &Input) -> Option<DecisionReason> {
         None
     }
 
-    /// What a rule must have beside methods and paths to grant what this request asks for.
+    /// Describes the setting, besides methods and paths, that a rule needs to allow this request.
     fn remedy(&self, _input: &Input) -> Option<String> {
         None
     }
 
-    /// Its members of the compiled data that a review knows how to compare; a change of any other one is a risk.
+    /// Returns the [`RuleEntry`] fields that a review can compare. A change to any other field
+    /// counts as a risk.
     fn fields(&self) -> &'static [ReviewField] {
         &[]
     }
 
-    /// Whether one value of its member, in JSON, lets through all that another one does. Sets of words contain each other.
+    /// Returns whether the JSON field value `own` allows everything that `other` does. The default
+    /// is set inclusion.
     fn covers(&self, own: &str, other: &str) -> bool {
         let read = |text| serde_json::from_str::<StringSet>(text).ok();
         read(own).zip(read(other)).is_some_and(|(own, other)| other.keys().all(|value| set_contains(&own, value)))
     }
 
-    /// The input, changed so that it lets it through.
+    /// Modifies `input` so that it satisfies the condition.
     fn satisfy(&self, _rule: &RuleEntry, input: Input) -> Input {
         input
     }
 
-    /// Inputs that differ from one inside in what this condition asks about.
+    /// Returns variations of a matching input that differ in the property this condition checks.
     fn variations(&self, _rule: &RuleEntry, _matching: &Input) -> Vec<Input> {
         Vec::new()
     }
 
-    /// How it may be written in its block, for random rules.
+    /// Returns YAML snippets of the condition, for generating random rules.
     fn examples(&self) -> &'static [&'static str] {
         &[]
     }
 }
 
-/// A block of a rule.
+/// A YAML mapping within a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Block {
-    /// The rule itself.
+    /// The top level of the rule.
     Rule,
-    /// `from`
     From,
-    /// `http`
     Http,
 }
 
-/// A key of a rules file.
+/// A key in the rules file.
 pub struct Key {
     pub name: &'static str,
-    /// What JSON Schema says about its value.
+    /// Returns the JSON Schema of the value.
     pub schema: fn() -> Json,
 }
 
-/// Who is called, as far as conditions care.
+/// The kinds of destination that conditions distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DestinationKind {
     Workload,
     External,
-    /// Addresses that are pinged.
     Icmp,
 }
 
-/// What a condition asks about, which says what it means that it does not hold.
+/// The aspect of a call that a condition constrains, which determines the effect of a mismatch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionScope {
-    /// The pair: the rule is none of this pair.
+    /// On mismatch, the rule does not belong to this source and destination pair.
     Pair,
-    /// The request: the rule does not match it. Connections and opaque bytes are not asked.
+    /// On mismatch, the rule does not match the request. Not checked for connections or opaque
+    /// streams.
     Request,
-    /// The supervisor: the rule grants nothing, but it still belongs to the pair.
+    /// On mismatch, the rule grants nothing but still belongs to the pair.
     Supervisor,
 }
 
-/// A member of [`RuleEntry`] as a review compares it.
+/// Review metadata for a field of [`RuleEntry`].
 pub struct ReviewField {
     pub name: &'static str,
     pub effect: FieldEffect,
-    /// The risk that it is when the rule grants more because of it.
+    /// The risk reported when a change to this field widens the rule.
     pub risk: Kind,
 }
 
-/// What a member does to what its rule grants.
+/// The effect of setting a field on a rule's grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldEffect {
-    /// The rule grants less with it.
+    /// The field restricts the grant.
     Narrows,
-    /// The rule grants more with it than methods and paths.
+    /// The field grants something beyond methods and paths.
     Widens,
 }
 
-/// One test of one rule.
+/// The result of one comparison between a rule and an input, as shown by `explain`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
-    /// What is compared.
+    /// Name of the compared property, such as `method`.
     pub test: &'static str,
-    /// What the rule wants.
+    /// Value required by the rule.
     pub wanted: String,
-    /// What the input has.
+    /// Value in the input, or `(none)`.
     pub got: String,
-    /// Whether it passed.
+    /// Whether the comparison succeeded.
     pub ok: bool,
 }
 
@@ -248,12 +260,12 @@ impl Check {
 }
 
 impl Block {
-    /// The keys of the conditions in this block.
+    /// Returns the keys of all conditions in this block.
     pub fn keys(self) -> impl Iterator<Item = &'static Key> {
         ALL.iter().map(|condition| condition.keys()).filter(move |(block, _)| *block == self).flat_map(|(_, keys)| keys)
     }
 
-    /// The block as a map; `own` are its keys that belong to no condition.
+    /// Reads the block as a map that may contain the condition keys and `base_keys`.
     pub fn map<'n>(self, reader: &mut Reader<'_>, node: &'n Node, base_keys: &[&'static str]) -> Option<Map<'n>> {
         let label = match self {
             Self::Rule => "the rule",
@@ -264,24 +276,24 @@ impl Block {
         reader.map(node, label, &keys)
     }
 
-    /// Reads the conditions in this block. `None` when one cannot be read.
+    /// Parses all conditions in this block. Returns `None` if any is invalid.
     pub fn read(self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
         let conditions = ALL.iter().filter(|condition| condition.keys().0 == self);
         conditions.map(|condition| condition.read(reader, map, rule)).fold(Some(()), Option::and)
     }
 }
 
-/// Whether all conditions about this hold.
+/// Returns whether all conditions in `scope` hold.
 pub fn all_hold(scope: ConditionScope, rule: &RuleEntry, input: &Input) -> bool {
     ALL.iter().filter(|condition| condition.scope() == scope).all(|condition| condition.holds(rule, input))
 }
 
-/// What all conditions about this ask, for people.
+/// Returns the checks of all conditions in `scope`.
 pub fn checks(scope: ConditionScope, rule: &RuleEntry, input: &Input) -> impl Iterator<Item = Check> {
     ALL.iter().filter(move |condition| condition.scope() == scope).flat_map(|condition| condition.checks(rule, input))
 }
 
-/// The condition of a member of the compiled data.
+/// Looks up the condition that owns a [`RuleEntry`] field.
 pub fn find_field(name: &str) -> Option<(&'static dyn Condition, &'static ReviewField)> {
     let lookup = |condition: &&'static dyn Condition| {
         Some((*condition, condition.fields().iter().find(|field| field.name == name)?))
@@ -289,10 +301,10 @@ pub fn find_field(name: &str) -> Option<(&'static dyn Condition, &'static Review
     ALL.iter().find_map(lookup)
 }
 
-/// A documentation address that no rule names.
+/// An address in TEST-NET-1 (RFC 5737) that no rule is expected to match.
 pub const UNMATCHED_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-/// A list of words that is not empty; `None` when one of them is wrong.
+/// Parses a non-empty list of strings. Returns `None` if it is empty or any item is invalid.
 pub fn parse_string_set(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -314,7 +326,6 @@ pub fn parse_string_set(
     (valid && !set.is_empty()).then_some(set)
 }
 
-/// Whether the word is in the set.
 fn set_contains(set: &StringSet, value: &str) -> bool {
     set.get(value).copied().unwrap_or(false)
 }

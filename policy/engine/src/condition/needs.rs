@@ -1,6 +1,7 @@
-//! What the asking supervisor must be able to do. No key says it: it follows from what the rule leads to.
+//! Supervisor features that a rule requires. They are derived from its destination, so there is no
+//! key for them.
 
-use super::{ConditionScope, Condition, FieldEffect, ReviewField, RuleEntry, Check, join};
+use super::{Check, Condition, ConditionScope, FieldEffect, ReviewField, RuleEntry, join};
 use crate::input::Input;
 use crate::risk::Kind;
 

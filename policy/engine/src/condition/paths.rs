@@ -1,50 +1,58 @@
-//! `http.paths`, and what servers read in two ways that may be in a path all the same.
+//! The `http.paths` condition, and the options that allow paths which servers interpret
+//! inconsistently.
 
 use nova_model::yaml::{Map, Node, Reader};
 use serde_json::json;
 
-use super::{ConditionScope, Block, DestinationKind, Condition, FieldEffect, Key, ReviewField, RuleEntry, Check, set_contains};
+use super::{
+    Block, Check, Condition, ConditionScope, DestinationKind, FieldEffect, Key, ReviewField, RuleEntry, set_contains,
+};
 use crate::decision::DecisionReason;
 use crate::input::Input;
 use crate::path::pattern::{PathPattern, segments_match};
 use crate::path::{Ambiguity, CanonicalPath};
 use crate::risk::Kind;
 
-/// Most paths of a rule, written or made from services and methods.
+/// Maximum number of paths per rule, whether listed or derived from gRPC services and methods.
 pub const MAX_PATHS: usize = 1024;
 
 const KEYS: [Key; 5] = [
     Key {
         name: "paths",
         schema: || {
-            let description = "/exact/path, /prefix/** or /a/*/b in canonical spelling; %2F only with encoded_slash.";
+            let description = "/exact/path, /prefix/** or /a/*/b in canonical form. %2F requires encoded_slash.";
             let path = json!({"type": "string", "description": description});
             json!({"type": "array", "minItems": 1, "maxItems": MAX_PATHS, "items": path})
         },
     },
     Key {
         name: "encoded_slash",
-        schema: || flag_schema("Paths with %2F match too. It stays escaped and is a part of its segment."),
+        schema: || flag_schema("Also match paths that contain %2F. It stays encoded and is part of its segment."),
     },
     Key {
         name: "encoded_percent",
         schema: || {
             flag_schema(
-                "Paths with %25 before two hex digits match too, if they also match decoded once more. They are sent unchanged.",
+                "Also match paths with %25 before two hex digits, if they still match when decoded again. \
+                 They are forwarded unchanged.",
             )
         },
     },
     Key {
         name: "empty_segments",
         schema: || {
-            flag_schema("Paths with // match too, if they also match with the slashes merged. They are sent unchanged.")
+            flag_schema(
+                "Also match paths that contain //, if they still match with the slashes merged. They are \
+                 forwarded unchanged.",
+            )
         },
     },
     Key {
         name: "literal_paths",
         schema: || {
             flag_schema(
-                "For object stores: paths are matched and sent as they are, even with dot segments. Implies the other three.",
+                "For object stores: match and forward paths verbatim, even with dot segments. Implies the \
+                 other three options.",
             )
         },
     },
@@ -75,7 +83,8 @@ impl Condition for Paths {
         if rule.literal_paths {
             (rule.encoded_slash, rule.encoded_percent, rule.empty_segments) = (true, true, true);
         }
-        // Whether the rule takes an escaped slash is not known when it says nothing that can be read: no mistake of the paths.
+        // If a flag was invalid, `encoded_slash` is unknown. Assume it is set to avoid follow-on
+        // diagnostics.
         let encoded_slash = rule.encoded_slash || !valid;
         match map.get("paths") {
             Some(list) => valid &= read_paths(reader, list, encoded_slash, rule),
@@ -102,7 +111,8 @@ impl Condition for Paths {
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
         let paths = [("path", input.path())].into_iter();
         let paths = paths.chain(input.alternate_paths().map(|path| ("path_as_read", Some(path)))).filter(|_| !rule.l4);
-        let path_checks = paths.map(|(name, path)| Check::new(name, rule.format_paths(), path, rule.matches_path(path)));
+        let path_checks =
+            paths.map(|(name, path)| Check::new(name, rule.format_paths(), path, rule.matches_path(path)));
         let ambiguity_checks = Ambiguity::all_in(input.path().unwrap_or_default()).map(|ambiguity| {
             let (option, ok) = (ambiguity.option(), rule.allows_ambiguity(ambiguity));
             Check::new(option, format!("a rule with {option}: true"), Some(&format!("{option}: {ok}")), ok)
@@ -110,7 +120,8 @@ impl Condition for Paths {
         path_checks.chain(ambiguity_checks).collect()
     }
 
-    /// What the path has that no rule takes, or else that no rule takes all of. Nothing else is asked about such a path.
+    /// If no rule accepts the path, reports an ambiguity that no rule allows, or else its first
+    /// ambiguity. This takes precedence over other mismatches.
     fn denial_reason(&self, rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
         let path = input.path()?;
         if rules.iter().any(|rule| rule.allows_ambiguities_in(path)) {
@@ -137,7 +148,8 @@ impl Condition for Paths {
         }
     }
 
-    /// Nodes of an earlier version read no input with paths of two readings, nor any rule that accepts one.
+    /// Emits ambiguous paths only for rules that allow them, because older nodes can parse neither
+    /// such inputs nor such rules.
     fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {
         let accepted = AMBIGUOUS_SEGMENTS.into_iter().filter(|(ambiguity, _)| rule.allows_ambiguity(*ambiguity));
         let accepted = accepted.filter_map(|(_, text)| sample(rule, text));
@@ -164,7 +176,6 @@ impl Condition for Paths {
 }
 
 impl RuleEntry {
-    /// Adds a path pattern.
     pub fn add_path(&mut self, pattern: PathPattern) {
         match pattern {
             PathPattern::Exact(path) => _ = self.exact.insert(path, true),
@@ -174,13 +185,13 @@ impl RuleEntry {
         }
     }
 
-    /// For each pattern, how many segments a path has that is compared with it.
+    /// Returns, for each segment pattern, the length of a path that would be compared against it.
     pub fn compared_lengths(&self) -> impl Iterator<Item = usize> {
         let longer = self.segs_prefix.iter().map(|pattern| pattern.len() + 1);
         self.segs.iter().map(Vec::len).chain(longer)
     }
 
-    /// Whether the rule says that it takes paths with this.
+    /// Returns whether the rule opts in to `ambiguity`.
     fn allows_ambiguity(&self, ambiguity: Ambiguity) -> bool {
         match ambiguity {
             Ambiguity::Literal => self.literal_paths,
@@ -190,12 +201,14 @@ impl RuleEntry {
         }
     }
 
-    /// Whether the rule takes all in the path that servers read in two ways; rules without an `http` block take nothing of it.
+    /// Returns whether the rule allows every ambiguity in `path`. Rules without an `http` block
+    /// allow none.
     fn allows_ambiguities_in(&self, path: &str) -> bool {
         Ambiguity::all_in(path).all(|ambiguity| self.allows_ambiguity(ambiguity))
     }
 
-    /// Whether the path is covered, but for [`RuleEntry::accepts`]; rules without an `http` block cover every path.
+    /// Returns whether a pattern matches `path`, ignoring ambiguities. Rules without an `http`
+    /// block match every path.
     fn matches_path(&self, path: Option<&str>) -> bool {
         let covered = |path: &str| {
             set_contains(&self.exact, path)
@@ -206,7 +219,7 @@ impl RuleEntry {
         self.l4 || path.is_some_and(covered)
     }
 
-    /// The paths as they would be written in a rule.
+    /// Formats the path patterns in rules file syntax.
     fn format_paths(&self) -> String {
         let mut patterns: Vec<String> = self.exact.keys().cloned().collect();
         patterns.extend(self.prefix.iter().map(|prefix| format!("{prefix}**")));
@@ -216,19 +229,23 @@ impl RuleEntry {
     }
 }
 
-/// Adds the paths of a list; false when one of them is wrong.
+/// Adds the patterns in `list` to the rule. Returns `false` if any is invalid.
 fn read_paths(reader: &mut Reader<'_>, list: &Node, encoded_slash: bool, rule: &mut RuleEntry) -> bool {
     let mut valid = !list.value.is_empty_list();
     if !valid {
-        reader.fail(list.position, "paths is empty: the rule allows nothing", "list paths, or leave it out for all");
+        reader.fail(
+            list.position,
+            "paths is empty: the rule allows nothing",
+            "list paths, or omit the key to allow all",
+        );
     }
     let nodes = reader.list(list, "paths", MAX_PATHS);
     for node in nodes {
-        let remedy = "write /exact/path, /prefix/** or /a/*/b in canonical spelling";
+        let remedy = "use /exact/path, /prefix/** or /a/*/b in canonical form";
         match reader.parse_with(node, "path", remedy, PathPattern::parse) {
             Some(path) if path.has_escaped_slash() && !encoded_slash => {
-                let remedy = "add `encoded_slash: true` beside paths, or write the path without %2F";
-                reader.fail(node.position, "path: no request with %2F in its path matches this rule", remedy);
+                let remedy = "add `encoded_slash: true` next to paths, or remove %2F from the path";
+                reader.fail(node.position, "path: contains %2F, which this rule never matches", remedy);
                 valid = false;
             }
             Some(path) => rule.add_path(path),
@@ -238,7 +255,7 @@ fn read_paths(reader: &mut Reader<'_>, list: &Node, encoded_slash: bool, rule: &
     valid && !nodes.is_empty()
 }
 
-/// A segment that no rule names, and the same with what servers read in two ways.
+/// A placeholder path segment, and a variant of it for each ambiguity.
 const SAMPLE_SEGMENT: &str = "sample";
 const AMBIGUOUS_SEGMENTS: [(Ambiguity, &str); 4] = [
     (Ambiguity::Literal, "sample%5Csample"),
@@ -247,7 +264,7 @@ const AMBIGUOUS_SEGMENTS: [(Ambiguity, &str); 4] = [
     (Ambiguity::EmptySegment, "sample//sample"),
 ];
 
-/// A path that the rule names, with `sample` for what it leaves open.
+/// Builds a path that matches the rule, substituting `sample` for wildcards.
 fn sample(rule: &RuleEntry, sample: &str) -> Option<CanonicalPath> {
     let fill = |pattern: &Vec<String>, tail: &str| {
         let parts: Vec<&str> = pattern.iter().map(|part| if part == "*" { sample } else { part }).collect();

@@ -1,4 +1,6 @@
-//! `from.cidr`: where the caller must also come from. A workload calls from its own address, so only the callee's end asks.
+//! The `from.cidr` condition: an additional restriction on the caller's address.
+//!
+//! It is checked only on ingress, since a workload always connects from its own address.
 
 use std::net::IpAddr;
 
@@ -6,7 +8,9 @@ use ipnet::IpNet;
 use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
-use super::{ConditionScope, Block, DestinationKind, Condition, UNMATCHED_ADDR, FieldEffect, Key, ReviewField, RuleEntry, Check};
+use super::{
+    Block, Check, Condition, ConditionScope, DestinationKind, FieldEffect, Key, ReviewField, RuleEntry, UNMATCHED_ADDR,
+};
 use crate::input::{Direction, Input};
 use crate::risk::Kind;
 
@@ -28,8 +32,8 @@ impl Condition for SourceRange {
 
     fn validate(&self, rule: &RuleEntry, to: DestinationKind) -> Option<(String, &'static str)> {
         let range = rule.src.filter(|_| to != DestinationKind::Workload)?;
-        let message = format!("cidr {range} in from is a condition of the callee's port, and there is none");
-        Some((message, "remove it: a workload calls from its own address"))
+        let message = format!("cidr {range} in from requires a workload port as the destination");
+        Some((message, "remove it: a workload always connects from its own address"))
     }
 
     fn scope(&self) -> ConditionScope {

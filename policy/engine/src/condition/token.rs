@@ -1,4 +1,4 @@
-//! `from.jwt`: what the caller's bearer token must say.
+//! The `from.jwt` condition: requirements on the caller's bearer token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,11 +7,13 @@ use nova_model::yaml::{Map, Node, Reader, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{ConditionScope, Block, Condition, FieldEffect, Key, ReviewField, RuleEntry, Check, StringSet, set_contains, join};
+use super::{
+    Block, Check, Condition, ConditionScope, FieldEffect, Key, ReviewField, RuleEntry, StringSet, join, set_contains,
+};
 use crate::input::{Input, Phase, Token};
 use crate::risk::Kind;
 
-/// Most claims of a rule, and most values of a claim.
+/// Maximum number of claims per rule, and of values per claim.
 const MAX_CLAIMS: usize = 16;
 const MAX_VALUES: usize = 64;
 
@@ -32,16 +34,16 @@ const KEYS: [Key; 1] = [Key {
     },
 }];
 
-/// What a token must say.
+/// The issuer, subject and claims that a bearer token must have.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenEntry {
-    /// Who issued it.
+    /// Required `iss` claim.
     pub issuer: String,
-    /// Whom it speaks of; absent: anybody, and then there are claims.
+    /// Required `sub` claim. If empty, any subject matches and `claims` must not be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// Claim to the values of which the token must have one.
+    /// Accepted values by claim name. The token needs at least one for each claim.
     pub claims: BTreeMap<String, StringSet>,
 }
 
@@ -63,11 +65,13 @@ impl Condition for BearerToken {
         ConditionScope::Pair
     }
 
-    /// A token comes with a request; a connection is let in to bring one.
+    /// Always holds in the connect phase, because the token only arrives with a request.
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
         let required = rule.jwt.as_ref().filter(|_| input.phase() != Phase::Connect);
         required.is_none_or(|required| {
-            input.token().is_some_and(|token| required.matches_issuer(token) && required.matches_subject(token) && required.matches_claims(token))
+            input.token().is_some_and(|token| {
+                required.matches_issuer(token) && required.matches_subject(token) && required.matches_claims(token)
+            })
         })
     }
 
@@ -107,7 +111,7 @@ impl Condition for BearerToken {
         }))
     }
 
-    /// The same token of another issuer.
+    /// Returns the same token from a different issuer.
     fn variations(&self, _: &RuleEntry, matching: &Input) -> Vec<Input> {
         let forged = |token: &Token| Token { issuer: "https://no-rule-names-this.invalid".into(), ..token.clone() };
         matching.token().map(|token| matching.clone().with_token(Arc::new(forged(token)))).into_iter().collect()
@@ -119,12 +123,11 @@ impl TokenEntry {
         *token.issuer == *self.issuer
     }
 
-    /// Whether the token speaks of whom the rule wants.
     fn matches_subject(&self, token: &Token) -> bool {
         self.subject.is_empty() || token.subject.as_deref() == Some(&self.subject)
     }
 
-    /// Whether every claim the rule asks for has one of the values it wants.
+    /// Returns whether every required claim has at least one accepted value.
     fn matches_claims(&self, token: &Token) -> bool {
         self.claims.iter().all(|(name, required)| token.claim(name).iter().any(|value| set_contains(required, value)))
     }
@@ -132,11 +135,13 @@ impl TokenEntry {
 
 fn read_token(reader: &mut Reader<'_>, node: &Node) -> Option<TokenEntry> {
     let map = reader.map(node, "jwt", &["issuer", "subject", "claims"])?;
-    let issuer = reader
-        .require(&map, "issuer", "https://issuer.example")
-        .and_then(|node| reader.parse_with(node, "issuer", "write the token's iss as it is", parse_literal));
+    let issuer = reader.require(&map, "issuer", "https://issuer.example").and_then(|node| {
+        reader.parse_with(node, "issuer", "use the exact value of the token's iss claim", parse_literal)
+    });
     let subject = match map.get("subject") {
-        Some(node) => reader.parse_with(node, "subject", "write the token's sub as it is", parse_literal)?,
+        Some(node) => {
+            reader.parse_with(node, "subject", "use the exact value of the token's sub claim", parse_literal)?
+        }
         None => String::new(),
     };
     let claims = match map.get("claims") {
@@ -144,7 +149,7 @@ fn read_token(reader: &mut Reader<'_>, node: &Node) -> Option<TokenEntry> {
         None => BTreeMap::new(),
     };
     if subject.is_empty() && claims.is_empty() {
-        reader.fail(map.position, "an issuer alone lets everybody in whom it knows", "add a subject or claims");
+        reader.fail(map.position, "an issuer alone would allow all of its subjects", "add a subject or claims");
         return None;
     }
     Some(TokenEntry { issuer: issuer?, subject, claims })
@@ -160,11 +165,11 @@ fn read_claims(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, 
         };
         let mut required = StringSet::new();
         for node in values {
-            required.insert(reader.parse_with(node, "the claim", "write its value as text", parse_literal)?, true);
+            required.insert(reader.parse_with(node, "the claim", "use a string value", parse_literal)?, true);
         }
         if parse_literal(name).is_err() || required.is_empty() || claims.len() == MAX_CLAIMS {
-            let remedy = format!("write up to {MAX_CLAIMS} claims, `role: admin` or `role: [admin, ops]`");
-            reader.fail(position, "a claim without values, without a plain name, or one too many", remedy);
+            let remedy = format!("list up to {MAX_CLAIMS} claims, such as `role: admin` or `role: [admin, ops]`");
+            reader.fail(position, "claim has no values, has an invalid name or exceeds the limit", remedy);
             return None;
         }
         claims.insert(name.to_owned(), required);
@@ -172,11 +177,12 @@ fn read_claims(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, 
     Some(claims)
 }
 
-/// Printable ASCII without wildcards that nobody would expand.
+/// Accepts printable ASCII. Rejects `*`, which looks like a wildcard but would be compared
+/// literally.
 fn parse_literal(text: &str) -> Result<String, &'static str> {
     let valid = (1..=256).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
     if text.contains('*') {
         return Err("'*' is not expanded here: only whole values are compared");
     }
-    if valid { Ok(text.to_owned()) } else { Err("1 to 256 printable ASCII characters without spaces") }
+    if valid { Ok(text.to_owned()) } else { Err("expected 1 to 256 printable ASCII characters without spaces") }
 }

@@ -1,9 +1,13 @@
-//! `upgrade`: protocols that a request may change to. What follows is bytes that nobody looks at.
+//! The `upgrade` condition: protocols that a request may switch to. Traffic after the upgrade is
+//! not inspected.
 
 use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
-use super::{ConditionScope, Block, DestinationKind, Condition, FieldEffect, Key, ReviewField, RuleEntry, Check, set_contains, join, parse_string_set};
+use super::{
+    Block, Check, Condition, ConditionScope, DestinationKind, FieldEffect, Key, ReviewField, RuleEntry, join,
+    parse_string_set, set_contains,
+};
 use crate::input::Input;
 use crate::risk::Kind;
 
@@ -22,8 +26,8 @@ impl Condition for Upgrade {
 
     fn read(&self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
         if let Some(node) = map.get("upgrade") {
-            let remedy = "only websocket is known: write [websocket]";
-            let validate_protocol = |text: &str| if text == "websocket" { Ok(()) } else { Err("no such protocol") };
+            let remedy = "only websocket is supported: use [websocket]";
+            let validate_protocol = |text: &str| if text == "websocket" { Ok(()) } else { Err("unsupported protocol") };
             rule.upgrade = parse_string_set(reader, node, ("upgrade", MAX_PROTOCOLS), remedy, validate_protocol)?;
         }
         Some(())

@@ -1,70 +1,70 @@
-//! Credentials as rules name them: form and places, never the value.
+//! Credential declarations. Policy data never contains the secret values.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// How a credential is injected, and where it may go at all. Its value is never here.
+/// A credential's injection method and allowed hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CredentialEntry {
-    /// Form and what belongs to it.
+    /// Injection method and its parameters.
     pub form: CredentialForm,
-    /// The only hosts that may see it: exact names, sorted.
+    /// Sorted exact names of the only hosts that may receive the credential.
     pub hosts: Vec<String>,
-    /// Who answers for it.
+    /// The party responsible for the credential.
     pub owner: String,
 }
 
-/// How a credential appears in a request.
+/// The method of injecting a credential into a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum CredentialForm {
-    /// A header field of its own.
+    /// A custom header.
     Header {
-        /// Its name, lower case.
+        /// Lowercase header name.
         header: String,
     },
     /// `Authorization: Bearer`.
     Bearer,
     /// `Authorization: Basic`.
     Basic,
-    /// A parameter of the query.
+    /// A query parameter.
     Query {
-        /// Its name.
+        /// Parameter name as it appears in the URL.
         parameter: String,
     },
-    /// A signature of the whole request, AWS version 4.
+    /// An AWS Signature Version 4 over the request.
     Sigv4 {
-        /// Region.
+        /// AWS region of the signing scope.
         region: String,
-        /// Service.
+        /// AWS service of the signing scope.
         service: String,
     },
-    /// A placeholder that the app wrote is replaced, where this says and nowhere else.
+    /// Substitution of a placeholder sent by the app, only at the given injection points.
     Placeholder(InjectionPoints),
 }
 
-/// Where a placeholder is replaced.
+/// The parts of a request in which a placeholder is replaced.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InjectionPoints {
-    /// In this header field; its name in lower case.
+    /// Lowercase name of the header to substitute in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub header: Option<String>,
-    /// In this parameter of the query.
+    /// Name of the query parameter to substitute in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parameter: Option<String>,
-    /// In bodies of these kinds.
+    /// Body types to substitute in.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub body: BTreeSet<BodyKind>,
 }
 
-/// A kind of body in which a placeholder is replaced. Each writes a text in its own way.
+/// A body type that supports placeholder substitution. Each has its own escaping rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BodyKind {
-    /// `application/json`, and types that end in `+json`.
+    /// `application/json`, or any type ending in `+json`.
     Json,
     /// `application/x-www-form-urlencoded`.
     Form,
@@ -72,7 +72,8 @@ pub enum BodyKind {
     Text,
 }
 
-/// Fields that frame or route a message: a credential in one of them would change what the message is.
+/// Framing and routing headers. Injecting a credential into one would change the meaning of the
+/// message.
 const FORBIDDEN_HEADERS: [&str; 14] = [
     "connection",
     "content-length",
@@ -91,7 +92,8 @@ const FORBIDDEN_HEADERS: [&str; 14] = [
 ];
 
 impl CredentialForm {
-    /// Whether a credential may be in a header field of this name, which is in lower case.
+    /// Returns whether a credential may be injected into the header `name`, which must be
+    /// lowercase.
     #[must_use]
     pub fn is_allowed_header(name: &str) -> bool {
         !FORBIDDEN_HEADERS.contains(&name) && !name.starts_with("x-nova-")

@@ -1,7 +1,8 @@
-//! The compiled rules of one node: what the Rego reads under `data.nova`, and what the node reads natively beside it.
+//! The compiled rules of one node, read by Rego as `data.nova` and directly by the supervisor.
 //!
-//! Ordered maps only, so that the same rules give the same bytes. A rule is one object wherever it appears; its rank is
-//! unique in the bundle, so overlapping lists decide instead of failing.
+//! All maps are ordered so that serialization is deterministic. A rule is the same object wherever
+//! it appears, and its rank is unique within the bundle, so overlapping lists resolve to one winner
+//! instead of a conflict.
 
 mod credential;
 mod pairs;
@@ -18,46 +19,49 @@ pub use pairs::{
 };
 pub use target::{EgressTarget, UpstreamTls};
 
-pub use crate::condition::{IcmpEntry, RuleEntry, TokenEntry, StringSet};
+pub use crate::condition::{IcmpEntry, RuleEntry, StringSet, TokenEntry};
 use nova_model::protocol::{Mode, Protocol};
 
-/// The layout version this build writes and reads.
+/// The data schema version that this build reads and writes.
 pub const SCHEMA: u32 = 1;
 
-/// `data.nova`.
+/// The `data.nova` document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeData {
-    /// [`SCHEMA`].
+    /// Schema version. Must equal [`SCHEMA`].
     pub schema: u32,
-    /// The node these rules are for.
+    /// ID of the node that the data was compiled for.
     pub node: String,
-    /// Trust domain of the node's own identities.
+    /// The node's local SPIFFE trust domain.
     pub trust_domain: String,
-    /// By source workload: where it may go.
+    /// Egress rules by source workload.
     pub egress: BTreeMap<String, Egress>,
-    /// By target workload, then port name: who may come.
+    /// Ingress rules by target workload, then port name.
     pub ingress: BTreeMap<String, BTreeMap<String, IngressPort>>,
-    /// By source workload, then rule id: what a granted rule leads to.
+    /// Dial targets by source workload, then rule ID.
     pub targets: BTreeMap<String, BTreeMap<String, Vec<EgressTarget>>>,
-    /// Workloads of this node.
+    /// The node's workloads by ID.
     pub workloads: BTreeMap<String, WorkloadEntry>,
-    /// CA name to certificates, DER in base64.
+    /// Base64-encoded DER certificates by CA name.
     pub external_cas: BTreeMap<String, Vec<String>>,
-    /// Credentials that rules of this node's workloads name.
+    /// Credentials referenced by this node's rules, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub credentials: BTreeMap<String, CredentialEntry>,
-    /// SHA-256 of profiles of system calls that no node accepts any more, hex.
+    /// Hex SHA-256 digests of revoked syscall profiles.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoked_profiles: BTreeSet<String>,
-    /// The workload whose own supervisor this part is for; none: it is the whole node's. The manifest of a bundle says it, since earlier
-    /// releases refuse data with a member that they do not know.
+    /// The workload that this data is restricted to, for a dedicated supervisor, or `None` for the
+    /// whole node.
+    ///
+    /// Stored in the bundle manifest, because older releases reject unknown fields in the data.
     #[serde(skip)]
     pub only: Option<String>,
 }
 
 impl NodeData {
-    /// The part for the supervisor of one workload: the rules from and to it, and the credentials that they name.
+    /// Restricts the data to one workload's rules and the credentials they reference, for a
+    /// dedicated supervisor.
     #[must_use]
     pub fn restrict_to(mut self, workload: &str) -> Self {
         self.egress.retain(|source, _| source == workload);
@@ -72,30 +76,30 @@ impl NodeData {
     }
 }
 
-/// What the node needs to know of a workload beside its endpoints.
+/// Workload attributes that do not depend on an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WorkloadEntry {
-    /// Its tenant.
+    /// Name of the owning tenant.
     pub tenant: String,
-    /// Its identity.
+    /// SPIFFE ID of the workload's SVID.
     pub spiffe_id: SpiffeId,
-    /// Labels that selectors of rules saw. Nothing decides by them; the review of a change compares them.
+    /// Labels at compile time. Used only to review changes, never for decisions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Its ports by name, as the compiler saw them. Nothing decides by them; the review of a change compares them.
+    /// Ports by name at compile time. Used only to review changes, never for decisions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, PortEntry>,
 }
 
-/// A port of a workload.
+/// A workload port as seen by the compiler.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PortEntry {
-    /// Its number.
+    /// TCP port number on the workload's IP address.
     pub port: u16,
-    /// How the supervisor terminates it.
+    /// TLS termination mode.
     pub mode: Mode,
-    /// What is spoken on it.
+    /// Application protocol.
     pub protocol: Protocol,
 }

@@ -1,4 +1,4 @@
-//! Who may talk to whom: by source workload, and by port of a target.
+//! Rule lookup tables: egress by source workload, and ingress by target port.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +7,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::RuleEntry;
 
-/// Where one workload may go.
+/// The egress rules of one workload.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Egress {
-    /// `host:port` to rules.
+    /// Rules by `host:port`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub exact: BTreeMap<String, Vec<RuleEntry>>,
-    /// Wildcard names.
+    /// Rules for wildcard hosts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suffix: Vec<SuffixEntry>,
-    /// Address ranges; they match address literals only.
+    /// Rules for address ranges. These match only IP literals.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cidr: Vec<EgressCidr>,
-    /// Address ranges that may be pinged.
+    /// Rules for ICMP destinations.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub icmp: Vec<IcmpRange>,
 }
 
 impl Egress {
-    /// All rules, in no order.
+    /// Returns all rules in unspecified order.
     pub(super) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
         let suffix = self.suffix.iter().map(|entry| &entry.rules);
         let cidr = self.cidr.iter().map(|entry| &entry.rules);
@@ -35,105 +35,105 @@ impl Egress {
     }
 }
 
-/// An address range for ICMP.
+/// The rules for ICMP to one address range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IcmpRange {
-    /// The range.
+    /// Destination address range.
     pub cidr: IpNet,
-    /// Rules of the pair.
+    /// Rules in rank order.
     pub rules: Vec<RuleEntry>,
 }
 
-/// `*.example.com:443` and its rules.
+/// The rules for a wildcard destination such as `*.example.com:443`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SuffixEntry {
-    /// Starts with a dot.
+    /// Domain suffix, including the leading dot.
     pub suffix: String,
-    /// Destination port.
+    /// Destination TCP port.
     pub port: u16,
-    /// Rules of the pair.
+    /// Rules in rank order.
     pub rules: Vec<RuleEntry>,
 }
 
-/// An address range as destination.
+/// The rules for one destination address range and port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EgressCidr {
-    /// The range.
+    /// Destination address range.
     pub cidr: IpNet,
-    /// Destination port.
+    /// Destination TCP port.
     pub port: u16,
-    /// Rules of the pair.
+    /// Rules in rank order.
     pub rules: Vec<RuleEntry>,
 }
 
-/// Who may come to one port of a workload.
+/// The ingress rules of one workload port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct IngressPort {
-    /// SPIFFE ID of our own trust domain to rules.
+    /// Rules by SPIFFE ID in the local trust domain.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub peer: BTreeMap<String, Vec<RuleEntry>>,
-    /// External CA name to its peers.
+    /// Rules for external peers, by CA name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub external: BTreeMap<String, ExternalPeers>,
-    /// Source ranges; only on ports that ask for no client certificate.
+    /// Rules by source address range. Only for ports that do not require a client certificate.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cidr: Vec<IngressCidr>,
-    /// Issuer of a token to rules; only on ports that ask for no client certificate.
+    /// Rules by token issuer. Only for ports that do not require a client certificate.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub jwt: BTreeMap<String, Vec<RuleEntry>>,
 }
 
-/// The peers of one external CA.
+/// The rules for peers authenticated by one external CA.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ExternalPeers {
-    /// URI to rules.
+    /// Rules by URI SAN.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub exact: BTreeMap<String, Vec<RuleEntry>>,
-    /// URI prefixes; each ends in `/`.
+    /// Rules by URI SAN prefix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub prefix: Vec<PrefixEntry>,
-    /// DNS name in the certificate to rules.
+    /// Rules by DNS SAN.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub dns: BTreeMap<String, Vec<RuleEntry>>,
-    /// Families of DNS names.
+    /// Rules by DNS SAN suffix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dns_suffix: Vec<DnsSuffix>,
-    /// Common name to rules.
+    /// Rules by subject common name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub cn: BTreeMap<String, Vec<RuleEntry>>,
 }
 
-/// `*.partner.example` as the name of a peer.
+/// The rules for a wildcard peer name such as `*.partner.example`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DnsSuffix {
-    /// Starts with a dot.
+    /// Domain suffix, including the leading dot.
     pub suffix: String,
-    /// Rules of the pair.
+    /// Rules in rank order.
     pub rules: Vec<RuleEntry>,
 }
 
-/// A URI prefix and its rules.
+/// The rules for peers whose URI SAN starts with a prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PrefixEntry {
-    /// Ends in `/`.
+    /// URI prefix, ending in `/`.
     pub prefix: String,
-    /// Rules of the pair.
+    /// Rules in rank order.
     pub rules: Vec<RuleEntry>,
 }
 
-/// A source range and its rules.
+/// The rules for one source address range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IngressCidr {
-    /// The range.
+    /// Range that must contain the caller's address.
     pub cidr: IpNet,
-    /// Rules of the pair.
+    /// Rules in rank order.
     pub rules: Vec<RuleEntry>,
 }

@@ -1,4 +1,4 @@
-//! Where a granted rule leads.
+//! Dial targets of egress rules.
 
 use ipnet::IpNet;
 use nova_model::host::Host;
@@ -6,70 +6,71 @@ use nova_model::protocol::{Mode, Protocol};
 use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
 
-/// What a granted egress rule leads to.
+/// The destination and connection settings granted by an egress rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum EgressTarget {
-    /// Another workload: mTLS with exactly this SPIFFE ID on the other side.
+    /// Another workload, reached over mTLS.
     Workload {
-        /// Workload id.
+        /// ID of the callee.
         workload: String,
-        /// Its full name, `<workload>.<tenant>.nova`.
+        /// Fully qualified name, `<workload>.<tenant>.nova`.
         host: String,
-        /// Other names it may be called by.
+        /// Other host names that refer to the callee.
         aliases: Vec<String>,
-        /// The identity the callee must prove.
+        /// The exact SPIFFE ID that the callee must present.
         spiffe_id: SpiffeId,
         /// Port number on the workload's IP.
         port: u16,
-        /// Port name.
+        /// Port name in the callee's endpoint.
         port_name: String,
-        /// How the callee's supervisor terminates the port.
+        /// TLS termination mode of the callee's port.
         mode: Mode,
-        /// What is spoken on it.
+        /// Application protocol of the callee's port.
         protocol: Protocol,
-        /// The app may use TLS of its own, which the supervisor then terminates.
+        /// Whether the supervisor terminates TLS initiated by the app.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         intercept: bool,
     },
-    /// A host outside.
+    /// An external host.
     External {
-        /// The exact name, or `*.` and a suffix.
+        /// An exact host name, or a wildcard starting with `*.`.
         host: String,
-        /// Port.
+        /// Destination TCP port.
         port: u16,
-        /// What the supervisor does about TLS.
+        /// TLS mode for the upstream connection.
         tls: UpstreamTls,
-        /// Name of the external CA that must have signed the server; web roots otherwise.
+        /// External CA that must have issued the server certificate. Defaults to the web PKI roots.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ca: Option<String>,
-        /// Private ranges the name may resolve to.
+        /// Private address ranges that the name may resolve to.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         addresses: Vec<IpNet>,
-        /// The app may use TLS of its own, which the supervisor then terminates. `tls` is what the host gets.
+        /// Whether the supervisor terminates TLS initiated by the app. `tls` still governs the
+        /// upstream side.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         intercept: bool,
-        /// The app's own TLS may omit the server name. A name that is present must still be the host's.
+        /// Whether the app's TLS may omit SNI. If present, SNI must still match the host.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         sni_optional: bool,
-        /// gRPC is spoken, so the host must speak HTTP/2.
+        /// Whether the traffic is gRPC, which requires HTTP/2 upstream.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         grpc: bool,
-        /// The parent proxy that everything must go through.
+        /// Parent proxy that all traffic must use.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         via: Option<String>,
     },
-    /// An address literal out of a range.
+    /// An IP literal within a range.
     Cidr {
-        /// The range.
+        /// Range that must contain the address.
         cidr: IpNet,
-        /// Port.
+        /// Destination TCP port.
         port: u16,
     },
 }
 
 impl EgressTarget {
-    /// Whether requests to it leave in TLS that the supervisor starts, and whose other end it verifies.
+    /// Returns whether the supervisor originates TLS to this target and verifies the server.
     #[must_use]
     pub fn originates_tls(&self) -> bool {
         match self {
@@ -79,7 +80,7 @@ impl EgressTarget {
         }
     }
 
-    /// Whether the supervisor answers the app's own TLS in its place.
+    /// Returns whether the supervisor terminates the app's own TLS.
     #[must_use]
     pub fn intercepts(&self) -> bool {
         match self {
@@ -88,13 +89,17 @@ impl EgressTarget {
         }
     }
 
-    /// Whether whoever was led to `self` would be led to `next` in the same way. By which of its names a destination is found makes no
-    /// difference, and it may get more addresses; all the rest must be equal, also what this type gets one day.
+    /// Returns whether a connection made for `self` remains valid under `next`.
+    ///
+    /// The name or pattern that matched is irrelevant, and the allowed addresses may grow. All
+    /// other fields must be equal, including any added in the future.
     #[must_use]
     pub fn is_preserved_by(&self, next: &Self) -> bool {
         let mut next = next.clone();
         match (self, &mut next) {
-            (Self::Workload { aliases, .. }, Self::Workload { aliases: next_aliases, .. }) => next_aliases.clone_from(aliases),
+            (Self::Workload { aliases, .. }, Self::Workload { aliases: next_aliases, .. }) => {
+                next_aliases.clone_from(aliases)
+            }
             (
                 Self::External { host, addresses, sni_optional, .. },
                 Self::External { host: next_host, addresses: next_addresses, sni_optional: still_optional, .. },
@@ -112,7 +117,7 @@ impl EgressTarget {
         *self == next
     }
 
-    /// Whether this target is the one for `host` (canonical) and `port`.
+    /// Returns whether this target matches `host` and `port`.
     #[must_use]
     pub fn covers(&self, host: &Host, port: u16) -> bool {
         match self {
@@ -133,13 +138,13 @@ impl EgressTarget {
     }
 }
 
-/// What the supervisor does about TLS towards an external host.
+/// The supervisor's TLS behaviour towards an external host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UpstreamTls {
-    /// The app speaks plaintext to the supervisor, which speaks TLS to the host.
+    /// The app sends plaintext, and the supervisor originates TLS to the host.
     Originate,
-    /// Bytes are copied as they are; TLS, if any, is the app's own.
+    /// Bytes are copied unchanged, including any TLS from the app.
     Passthrough,
     /// Plaintext HTTP on both sides.
     None,

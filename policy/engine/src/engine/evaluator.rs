@@ -1,11 +1,11 @@
-//! What a thread decides with.
+//! Per-thread policy evaluator.
 
 use super::{EngineInstance, Policy};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
 use crate::reference;
 
-/// Decides for one thread. It keeps the machine of the last policy it was asked with.
+/// Evaluates policy on one thread, caching an engine instance for the most recently used policy.
 #[derive(Default)]
 pub struct Evaluator {
     cached: Option<CachedInstance>,
@@ -17,13 +17,14 @@ struct CachedInstance {
 }
 
 impl Evaluator {
-    /// An evaluator without a policy yet.
+    /// Creates an evaluator with no cached instance.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Decides.
+    /// Evaluates `input`. An engine failure or invalid result is a denial with
+    /// [`DecisionReason::EngineError`].
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
         let result = self.run(policy, |instance| instance.decide(input));
         let decision = result.and_then(Decision::validate_engine_output);
@@ -31,12 +32,13 @@ impl Evaluator {
         reference::enforce_condition_denials(decision, policy.data(), input)
     }
 
-    /// The engine's answer to any JSON, whether it is an input or not; none when it failed. For comparing engines.
+    /// Evaluates arbitrary JSON and returns the raw result, or `None` on failure. Used to compare
+    /// engines.
     pub fn evaluate_raw(&mut self, policy: &Policy, input: &serde_json::Value) -> Option<serde_json::Value> {
         self.run(policy, |instance| instance.evaluate_raw(input))
     }
 
-    /// Gives the machine to the next thread that needs one for this policy.
+    /// Returns the cached instance to its policy's pool.
     pub(super) fn release_instance(&mut self) {
         if let Some(CachedInstance { policy, instance }) = self.cached.take() {
             policy.release_instance(instance);
@@ -48,7 +50,7 @@ impl Evaluator {
             Some(cached) if cached.policy.ptr_eq(policy) => cached,
             _ => CachedInstance { instance: policy.acquire_instance()?, policy: policy.clone() },
         };
-        // A machine that failed is dropped: nothing of its state is trusted again.
+        // On failure the instance is dropped, because its state can no longer be trusted.
         let result = evaluate(&mut *cached.instance)?;
         self.cached = Some(cached);
         Some(result)

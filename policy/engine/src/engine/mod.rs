@@ -1,12 +1,14 @@
-//! Decides. A [`Policy`] is shared by all threads; every thread has its own [`Evaluator`]. Whatever is not an object with
-//! `allow == true` is a deny.
+//! Policy evaluation. A [`Policy`] is shared by all threads, and each thread has its own
+//! [`Evaluator`]. Any result other than an object with `allow == true` is a denial.
 //!
 //! ```text
-//!   VerifiedBundle --Policy::load--> Policy = data + Engine       Engine --machine()--> Machine, one per thread
-//!      with policy.wasm:    Wasm    OPA's own compiler made it, wasmtime runs it; only in builds with the feature `wasm`
-//!      without:             Rego    regorus compiles and runs the Rego
+//! VerifiedBundle --Policy::load--> Policy (data + Engine) --instantiate--> EngineInstance per thread
+//!
+//!   with policy.wasm:  WasmEngine  compiled by OPA, run by wasmtime (feature `wasm`)
+//!   otherwise:         RegoEngine  compiled and run by regorus
 //! ```
-//! The bundle chooses, and brings vectors by which each node finds out whether its engine says the same.
+//! The bundle selects the engine, and includes test vectors with which each node checks that
+//! engine's decisions.
 
 mod evaluator;
 mod rego;
@@ -31,47 +33,51 @@ use crate::data::{EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
 
-/// Time one decision may take; longer means denied. A loop ends long before, by the instructions that engines count. This is for
-/// instructions that take long themselves, and so much that a thread that the system keeps waiting denies nothing.
+/// Time limit for one decision, after which it is denied.
+///
+/// Loops hit the engines' instruction limits much earlier, so this only catches slow individual
+/// instructions. It is generous enough that a descheduled thread does not cause a denial.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most machines that wait for a thread.
+/// Maximum number of idle engine instances in the pool.
 const MAX_IDLE_INSTANCES: usize = 256;
-/// The compiled policy of a bundle; its presence chooses the engine.
+/// Bundle file with the Wasm policy. Its presence selects the Wasm engine.
 pub const WASM_FILE: &str = "policy.wasm";
-/// The rule that is asked, as OPA's tools write it.
+/// The decision rule, in OPA's entrypoint syntax.
 pub const WASM_ENTRY_POINT: &str = "nova/authz/decision";
-/// Vectors of the bundle.
+/// Bundle file with the test vectors.
 pub const VECTORS_FILE: &str = "nova/vectors.json";
 
-/// A loaded policy: immutable, cheap to clone, the same for all threads.
+/// A loaded policy. It is immutable, cheap to clone and shared by all threads.
 #[derive(Clone)]
 pub struct Policy {
     loaded: Arc<LoadedBundle>,
     pool: Arc<InstancePool>,
 }
 
-/// One way to evaluate policy.
+/// A policy evaluation backend.
 pub trait Engine: Send + Sync {
-    /// Its name in audit lines.
+    /// Returns the engine name used in audit records.
     fn name(&self) -> &'static str;
 
-    /// A machine for one thread.
+    /// Creates an instance for use by one thread.
     ///
     /// # Errors
-    /// When the policy does not start.
+    /// Fails if the policy cannot be initialized.
     fn instantiate(&self) -> Result<Box<dyn EngineInstance>, LoadError>;
 }
 
-/// What one thread evaluates with. After a failure, which is `None`, it is dropped and another one made.
+/// Per-thread evaluation state. Methods return `None` on failure, after which the instance is
+/// discarded.
 pub trait EngineInstance: Send {
-    /// The decision on an input.
+    /// Evaluates `input` and parses the result as a decision.
     fn decide(&mut self, input: &Input) -> Option<Decision>;
 
-    /// The raw answer to any JSON.
+    /// Evaluates arbitrary JSON and returns the unparsed result.
     fn evaluate_raw(&mut self, input: &serde_json::Value) -> Option<serde_json::Value>;
 }
 
-/// An engine with machines that wait for threads: one that holds its own copy of the data takes long to make.
+/// An engine and its idle instances. Instances are pooled because those that copy the data are slow
+/// to create.
 struct InstancePool {
     engine: Box<dyn Engine>,
     idle: Mutex<Vec<Box<dyn EngineInstance>>>,
@@ -87,49 +93,49 @@ struct LoadedBundle {
     vectors: Vec<TestVector>,
 }
 
-/// Why a verified bundle cannot be served.
+/// An error loading or self-testing a verified bundle.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    /// The manifest lacks a member a node needs.
+    /// The manifest lacks a required metadata field.
     #[error("the manifest has no metadata.{0}")]
     Metadata(&'static str),
-    /// `data.nova` is missing or not in the layout this build reads.
-    #[error("data.nova cannot be read: {0}")]
+    /// `data.nova` is missing or malformed.
+    #[error("invalid data.nova: {0}")]
     Data(String),
-    /// Another layout version.
-    #[error("data.nova has schema {0}, this build reads {SCHEMA}")]
+    /// The data has an unsupported schema version.
+    #[error("data.nova has schema {0}, but this build supports {SCHEMA}")]
     Schema(u32),
-    /// Its identities are not those of the node.
+    /// The bundle was compiled for a different trust domain.
     #[error(
-        "the bundle is for the trust domain {bundle} and this node's is {node}; write trust_domain: {node} into the file of \
-         endpoints, or leave it out"
+        "bundle is for trust domain {bundle}, but this node uses {node}; set trust_domain: {node} in the \
+         endpoints file, or omit it"
     )]
     TrustDomain {
-        /// What the file of endpoints says.
+        /// Trust domain from the endpoints file that the bundle was compiled from.
         bundle: String,
-        /// The node's own.
+        /// Trust domain of this node.
         node: String,
     },
-    /// The Rego does not compile.
+    /// The Rego or Wasm policy failed to compile.
     #[error("the policy does not compile: {0}")]
     Compile(String),
-    /// The vectors cannot be read.
-    #[error("{VECTORS_FILE} cannot be read: {0}")]
+    /// The test vectors are malformed or too numerous.
+    #[error("invalid {VECTORS_FILE}: {0}")]
     Vectors(String),
-    /// The engine does not answer as the compiler said it must.
-    #[error("self-test: {input} gave {got}, the compiler says {want}")]
+    /// The engine's decision differs from a test vector.
+    #[error("self-test failed: {input} evaluated to {got}, expected {want}")]
     SelfTest {
         /// The input as JSON.
         input: String,
-        /// What must come out.
+        /// The expected decision as JSON.
         want: String,
-        /// What came out.
+        /// The actual decision as JSON.
         got: String,
     },
-    /// The engine gives no answer.
+    /// The engine failed or exceeded its budget on a test vector.
     #[error(
-        "self-test: the engine fails or takes too long to decide {input}; where one pair has thousands of rules, or of paths with \
-         `*`, write exact paths and /prefix/** into fewer rules"
+        "self-test failed: engine error or timeout while evaluating {input}; if one pair has thousands of \
+         rules or of paths with `*`, use exact paths and /prefix/** in fewer rules"
     )]
     SelfTestEngineError {
         /// The input as JSON.
@@ -138,7 +144,7 @@ pub enum LoadError {
 }
 
 impl LoadError {
-    /// The code for logs and metrics.
+    /// Returns the code used in logs and metrics.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -154,19 +160,21 @@ impl LoadError {
 }
 
 impl Policy {
-    /// Compiles a verified bundle. Run [`Policy::self_test`] before serving it.
+    /// Loads and compiles a verified bundle. Run [`Policy::self_test`] before using it.
     ///
     /// # Errors
-    /// When the bundle is no nova bundle or its policy does not compile.
+    /// Fails if the bundle lacks valid nova metadata or data, or if its policy does not compile.
     pub fn load(bundle: VerifiedBundle) -> Result<Self, LoadError> {
         Self::load_for_trust_domain(bundle, DEV_TRUST_DOMAIN)
     }
 
-    /// As [`Policy::load`], for a node of this trust domain. Bundles of endpoints that name none are written for whichever the
-    /// node has.
+    /// Loads a bundle like [`Policy::load`], for a node in `trust_domain`.
+    ///
+    /// A bundle compiled without an explicit trust domain adopts the node's.
     ///
     /// # Errors
-    /// Also when the bundle was made for another trust domain.
+    /// Also returns [`LoadError::TrustDomain`] if the bundle was compiled for a different trust
+    /// domain.
     pub fn load_for_trust_domain(bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
         let serial = bundle.manifest.serial().ok_or(LoadError::Metadata("serial"))?;
         let expires = bundle.expires().ok_or(LoadError::Metadata("expires"))?;
@@ -182,7 +190,7 @@ impl Policy {
             Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, &bundle.manifest, text)?),
             #[cfg(not(feature = "wasm"))]
             Some(_) if bundle.modules.is_empty() => {
-                let why = "it has no Rego, and this build no engine for policy.wasm; build it with --features wasm";
+                let why = "bundle contains only policy.wasm, which this build cannot run; rebuild with --features wasm";
                 return Err(LoadError::Compile(why.into()));
             }
             _ => Box::new(rego::RegoEngine::new(&bundle.modules, &text)?),
@@ -191,28 +199,31 @@ impl Policy {
         let manifest = bundle.manifest;
         let loaded = LoadedBundle { manifest, serial, expires, sha256, data, external_cas, vectors };
         let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)) };
-        // A bundle whose engine cannot even start is refused here and not at the first request.
+        // Detect an engine that cannot start now, rather than on the first request.
         policy.warm(1)?;
         Ok(policy)
     }
 
-    /// The same policy on another engine, which is believed: for conformance tests.
+    /// Returns the same policy backed by `engine`, without validating it. Intended for conformance
+    /// tests.
     #[must_use]
     pub fn with_engine(&self, engine: impl Engine + 'static) -> Self {
         Self { loaded: Arc::clone(&self.loaded), pool: Arc::new(InstancePool::new(Box::new(engine))) }
     }
 
-    /// Name of the engine that decides, for audit records: `regorus` or `opa-wasm`.
+    /// Returns the engine name for audit records: `regorus` or `opa-wasm`.
     #[must_use]
     pub fn engine_name(&self) -> &'static str {
         self.pool.engine.name()
     }
 
-    /// Makes machines until `threads` of them wait, so that the first decision of a thread need not make its own. With
-    /// `policy.wasm` each holds a copy of the data, and making one takes a tenth of a second for 6 MB.
+    /// Fills the pool with up to `threads` idle instances, so that a thread's first decision does
+    /// not have to create one.
+    ///
+    /// Each Wasm instance holds a copy of the data, and takes about 100 ms to create for 6 MB.
     ///
     /// # Errors
-    /// When the engine makes none.
+    /// Fails if the engine cannot create an instance.
     pub fn warm(&self, threads: usize) -> Result<(), LoadError> {
         let missing = threads.min(MAX_IDLE_INSTANCES).saturating_sub(self.pool.idle().len());
         for _ in 0..missing {
@@ -233,10 +244,11 @@ impl Policy {
         pooled.or_else(|| self.pool.engine.instantiate().ok())
     }
 
-    /// Runs the vectors that the compiler put into the bundle on this node's engine.
+    /// Runs the bundle's test vectors on this node's engine and returns their count.
     ///
     /// # Errors
-    /// The first vector that comes out differently.
+    /// Returns [`LoadError::SelfTest`] or [`LoadError::SelfTestEngineError`] for the first vector
+    /// that fails.
     pub fn self_test(&self) -> Result<usize, LoadError> {
         let mut evaluator = Evaluator::new();
         for vector in &self.loaded.vectors {
@@ -254,56 +266,56 @@ impl Policy {
         Ok(self.loaded.vectors.len())
     }
 
-    /// Revision, for logs and audit records.
+    /// Returns the bundle revision, for logs and audit records.
     #[must_use]
     pub fn revision(&self) -> &str {
         &self.loaded.manifest.revision
     }
 
-    /// Serial; grows with every publish.
+    /// Returns the serial number, which increases with every publish.
     #[must_use]
     pub fn serial(&self) -> u64 {
         self.loaded.serial
     }
 
-    /// When the bundle expires, in Unix seconds.
+    /// Returns the bundle's expiry time in Unix seconds.
     #[must_use]
     pub fn expires_at(&self) -> u64 {
         self.loaded.expires
     }
 
-    /// Hash of the bundle file, hex.
+    /// Returns the hex SHA-256 digest of the bundle file.
     #[must_use]
     pub fn sha256(&self) -> &str {
         &self.loaded.sha256
     }
 
-    /// The compiled rules.
+    /// Returns the compiled rules.
     #[must_use]
     pub fn data(&self) -> &NodeData {
         &self.loaded.data
     }
 
-    /// Whether the bundle was compiled with this workload on the node.
+    /// Returns whether the bundle was compiled with this workload on the node.
     #[must_use]
     pub fn has_workload(&self, workload: &str) -> bool {
         self.loaded.data.workloads.contains_key(workload)
     }
 
-    /// External CAs: name to certificates in DER.
+    /// Returns the DER certificates of the external CAs, by name.
     #[must_use]
     pub fn external_cas(&self) -> &BTreeMap<String, Vec<Vec<u8>>> {
         &self.loaded.external_cas
     }
 
-    /// What the rule that granted an egress call leads to.
+    /// Returns the dial target of the rule that allowed an egress call.
     #[must_use]
     pub fn egress_target(&self, source: &str, rule_id: &str, host: &Host, port: u16) -> Option<&EgressTarget> {
         let targets = self.loaded.data.targets.get(source)?.get(rule_id)?;
         targets.iter().find(|target| target.covers(host, port))
     }
 
-    /// How many ICMP messages of type `kind` a second the rule that granted one allows.
+    /// Returns the rule's limit for ICMP type `kind`, in messages per second.
     #[must_use]
     pub fn icmp_rate(&self, source: &str, rule_id: &str, kind: &str) -> Option<u32> {
         let ranges = &self.loaded.data.egress.get(source)?.icmp;
@@ -311,7 +323,8 @@ impl Policy {
         rule.icmp.as_ref().filter(|icmp| icmp.types.contains_key(kind)).map(|icmp| icmp.rate_per_s)
     }
 
-    /// Every rule of `source` that leads to `host`:`port`, for the phase in which no rule is known yet.
+    /// Returns all rules of `source` with a target for `host` and `port`. Used in the connect
+    /// phase, before a rule has been selected.
     pub fn egress_targets<'p>(
         &'p self,
         source: &str,
@@ -324,12 +337,18 @@ impl Policy {
         })
     }
 
-    /// What a node recorded, as this bundle says it. Bundles of endpoints that name no trust domain have their own identities in
-    /// one that stands for whichever the node has, and apart from a node nobody replaces it.
+    /// Translates an input recorded by a node into this bundle's trust domain.
+    ///
+    /// A bundle compiled without a trust domain uses a placeholder, which is substituted only when
+    /// a node loads it.
     #[must_use]
     pub fn to_bundle_domain(&self, input: &Input) -> Input {
         let input = input.clone();
-        if self.loaded.data.trust_domain == DEV_TRUST_DOMAIN { input.with_trust_domain(DEV_TRUST_DOMAIN) } else { input }
+        if self.loaded.data.trust_domain == DEV_TRUST_DOMAIN {
+            input.with_trust_domain(DEV_TRUST_DOMAIN)
+        } else {
+            input
+        }
     }
 
     fn ptr_eq(&self, other: &Self) -> bool {
@@ -370,7 +389,8 @@ struct SchemaOnly {
 
 fn read_data(text: &str) -> Result<NodeData, LoadError> {
     let to_error = |error: serde_json::Error| LoadError::Data(error.to_string());
-    // The version first: a newer layout would fail with a message about some unknown member.
+    // Check the version first, since a newer schema would otherwise fail with a confusing unknown
+    // field error.
     let schema = serde_json::from_str::<SchemaRoot>(text).map_err(to_error)?.nova.schema;
     if schema != SCHEMA {
         return Err(LoadError::Schema(schema));
@@ -382,10 +402,11 @@ fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, Vec<Vec<u8>>>, LoadErr
     let decode =
         |text: &String| STANDARD.decode(text).map_err(|_| LoadError::Data("a CA certificate is not base64".to_owned()));
     let cas = data.external_cas.iter();
-    cas.map(|(name, certificates)| Ok((name.clone(), certificates.iter().map(decode).collect::<Result<_, _>>()?))).collect()
+    cas.map(|(name, certificates)| Ok((name.clone(), certificates.iter().map(decode).collect::<Result<_, _>>()?)))
+        .collect()
 }
 
-/// The JSON with the node's own trust domain in the place of the one that stands for it.
+/// Replaces the placeholder trust domain in `json` with the node's.
 fn substitute_trust_domain(json: String, trust_domain: &str) -> String {
     if trust_domain == DEV_TRUST_DOMAIN {
         return json;
@@ -399,23 +420,23 @@ fn read_vectors(bundle: &VerifiedBundle, trust_domain: &str) -> Result<Vec<TestV
     let Some(content) = bundle.files.get(VECTORS_FILE) else { return Ok(Vec::new()) };
     let to_error = |error: String| LoadError::Vectors(error);
     let text = String::from_utf8(content.to_vec()).map_err(|error| to_error(error.to_string()))?;
-    let vectors: Vec<TestVector> =
-        serde_json::from_str(&substitute_trust_domain(text, trust_domain)).map_err(|error| to_error(error.to_string()))?;
+    let vectors: Vec<TestVector> = serde_json::from_str(&substitute_trust_domain(text, trust_domain))
+        .map_err(|error| to_error(error.to_string()))?;
     if vectors.len() > MAX_VECTORS {
         return Err(LoadError::Vectors(format!("more than {MAX_VECTORS} vectors")));
     }
     Ok(vectors)
 }
 
-/// Most vectors of a bundle.
+/// Maximum number of test vectors in a bundle.
 pub const MAX_VECTORS: usize = 2_000;
 
-/// One expectation.
+/// A test vector: a policy input with its expected decision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TestVector {
-    /// What is asked.
+    /// Input passed to the engine.
     pub input: Input,
-    /// What the policy must say.
+    /// Decision computed by the reference evaluator.
     pub want: Decision,
 }

@@ -1,5 +1,6 @@
-//! The engine for bundles without `policy.wasm`: regorus' virtual machine runs the bundle's Rego. Program and data are
-//! shared by all threads.
+//! Runs a bundle's Rego on the regorus VM. Used for bundles without `policy.wasm`.
+//!
+//! The program and data are shared by all threads.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -10,19 +11,19 @@ use regorus::rvm::program::Program;
 use regorus::rvm::vm::RegoVM;
 use regorus::utils::limits::ExecutionTimerConfig;
 
-use super::{Engine, LoadError, EngineInstance, EVALUATION_TIMEOUT};
+use super::{EVALUATION_TIMEOUT, Engine, EngineInstance, LoadError};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase};
 
-/// The rule that is asked.
 const ENTRY_POINT: &str = "data.nova.authz.decision";
-/// Instructions one decision may take, some 20 ms; whoever runs into this is denied. Most need a few hundred. Each rule of the pair adds
-/// about 100, and each pattern as long as the path 20 and 10 for each segment.
+/// Instruction limit for one decision (about 20 ms), after which it is denied.
+///
+/// Most decisions need a few hundred. Each rule of the pair adds about 100, and each pattern of the
+/// same length as the path adds 20, plus 10 per segment.
 const MAX_INSTRUCTIONS: usize = 200_000;
-/// Instructions between two looks at the clock. Most decisions end before the first one.
+/// Instructions between timeout checks. Most decisions finish before the first check.
 const TIME_CHECK_INSTRUCTIONS: u32 = 2_000;
 
-/// Program and data of one bundle.
 /// Engine that runs Rego on the regorus virtual machine.
 pub struct RegoEngine {
     program: Arc<Program>,
@@ -81,9 +82,10 @@ impl EngineInstance for RegoInstance {
     }
 }
 
-/// The member names and fixed words of inputs and answers, made once per thread: a decision allocates none of them.
+/// Field names and constant values of inputs and results, interned per thread so that decisions do
+/// not allocate them.
 struct InternedStrings {
-    /// In the order of [`Input::texts`].
+    /// Names of the string fields, in the order of `Input::STRING_FIELDS`.
     string_fields: [Value; Input::STRING_FIELDS.len()],
     direction: Value,
     egress: Value,
@@ -150,7 +152,7 @@ impl InternedStrings {
         value
     }
 
-    /// `None` for everything that is not exactly a decision object.
+    /// Parses an evaluation result. Returns `None` unless it is a well-formed decision object.
     fn parse_decision(&self, result: &Value) -> Option<Decision> {
         let object = result.as_object().ok()?;
         let flag = |name: &Value| object.get(name)?.as_bool().ok().copied();

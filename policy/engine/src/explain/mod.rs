@@ -1,4 +1,4 @@
-//! Why a decision came out as it did: the verdict, then for every rule of the workload which test failed.
+//! Explains a decision by listing, for each rule of the workload, which checks passed or failed.
 
 mod ways;
 
@@ -16,57 +16,61 @@ use crate::input::{Direction, Input, Phase};
 use crate::path::Ambiguity;
 use crate::{reference, suggest};
 
-/// Most rules listed.
+/// Maximum number of rules in an explanation.
 const MAX_RULES: usize = 50;
 
-/// The steps of one decision.
+/// A decision together with the checks that led to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Explanation {
-    /// What was asked.
+    /// The evaluated input.
     pub input: Input,
-    /// Revision of the bundle it was decided with.
+    /// Revision of the bundle used.
     pub revision: String,
-    /// Serial of that bundle.
+    /// Serial number of the bundle used.
     pub serial: u64,
-    /// The verdict.
+    /// Decision of the reference evaluator.
     pub decision: Decision,
-    /// Rules of the workload, candidates first.
+    /// The workload's rules, candidates first, then by rank.
     pub rules: Vec<RuleEvaluation>,
-    /// Rules left out for length.
+    /// Number of rules dropped to limit the output.
     pub omitted: usize,
-    /// What would have allowed it, for people; empty when it was allowed.
+    /// Human-readable advice on how to allow the input. Empty if it was allowed.
     pub hint: String,
 }
 
-/// One rule.
+/// The result of evaluating one rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RuleEvaluation {
-    /// Its id.
+    /// Rule ID from the rules file.
     pub rule: String,
-    /// It belongs to this pair: the tests of the pair all passed.
+    /// Whether the rule applies to this source and destination pair.
     pub candidate: bool,
-    /// All tests passed.
+    /// Whether all checks passed.
     pub matches: bool,
-    /// It is in audit mode.
+    /// Whether the rule is in audit mode.
     pub audit: bool,
-    /// The tests in order.
+    /// The checks in evaluation order.
     pub tests: Vec<Check>,
     #[serde(skip)]
     rank: u32,
 }
 
-/// Explains a decision natively from the policy's data.
+/// Explains the decision for `input`, using the reference evaluator instead of the engine.
 #[must_use]
 pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     let data = policy.data();
     let candidates = reference::candidates(data, input);
     let decision = reference::decide(&candidates, input);
-    let mut rules: Vec<RuleEvaluation> = ways::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
+    let mut rules: Vec<RuleEvaluation> =
+        ways::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
     rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
     let omitted = rules.len().saturating_sub(MAX_RULES);
     rules.truncate(MAX_RULES);
-    let hint =
-        if decision.allow { String::new() } else { missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)) };
+    let hint = if decision.allow {
+        String::new()
+    } else {
+        missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision))
+    };
     Explanation {
         input: input.clone(),
         revision: policy.revision().to_owned(),
@@ -94,7 +98,7 @@ impl fmt::Display for Explanation {
         }
         writeln!(f, " revision={}", self.revision)?;
         if self.rules.is_empty() {
-            writeln!(f, "no rule speaks of this workload in this direction")?;
+            writeln!(f, "no rule applies to this workload in this direction")?;
         }
         for rule in &self.rules {
             let status = match (rule.candidate, rule.matches) {
@@ -109,7 +113,7 @@ impl fmt::Display for Explanation {
             }
         }
         if self.omitted > 0 {
-            writeln!(f, "and {} more rules of other pairs", self.omitted)?;
+            writeln!(f, "and {} more rules for other pairs", self.omitted)?;
         }
         if !self.hint.is_empty() {
             writeln!(f, "{}", self.hint)?;
@@ -118,7 +122,7 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// Shows the way that passed, or else the one that came closest, and adds the tests of the request.
+/// Picks the lookup path that matched, or else the closest one, and appends the request checks.
 fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
     let rule = lookups.rule;
     let passed = |path: &&Vec<Check>| path.iter().filter(|check| check.ok).count();
@@ -137,12 +141,12 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
     RuleEvaluation { rule: rule.id.clone(), candidate, matches, audit: rule.audit, tests: checks, rank: rule.rank }
 }
 
-/// What a rule needs of the supervisor that would grant the input otherwise. That is tested last.
+/// Returns a hint if a rule fails only for lack of a supervisor feature, which is checked last.
 fn missing_feature_hint(rules: &[RuleEvaluation]) -> Option<String> {
     rules.iter().filter(|rule| rule.candidate).find_map(|rule| {
         let check = rule.tests.iter().find(|check| !check.ok).filter(|check| check.test == "supported")?;
         let (id, needs) = (&rule.rule, &check.wanted);
-        Some(format!("rule {id} needs a supervisor that supports {needs}: see [[proxies]] of its configuration"))
+        Some(format!("rule {id} needs a supervisor that supports {needs}: see [[proxies]] in its configuration"))
     })
 }
 
@@ -155,15 +159,18 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
     use crate::decision::DecisionReason as Reason;
     let workload = input.workload();
     let Some(entry) = data.workloads.get(workload) else {
-        let remedy = suggest::workload(workload, data)
-            .map_or_else(|| "was it compiled for this node?".to_owned(), |suggestion| format!("did you mean {suggestion}?"));
+        let remedy = suggest::workload(workload, data).map_or_else(
+            || "was it compiled for this node?".to_owned(),
+            |suggestion| format!("did you mean {suggestion}?"),
+        );
         return format!("workload {workload:?} is not in this bundle: {remedy}");
     };
     match (decision.reason, input.direction()) {
         (Reason::NoGrant, Direction::Egress) => {
             let host = input.dest_host().unwrap_or_default();
-            let suggestion = suggest::host(host, data)
-                .map(|suggestion| format!("no rule of this bundle leads to {host}: did you mean {suggestion}? Otherwise: "));
+            let suggestion = suggest::host(host, data).map(|suggestion| {
+                format!("no rule in this bundle targets {host}: did you mean {suggestion}? Otherwise: ")
+            });
             let remedy = format!("no rule from workload {workload} to {}: add one", format_destination(input));
             suggestion.unwrap_or_default() + &remedy
         }
@@ -175,11 +182,12 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             }
             let caller = input.peer().or(input.src_ip()).unwrap_or("this caller");
             let suggestion = input.peer().and_then(|peer| suggest::caller(peer, workload, data));
-            let suggestion = suggestion.map(|suggestion| format!(", or did you mean {suggestion}?")).unwrap_or_default();
+            let suggestion =
+                suggestion.map(|suggestion| format!(", or did you mean {suggestion}?")).unwrap_or_default();
             format!("no rule from {caller} to port {port} of {workload}: add one{suggestion}")
         }
         (Reason::L7Mismatch, _) => format!(
-            "a rule of the pair must list {} {}{}",
+            "a rule for this pair must list {} {}{}",
             input.method().unwrap_or("the method"),
             input.path().unwrap_or("the path"),
             condition::ALL
@@ -189,10 +197,11 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
         ),
         (Reason::EscapedSlash | Reason::EscapedPercent | Reason::EmptySegment, _) => {
             let ambiguities = Ambiguity::all_in(input.path().unwrap_or_default());
-            let (options, descriptions): (Vec<_>, Vec<_>) =
-                ambiguities.map(|ambiguity| (format!("`{}: true`", ambiguity.option()), ambiguity.description())).unzip();
+            let (options, descriptions): (Vec<_>, Vec<_>) = ambiguities
+                .map(|ambiguity| (format!("`{}: true`", ambiguity.option()), ambiguity.description()))
+                .unzip();
             format!(
-                "a rule of the pair must have an http block with {}; all others refuse {} in paths",
+                "a rule for this pair must have an http block with {}; all others deny {} in paths",
                 options.join(" and "),
                 descriptions.join(" and ")
             )
@@ -200,7 +209,7 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
         (Reason::BadPath, _) => {
             "the path is not canonical; a rule for an object store needs `literal_paths: true`".to_owned()
         }
-        (Reason::NeedsOpaqueGrant, _) => "uninspected bytes need a rule of the pair without an http block".to_owned(),
+        (Reason::NeedsOpaqueGrant, _) => "an opaque stream needs a rule for this pair without an http block".to_owned(),
         _ => String::new(),
     }
 }

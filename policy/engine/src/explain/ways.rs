@@ -1,4 +1,5 @@
-//! How each rule of a workload could be reached by the pair: every list that it stands in, with the tests that lead there.
+//! Lists the lookup paths to each rule of a workload, with the checks that an input must pass along
+//! each one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,17 +7,17 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::format_destination;
-use crate::condition::{self, ConditionScope, Check};
+use crate::condition::{self, Check, ConditionScope};
 use crate::data::{ExternalPeers, NodeData, RuleEntry};
 use crate::input::{Direction, Input, LOCAL_CA, is_local_ca};
 
-/// The ways one rule can be reached by the pair, collected over the lists it appears in.
+/// A rule and its lookup paths: one list of checks for each table entry that contains it.
 pub(super) struct RuleLookups<'d> {
     pub(super) rule: &'d RuleEntry,
     pub(super) paths: Vec<Vec<Check>>,
 }
 
-/// Every rule of the workload, by rank.
+/// Returns the lookups for all rules of the input's workload, keyed by rank.
 pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> BTreeMap<u32, RuleLookups<'d>> {
     let mut lookups = BTreeMap::new();
     match input.direction() {
@@ -26,7 +27,12 @@ pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> BTreeMap<u32, Ru
     lookups
 }
 
-fn add_lookup<'d>(lookups: &mut BTreeMap<u32, RuleLookups<'d>>, rules: &'d [RuleEntry], input: &Input, mut path: Vec<Check>) {
+fn add_lookup<'d>(
+    lookups: &mut BTreeMap<u32, RuleLookups<'d>>,
+    rules: &'d [RuleEntry],
+    input: &Input,
+    mut path: Vec<Check>,
+) {
     for rule in rules {
         let length = path.len();
         path.extend(condition::checks(ConditionScope::Pair, rule, input));
@@ -86,7 +92,7 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut BTre
     }
 }
 
-/// The lists of an external CA, each with the test of its name.
+/// Returns the rule lists of an external CA, each with its peer name check.
 fn peer_name_checks<'d>(peers: &'d ExternalPeers, input: &Input) -> Vec<(Check, &'d [RuleEntry])> {
     let (peer, cn) = (input.peer(), input.peer_cn());
     let got = Some(input.peer_dns().join(", ")).filter(|got| !got.is_empty());

@@ -1,4 +1,4 @@
-//! What an input that was read back must look like: exactly what a supervisor writes.
+//! Validates deserialized inputs, accepting only those that a supervisor could have written.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,31 +12,31 @@ use thiserror::Error;
 use super::{Direction, Fields, Input, Phase, is_local_ca};
 use crate::path::{CanonicalPath, PathError};
 
-/// Why a JSON text is not an input.
+/// An error validating a deserialized input.
 #[derive(Debug, Error)]
 pub enum InputError {
-    /// A field that this direction or phase needs is missing.
+    /// A field required for this direction and phase is missing.
     #[error("field {0:?} is missing")]
     Missing(&'static str),
-    /// A field that belongs to the other direction or another phase.
+    /// A field belongs to the other direction or another phase.
     #[error("field {0:?} does not belong to this direction or phase")]
     Unexpected(&'static str),
-    /// `dest_host` is not a host.
+    /// `dest_host` is not a valid host.
     #[error("dest_host: {0}")]
     Host(HostError),
-    /// `peer_dns` has something else than host names.
+    /// `peer_dns` contains an invalid host name.
     #[error("peer_dns: {0}")]
     PeerDns(HostError),
-    /// `path` is not a path, or has a query.
+    /// `path` is not a valid request path.
     #[error("path: {0}")]
     Path(PathError),
-    /// `path` has a query, which no decision looks at.
-    #[error("path: a query is never matched, leave it out")]
+    /// `path` has a query string, which policy never evaluates.
+    #[error("path: query strings are never matched, remove it")]
     Query,
-    /// `src_ip` is not an address.
+    /// `src_ip` is not an IP address.
     #[error("src_ip is not an IP address")]
     Address,
-    /// ICMP goes to addresses.
+    /// The destination of an ICMP message is not an IP literal.
     #[error("dest_host of an ICMP message is not an IP address")]
     IcmpAddress,
     /// `peer` is not a canonical SPIFFE ID.
@@ -47,7 +47,7 @@ pub enum InputError {
     Port,
 }
 
-/// What an input must have where it may have it; all other fields may be absent.
+/// Fields that are required wherever they are permitted. All others are optional.
 const REQUIRED_FIELDS: [&str; 8] = ["source", "dest_host", "dest_port", "target", "port", "src_ip", "method", "path"];
 
 impl TryFrom<Fields> for Input {
@@ -74,7 +74,7 @@ impl TryFrom<Fields> for Input {
         fields.src_ip = src_ip.map(|ip| ip.to_canonical().to_string().into());
         fields.readings = path.as_ref().and_then(|path| path.alternates().cloned());
         fields.path = path.map(|path| path.path().into());
-        // As for the policy: to ask for nothing is not to ask.
+        // An empty protocol means no upgrade, as it does in the policy.
         fields.upgrade = fields.upgrade.filter(|protocol| !protocol.is_empty());
         fields.can = names(fields.can.iter().flat_map(|can| can.iter().cloned()));
         Ok(Self(fields))
@@ -82,12 +82,12 @@ impl TryFrom<Fields> for Input {
 }
 
 impl Input {
-    /// Refuses fields of the other direction or another phase, and an input without one that it needs.
+    /// Rejects missing required fields, and fields of the other direction or another phase.
     fn check_field_presence(self) -> Result<Self, InputError> {
         let egress = self.direction() == Direction::Egress;
         let request = self.phase() == Phase::Request;
         let icmp = self.icmp().is_some();
-        // Names out of a certificate count under the external CA that verified it, so they never come without one.
+        // Certificate names are only meaningful under the external CA that verified them.
         let has_external_ca = !egress && self.peer_ca().is_some_and(|ca| !is_local_ca(ca));
         let is_permitted = |name| match name {
             "source" | "dest_host" => egress,
@@ -96,7 +96,7 @@ impl Input {
             "target" | "port" | "src_ip" | "peer" | "peer_ca" => !egress,
             "peer_dns" | "peer_cn" => has_external_ca,
             "jwt" => !egress && request,
-            // Method, path, and what else a request brings along.
+            // Method, path and the other per-request fields.
             _ => request,
         };
         let strings = Self::STRING_FIELDS.into_iter().zip(self.string_fields().map(|text| text.is_some()));
@@ -116,18 +116,18 @@ impl Input {
     }
 }
 
-/// The host of an input that is read back.
+/// Deserializes and canonicalizes a host.
 pub(super) fn host<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Host>, D::Error> {
     let text = Option::<Arc<str>>::deserialize(deserializer)?;
     text.map(|text| Host::parse(&text)).transpose().map_err(|error| D::Error::custom(InputError::Host(error)))
 }
 
-/// Nothing, whatever was written.
+/// Discards the serialized value.
 pub(super) fn ignored<'de, D: Deserializer<'de>, T>(deserializer: D) -> Result<Option<T>, D::Error> {
     IgnoredAny::deserialize(deserializer).map(|_| None)
 }
 
-/// A list in its one order; `None` when it is empty.
+/// Sorts and deduplicates a list of names. Returns `None` if it is empty.
 pub(super) fn names(names: impl IntoIterator<Item = Arc<str>>) -> Option<Arc<[Arc<str>]>> {
     let sorted: std::collections::BTreeSet<Arc<str>> = names.into_iter().collect();
     (!sorted.is_empty()).then(|| sorted.into_iter().collect())

@@ -1,4 +1,7 @@
-//! The input of a decision. Its JSON form is what `explain` and `replay` show and read; `recorded` is how audit lines hold it.
+//! The input to a policy decision.
+//!
+//! `explain` and `replay` read and print its JSON form. Audit records use the encoding in the
+//! `recorded` module.
 
 mod check;
 mod recorded;
@@ -12,33 +15,34 @@ use serde::{Deserialize, Serialize};
 
 pub use check::InputError;
 use recorded::CachedHash;
-pub use recorded::{InputHash, AuditInputError, AuditFields, InputPatch};
+pub use recorded::{AuditFields, AuditInputError, InputHash, InputPatch};
 pub use token::Token;
 
 use nova_model::host::Host;
 
-use crate::path::{CanonicalPath, AlternatePaths};
+use crate::path::{AlternatePaths, CanonicalPath};
 
-/// `peer_ca` of a peer that our own trust bundle verified. No external CA may have this name.
+/// The `peer_ca` value for peers verified by the node's own trust bundle. External CAs may not use
+/// this name.
 pub const LOCAL_CA: &str = "spiffe";
 
-/// Whether a CA of this name is our own: [`OWN_CA`], or none.
+/// Returns whether `name` denotes the local CA: [`LOCAL_CA`] or empty.
 pub(crate) fn is_local_ca(name: &str) -> bool {
     name.is_empty() || name == LOCAL_CA
 }
 
-/// Which way the bytes go, seen from the workload.
+/// The direction of a connection, relative to the workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Direction {
-    /// Out of the workload.
+    /// Initiated by the workload.
     Egress,
-    /// Into the workload.
+    /// Accepted for the workload.
     Ingress,
 }
 
 impl Direction {
-    /// The name in inputs, audit lines and metrics.
+    /// Returns the name used in inputs, audit records and metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -48,51 +52,52 @@ impl Direction {
     }
 }
 
-/// What is asked.
+/// The stage of a connection that is being authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// May this pair talk at all?
+    /// Establishing the connection. Allowed if the pair has any rule.
     Connect,
-    /// May bytes be copied that nobody looks at?
+    /// Copying bytes without inspecting them.
     Opaque,
-    /// May this request pass?
+    /// Forwarding one HTTP request.
     Request,
 }
 
-/// Who stands at the other end of an ingress connection.
+/// The authenticated identity of an ingress client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
-    /// Verified by the node's own trust bundle.
+    /// A SPIFFE ID verified by the node's own trust bundle.
     Local(SpiffeId),
-    /// Verified by an external CA of the policy.
+    /// A SPIFFE ID verified by one of the policy's external CAs.
     External {
-        /// Name of the CA.
+        /// Name of the CA in the rules file.
         ca: Arc<str>,
-        /// Canonical SPIFFE ID out of its certificate.
+        /// Canonical SPIFFE ID from the certificate.
         id: SpiffeId,
     },
-    /// Verified by an external CA of the policy, with all the names of its certificate.
+    /// A certificate verified by one of the policy's external CAs, with all of its names.
     Named {
-        /// Name of the CA.
+        /// Name of the CA in the rules file.
         ca: Arc<str>,
         /// Canonical SPIFFE ID, if there is one.
         id: Option<SpiffeId>,
-        /// DNS names. A name with a wildcard names nobody and is left out, as it is no [`Host`].
+        /// DNS SANs. Wildcard names identify no specific peer and are omitted.
         dns: Vec<Host>,
         /// The common name, if the subject has exactly one.
         cn: Option<Arc<str>>,
     },
-    /// No client certificate: the port does not ask for one.
+    /// No client certificate, because the port does not request one.
     Anonymous,
 }
 
-/// Everything a decision depends on.
+/// All the facts that a policy decision depends on.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Fields")]
 pub struct Input(Fields);
 
-/// The fields of an input; what was read back is none before it was checked. A new text is a field here and in [`Input::texts`].
+/// The unvalidated fields of an [`Input`]. A new string field must also be added to
+/// [`Input::string_fields`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fields {
@@ -128,7 +133,7 @@ struct Fields {
     method_override: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     path: Option<Arc<str>>,
-    /// They follow from the path: what is read back is not believed.
+    /// Derived from `path`. A deserialized value is not trusted and is recomputed.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "check::ignored")]
     readings: Option<Arc<AlternatePaths>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -140,7 +145,7 @@ struct Fields {
 }
 
 impl Input {
-    /// May `source` talk to `host`:`port` at all?
+    /// Creates a connect-phase input for a connection from `source` to `host` and `port`.
     #[must_use]
     pub fn egress_connect(source: impl Into<Arc<str>>, host: &Host, port: u16) -> Self {
         Self(Fields {
@@ -151,13 +156,13 @@ impl Input {
         })
     }
 
-    /// May `source` exchange uninspected bytes with `host`:`port`?
+    /// Creates an input for an opaque stream from `source` to `host` and `port`.
     #[must_use]
     pub fn egress_opaque(source: impl Into<Arc<str>>, host: &Host, port: u16) -> Self {
         Self::egress_connect(source, host, port).opaque()
     }
 
-    /// May `source` send this request to `host`:`port`?
+    /// Creates an input for an HTTP request from `source` to `host` and `port`.
     #[must_use]
     pub fn egress_request(
         source: impl Into<Arc<str>>,
@@ -169,7 +174,7 @@ impl Input {
         Self::egress_connect(source, host, port).request(method, path)
     }
 
-    /// May `peer` talk to port `port` (by name) of `target` at all?
+    /// Creates a connect-phase input for a connection from `peer` to the named `port` of `target`.
     #[must_use]
     pub fn ingress_connect(
         target: impl Into<Arc<str>>,
@@ -199,7 +204,7 @@ impl Input {
         })
     }
 
-    /// May `peer` exchange uninspected bytes with that port?
+    /// Creates an input for an opaque stream from `peer` to the named `port` of `target`.
     #[must_use]
     pub fn ingress_opaque(
         target: impl Into<Arc<str>>,
@@ -210,7 +215,7 @@ impl Input {
         Self::ingress_connect(target, port, peer, source_ip).opaque()
     }
 
-    /// May `peer` send this request to that port?
+    /// Creates an input for an HTTP request from `peer` to the named `port` of `target`.
     #[must_use]
     pub fn ingress_request(
         target: impl Into<Arc<str>>,
@@ -223,7 +228,8 @@ impl Input {
         Self::ingress_connect(target, port, peer, source_ip).request(method, path)
     }
 
-    /// May `source` send ICMP messages of this type to `address`? The one type there is: `echo`.
+    /// Creates an input for an ICMP message from `source` to `address`. The only supported `kind`
+    /// is `echo`.
     #[must_use]
     pub fn egress_icmp(source: impl Into<Arc<str>>, address: IpAddr, kind: impl Into<Arc<str>>) -> Self {
         Self(Fields {
@@ -234,19 +240,19 @@ impl Input {
         })
     }
 
-    /// The same pair, asked for uninspected bytes.
+    /// Returns the opaque-phase input for the same pair.
     #[must_use]
     pub fn opaque(&self) -> Self {
         Self(Fields { phase: Phase::Opaque, ..self.connect().0 })
     }
 
-    /// The same pair, asked for one request. Shares the strings of the connection.
+    /// Returns a request-phase input for the same pair, sharing the connection's strings.
     #[must_use]
     pub fn request(&self, method: &str, path: &CanonicalPath) -> Self {
         Self(Fields { phase: Phase::Request, ..self.connect().0 }).with_method(method).with_path(path)
     }
 
-    /// The same pair, asked whether it may talk at all.
+    /// Returns the connect-phase input for the same pair.
     #[must_use]
     pub fn connect(&self) -> Self {
         let (method, method_override, path, readings) = (None, None, None, None);
@@ -262,13 +268,13 @@ impl Input {
         })
     }
 
-    /// The same request without what it brings along, asked by a supervisor that can do nothing special.
+    /// Returns the same request without token, upgrade, method override or supervisor features.
     pub fn without_extras(&self) -> Self {
         let Fields { phase, method, path, readings, .. } = self.0.clone();
         Self(Fields { phase, method, path, readings, can: None, ..self.connect().0 })
     }
 
-    /// The same request with a verified token that it brings to a workload. Other inputs have none and stay as they are.
+    /// Adds a verified bearer token. Has no effect except on ingress requests.
     #[must_use]
     pub fn with_token(self, token: Arc<Token>) -> Self {
         if self.0.direction == Direction::Ingress && self.0.phase == Phase::Request {
@@ -277,7 +283,8 @@ impl Input {
         self
     }
 
-    /// The same request, which asks to change the protocol. Other inputs ask for none and stay as they are.
+    /// Adds the protocol that the request asks to upgrade to. Has no effect outside the request
+    /// phase.
     #[must_use]
     pub fn with_upgrade(self, protocol: impl Into<Arc<str>>) -> Self {
         let protocol = Some(protocol.into()).filter(|protocol| !protocol.is_empty());
@@ -294,7 +301,8 @@ impl Input {
         }
     }
 
-    /// The same, asked by a supervisor that can do what some rules need. Without it, those rules grant nothing.
+    /// Declares the supervisor's optional features. Rules that require an undeclared feature grant
+    /// nothing.
     #[must_use]
     pub fn with_features(self, features: impl IntoIterator<Item = Arc<str>>) -> Self {
         self.modify(|fields| fields.can = check::names(features))
@@ -311,13 +319,13 @@ impl Input {
         })
     }
 
-    /// The same call of a workload from another address. Other inputs have none and stay as they are.
+    /// Replaces the source address. Has no effect on egress inputs.
     pub(crate) fn with_source(self, address: IpAddr) -> Self {
         let text = address.to_canonical().to_string().into();
         if self.0.direction == Direction::Ingress { self.modify(|fields| fields.src_ip = Some(text)) } else { self }
     }
 
-    /// The same call, with an identity that our own CA verified moved to this trust domain.
+    /// Moves a peer identity verified by the local CA into `trust_domain`.
     pub(crate) fn with_trust_domain(self, trust_domain: &str) -> Self {
         let local_id = self.peer().filter(|_| self.peer_ca().is_some_and(is_local_ca));
         let path = local_id.and_then(|id| id.strip_prefix("spiffe://")?.split_once('/'));
@@ -333,19 +341,19 @@ impl Input {
         self
     }
 
-    /// Which way the bytes go.
+    /// Returns whether this is an egress or an ingress input.
     #[must_use]
     pub fn direction(&self) -> Direction {
         self.0.direction
     }
 
-    /// What is asked.
+    /// Returns the stage being authorized.
     #[must_use]
     pub fn phase(&self) -> Phase {
         self.0.phase
     }
 
-    /// The workload whose policy decides: source of egress, target of ingress.
+    /// Returns the workload whose rules apply: the source for egress, the target for ingress.
     #[must_use]
     pub fn workload(&self) -> &str {
         let workload = match self.0.direction {
@@ -355,7 +363,7 @@ impl Input {
         workload.unwrap_or_default()
     }
 
-    /// JSON names of the text fields, in the order of [`Input::texts`].
+    /// JSON names of the string fields, in the order of [`Input::string_fields`].
     pub(crate) const STRING_FIELDS: [&'static str; 13] = [
         "source",
         "target",
@@ -372,7 +380,8 @@ impl Input {
         "upgrade",
     ];
 
-    /// The text fields. `dest_port` is a number and has its own accessor; see also [`Input::structures`].
+    /// Returns the string fields. See [`Input::dest_port`] and [`Input::structured_fields`] for the
+    /// rest.
     pub(crate) fn string_fields(&self) -> [Option<&Arc<str>>; 13] {
         [
             self.0.source.as_ref(),
@@ -391,11 +400,11 @@ impl Input {
         ]
     }
 
-    /// The fields that are neither text nor number, as JSON. Few inputs have any.
+    /// Returns the list and object fields as JSON. Most inputs have none.
     pub(crate) fn structured_fields(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
         let list = |list: &Arc<[Arc<str>]>| list.iter().map(|text| serde_json::Value::from(&**text)).collect();
         let token = self.0.jwt.as_ref().map(|token| token.to_json());
-        // Texts and lists of them are always JSON.
+        // Serializing strings and lists of strings cannot fail.
         let readings = self.0.readings.as_ref().map(|readings| serde_json::json!(readings));
         let lists = [("peer_dns", &self.0.peer_dns), ("can", &self.0.can)]
             .map(|(name, names)| (name, names.as_ref().map(list)));
@@ -405,85 +414,85 @@ impl Input {
             .filter_map(|(name, value)| Some((name, value?)))
     }
 
-    /// Port name of an ingress input.
+    /// Returns the port name of an ingress input.
     #[must_use]
     pub fn port(&self) -> Option<&str> {
         self.0.port.as_deref()
     }
 
-    /// The peer's SPIFFE ID.
+    /// Returns the peer's SPIFFE ID.
     #[must_use]
     pub fn peer(&self) -> Option<&str> {
         self.0.peer.as_deref()
     }
 
-    /// Name of the CA that verified the peer; [`OWN_CA`] for our own.
+    /// Returns the name of the CA that verified the peer, which is [`LOCAL_CA`] for the node's own.
     #[must_use]
     pub fn peer_ca(&self) -> Option<&str> {
         self.0.peer_ca.as_deref()
     }
 
-    /// DNS names of the peer's certificate.
+    /// Returns the DNS names in the peer's certificate.
     #[must_use]
     pub fn peer_dns(&self) -> &[Arc<str>] {
         self.0.peer_dns.as_deref().unwrap_or_default()
     }
 
-    /// Common name of the peer's certificate.
+    /// Returns the common name in the peer's certificate.
     #[must_use]
     pub fn peer_cn(&self) -> Option<&str> {
         self.0.peer_cn.as_deref()
     }
 
-    /// The verified token of a request.
+    /// Returns the request's verified bearer token.
     #[must_use]
     pub fn token(&self) -> Option<&Token> {
         self.0.jwt.as_deref()
     }
 
-    /// Type of an ICMP message.
+    /// Returns the ICMP message type.
     #[must_use]
     pub fn icmp(&self) -> Option<&str> {
         self.0.icmp.as_deref()
     }
 
-    /// The protocol a request asks to change to.
+    /// Returns the protocol that the request asks to upgrade to.
     #[must_use]
     pub fn upgrade(&self) -> Option<&str> {
         self.0.upgrade.as_deref()
     }
 
-    /// What the supervisor can do beyond the ordinary.
+    /// Returns the supervisor's optional features (`can` in JSON).
     #[must_use]
     pub fn features(&self) -> &[Arc<str>] {
         self.0.can.as_deref().unwrap_or_default()
     }
 
-    /// Source address of an ingress input.
+    /// Returns the source address of an ingress input.
     #[must_use]
     pub fn src_ip(&self) -> Option<&str> {
         self.0.src_ip.as_deref()
     }
 
-    /// Destination host of an egress input.
+    /// Returns the destination host of an egress input as a string.
     #[must_use]
     pub fn dest_host(&self) -> Option<&str> {
         self.0.dest_host.as_ref().map(Host::as_str)
     }
 
-    /// The same, parsed.
+    /// Returns the destination host of an egress input.
     #[must_use]
     pub fn host(&self) -> Option<&Host> {
         self.0.dest_host.as_ref()
     }
 
-    /// Destination port of an egress input.
+    /// Returns the destination port of an egress input.
     #[must_use]
     pub fn dest_port(&self) -> Option<u16> {
         self.0.dest_port
     }
 
-    /// Method of a request.
+    /// Returns the request method.
     #[must_use]
     pub fn method(&self) -> Option<&str> {
         self.0.method.as_deref()
@@ -495,13 +504,13 @@ impl Input {
         self.0.method_override.as_deref()
     }
 
-    /// Canonical path of a request.
+    /// Returns the canonical request path.
     #[must_use]
     pub fn path(&self) -> Option<&str> {
         self.0.path.as_deref()
     }
 
-    /// What else servers read in the path.
+    /// Returns the other ways in which servers may interpret the path.
     pub fn alternate_paths(&self) -> impl Iterator<Item = &str> {
         self.0.readings.iter().flat_map(|readings| readings.values()).flatten().map(String::as_str)
     }

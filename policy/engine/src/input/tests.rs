@@ -1,4 +1,4 @@
-//! What an input may say, and its one JSON form.
+//! Tests for input validation and JSON serialization.
 
 use super::*;
 
@@ -28,18 +28,18 @@ fn rejects_invalid_inputs() {
 
 #[test]
 fn round_trips_stable_json() {
-    let peer = Peer::Local(SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("valid"));
-    let path = CanonicalPath::parse(b"/v1/orders/42?secret=1").expect("valid");
+    let peer = Peer::Local(SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap());
+    let path = CanonicalPath::parse(b"/v1/orders/42?secret=1").unwrap();
     let input = Input::ingress_request("service-a", "https", &peer, [10, 64, 3, 21].into(), "GET", &path);
-    let text = serde_json::to_string(&input).expect("serialises");
+    let text = serde_json::to_string(&input).unwrap();
     assert_eq!(
         text,
         r#"{"direction":"ingress","phase":"request","target":"service-a","port":"https","peer":"spiffe://dev.invalid/t/t/w/x","peer_ca":"spiffe","src_ip":"10.64.3.21","method":"GET","path":"/v1/orders/42"}"#
     );
-    assert_eq!(parse(&text).expect("reads back"), input);
-    let host = Host::parse("API.stripe.com.").expect("valid");
+    assert_eq!(parse(&text).unwrap(), input);
+    let host = Host::parse("API.stripe.com.").unwrap();
     assert_eq!(
-        serde_json::to_string(&Input::egress_connect("x", &host, 443)).expect("serialises"),
+        serde_json::to_string(&Input::egress_connect("x", &host, 443)).unwrap(),
         r#"{"direction":"egress","phase":"connect","source":"x","dest_host":"api.stripe.com","dest_port":443}"#
     );
 }

@@ -1,33 +1,35 @@
-//! What a decision needs of a verified token.
+//! Verified bearer tokens as policy input.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// A token whose signature, audience and times were verified: who issued it, for whom, and its claims. Claims that no
-/// rule asks for can be left out; a claim with one value is a list of one.
+/// The issuer, subject and claims of a token whose signature, audience and validity period have
+/// been verified.
+///
+/// Claims that no rule references may be omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
-    /// `iss`.
+    /// The `iss` claim.
     pub issuer: Arc<str>,
-    /// `sub`.
+    /// The `sub` claim, if present.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Arc<str>>,
-    /// Claim to its values.
+    /// Values by claim name. A single value is a list of one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub claims: BTreeMap<Arc<str>, Vec<Arc<str>>>,
 }
 
 impl Token {
-    /// The values of a claim.
+    /// Returns the values of a claim, or an empty slice if it is absent.
     #[must_use]
     pub fn claim(&self, name: &str) -> &[Arc<str>] {
         self.claims.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The JSON form, without a way to fail.
+    /// Converts the token to JSON infallibly.
     pub(super) fn to_json(&self) -> serde_json::Value {
         let mut map = serde_json::Map::new();
         map.insert("issuer".to_owned(), (&*self.issuer).into());

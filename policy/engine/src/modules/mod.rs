@@ -1,4 +1,4 @@
-//! Parses the Rego of a bundle with the engine that will run it.
+//! Validates a bundle's Rego modules with regorus, the engine that will evaluate them.
 
 mod shape;
 

@@ -1,23 +1,26 @@
-//! Whether Rego has a shape that its parser gets through.
+//! Complexity limits that are checked before Rego is passed to the regorus parser.
 //!
-//! The parser reads the first element of every bracket twice, once as that of a comprehension, so what stands in twenty
-//! brackets is read a million times; and whatever walks its tree takes a piece of the stack for every operator of a chain.
-//! A signed bundle must not be able to take a node's thread, or the whole process, before anything of it is decided.
+//! The parser backtracks over the first element of every bracket, trying it once as a
+//! comprehension, so a token nested in twenty brackets is parsed a million times. Walking the
+//! syntax tree also uses a stack frame for each operator in a chain. Even a signed bundle must not
+//! be able to hang a thread or crash the process while it is being loaded.
 
-/// Most Rego of a bundle, in bytes.
+/// Maximum total size of a bundle's Rego, in bytes.
 const MAX_BYTES: usize = 1024 * 1024;
-/// How often its tokens may be read, counted as if every bracket had its first element read twice.
+/// Maximum total token reads, assuming that every enclosing bracket doubles the reads of a token.
 const MAX_READS: u64 = 1 << 19;
-/// Deeper brackets count as this deep: one token there is more than [`MAX_READS`].
+/// Cap on the nesting depth used as a shift amount. A single token at this depth already exceeds
+/// [`MAX_READS`].
 const MAX_COUNTED_DEPTH: usize = 40;
-/// Most operators and steps of references in one expression, with those of the brackets around it.
+/// Maximum number of operators and reference steps in one expression, including those of its
+/// enclosing expressions.
 const MAX_CHAIN: usize = 64;
-/// Most signs in a row.
+/// Maximum number of consecutive minus signs.
 const MAX_SIGNS: usize = 8;
-/// Words that join what stands before and behind them.
+/// Keywords that act as infix operators.
 const INFIX_KEYWORDS: [&str; 6] = ["in", "or", "and", "with", "as", "else"];
 
-/// What is left for the modules of one bundle.
+/// The remaining size and parse cost allowed for the modules of one bundle.
 pub(super) struct ComplexityBudget {
     bytes: usize,
     reads: u64,
@@ -30,38 +33,38 @@ impl Default for ComplexityBudget {
 }
 
 impl ComplexityBudget {
-    /// Takes what one module needs.
+    /// Deducts the cost of one module, failing if any limit is exceeded.
     pub(super) fn charge(&mut self, text: &str) -> Result<(), &'static str> {
-        self.bytes = self.bytes.checked_sub(text.len()).ok_or("the bundle has more than 1 MiB of Rego")?;
+        self.bytes = self.bytes.checked_sub(text.len()).ok_or("the bundle contains more than 1 MiB of Rego")?;
         let mut expression = ExpressionState::default();
         for (token, starts_line) in Tokens(text) {
             expression.add(&token, starts_line)?;
             let reads = 1 << expression.enclosing.len().min(MAX_COUNTED_DEPTH);
             self.reads =
-                self.reads.checked_sub(reads).ok_or("its brackets nest too deeply, or there is too much of it")?;
+                self.reads.checked_sub(reads).ok_or("brackets are nested too deeply, or there are too many tokens")?;
         }
         Ok(())
     }
 }
 
-/// The expression at hand.
+/// Operator counts for the expression being scanned.
 #[derive(Default)]
 struct ExpressionState {
-    /// Operators of the expressions around each open bracket.
+    /// The operator count of the enclosing expression, for each open bracket.
     enclosing: Vec<usize>,
-    /// Operators at this level.
+    /// The operator count at the current nesting level.
     current: usize,
-    /// The sum of all of them.
+    /// The total operator count across all levels.
     chain: usize,
     signs: usize,
-    /// The last token wants something behind it.
+    /// Whether the previous token was an operator that needs a right operand.
     after_operator: bool,
 }
 
 impl ExpressionState {
     fn add(&mut self, token: &Token<'_>, starts_line: bool) -> Result<(), &'static str> {
         let is_operator = token.is_operator();
-        // A new line ends an expression, unless it goes on.
+        // A newline ends the expression unless it is next to an operator.
         if starts_line && !is_operator && !self.after_operator {
             self.end_expression();
         }
@@ -81,8 +84,8 @@ impl ExpressionState {
         self.signs = if matches!(token, Token::Punct(b'-')) { self.signs + 1 } else { 0 };
         self.after_operator = is_operator;
         match (self.chain > MAX_CHAIN, self.signs > MAX_SIGNS) {
-            (true, _) => Err("it has an expression of too many operators"),
-            (_, true) => Err("it has a long row of signs"),
+            (true, _) => Err("an expression has too many operators"),
+            (_, true) => Err("too many consecutive minus signs"),
             _ => Ok(()),
         }
     }
@@ -98,7 +101,7 @@ impl ExpressionState {
     }
 }
 
-/// A word, a mark, or a string.
+/// A coarse Rego token.
 enum Token<'t> {
     Word(&'t str),
     Punct(u8),
@@ -115,7 +118,7 @@ impl Token<'_> {
     }
 }
 
-/// Each token, and whether it is the first one of its line.
+/// A tokenizer that yields each token and whether it starts a line.
 struct Tokens<'t>(&'t str);
 
 impl<'t> Iterator for Tokens<'t> {
@@ -155,7 +158,7 @@ impl<'t> Iterator for Tokens<'t> {
     }
 }
 
-/// What follows a string whose first quote is gone.
+/// Returns the text after a string literal. `text` starts just after the opening quote.
 fn skip_string(text: &str) -> &str {
     let mut escaped = false;
     for (index, byte) in text.bytes().enumerate() {
@@ -220,6 +223,6 @@ mod tests {
             assert_eq!(check(&good), Ok(()), "{}", &good[..good.len().min(60)]);
         }
         let mut budget = ComplexityBudget::default();
-        assert!((0..100).any(|_| budget.charge(&repeat(rule, 300)).is_err()), "all modules share it");
+        assert!((0..100).any(|_| budget.charge(&repeat(rule, 300)).is_err()), "all modules share one budget");
     }
 }

@@ -1,36 +1,40 @@
-//! What servers read in more than one way in a path that is canonical otherwise. A path that has it is matched only by rules
-//! that say so, and only if they match every reading of it.
+//! Constructs in canonical paths that servers interpret inconsistently.
+//!
+//! A path with one of them only matches rules that opt in, and only if they match every
+//! interpretation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{CanonicalPath, EscapeMode, PathError, check_segments, hex_pair, normalize_encoding};
 
-/// An escaped slash as a canonical path spells it.
+/// The canonical form of an encoded slash.
 pub(crate) const ESCAPED_SLASH: &str = "%2F";
 
-/// One thing that servers read in more than one way.
+/// A path construct that servers interpret inconsistently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ambiguity {
     /// Anything that only [`CanonicalPath::literal`] preserves.
     Literal,
-    /// `%2F`: a separator, or a part of a name.
+    /// `%2F`, which may be a separator or part of a segment.
     EscapedSlash,
-    /// `%25` before two hex digits: decoded once or twice.
+    /// `%25` before two hex digits, which may be decoded once or twice.
     EscapedPercent,
-    /// `//`: kept or merged.
+    /// `//`, which may be preserved or merged.
     EmptySegment,
 }
 
-/// What else servers read in a path, by the [`Ambiguity::option`] of the rules that accept it. An escaped slash has no other
-/// reading here: no path passes in which that would matter to more than the segment itself.
+/// The other interpretations of a path, keyed by [`Ambiguity::option`].
+///
+/// An encoded slash has no entry, because parsing rejects paths in which it could affect more than
+/// its own segment.
 pub type AlternatePaths = BTreeMap<&'static str, Vec<String>>;
 
 impl Ambiguity {
-    /// All of them.
+    /// All variants, in declaration order.
     pub const ALL: [Self; 4] = [Self::Literal, Self::EscapedSlash, Self::EscapedPercent, Self::EmptySegment];
 
-    /// The key of a rule that accepts it.
+    /// Returns the rule key that opts in to this ambiguity.
     #[must_use]
     pub fn option(self) -> &'static str {
         match self {
@@ -41,7 +45,7 @@ impl Ambiguity {
         }
     }
 
-    /// How it is written in texts for people.
+    /// Returns a description for use in messages.
     #[must_use]
     pub fn description(self) -> &'static str {
         match self {
@@ -52,7 +56,7 @@ impl Ambiguity {
         }
     }
 
-    /// Whether `path`, which is canonical, has it.
+    /// Returns whether the canonical `path` has this ambiguity.
     #[must_use]
     pub fn is_in(self, path: &str) -> bool {
         match self {
@@ -63,13 +67,13 @@ impl Ambiguity {
         }
     }
 
-    /// All that are in `path`.
+    /// Returns all ambiguities in `path`.
     pub fn all_in(path: &str) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |ambiguity| ambiguity.is_in(path))
     }
 }
 
-/// The other readings of a path whose spelling is canonical; none for nearly all.
+/// Returns the other interpretations of a normalized path. Most paths have none.
 pub(super) fn find_alternates(path: &str) -> Result<Option<Arc<AlternatePaths>>, PathError> {
     let mut alternates = AlternatePaths::new();
     if is_double_encoded(path) {
@@ -82,12 +86,15 @@ pub(super) fn find_alternates(path: &str) -> Result<Option<Arc<AlternatePaths>>,
     Ok((!alternates.is_empty()).then(|| Arc::new(alternates)))
 }
 
-/// Looks at the canonical text, because the digits of the inner escape may have been escaped themselves.
+/// Expects normalized input, because the digits of the inner escape may themselves have been
+/// encoded.
 fn is_double_encoded(path: &str) -> bool {
     path.match_indices("%25").any(|(offset, _)| hex_pair(&path.as_bytes()[offset + 3..]).is_some())
 }
 
-/// What a server reads that decodes twice, in canonical spelling. Nothing that leads elsewhere or ends a path may come out.
+/// Returns the canonical path as seen by a server that decodes twice.
+///
+/// Fails if the second decoding could redirect or truncate the path.
 fn decode_again(path: &str) -> Result<String, PathError> {
     let mut inner = String::with_capacity(path.len());
     let mut rest = path;
@@ -100,7 +107,9 @@ fn decode_again(path: &str) -> Result<String, PathError> {
     inner.push_str(rest);
     let decoded = normalize_encoding(inner.as_bytes(), EscapeMode::Strict).map_err(|_| PathError::DoubleEscape)?;
     let count_slashes = |path: &str| path.matches(ESCAPED_SLASH).count();
-    let is_unsafe = is_double_encoded(&decoded) || count_slashes(&decoded) != count_slashes(path) || check_segments(&decoded).is_err();
+    let is_unsafe = is_double_encoded(&decoded)
+        || count_slashes(&decoded) != count_slashes(path)
+        || check_segments(&decoded).is_err();
     if is_unsafe { Err(PathError::DoubleEscape) } else { Ok(decoded) }
 }
 

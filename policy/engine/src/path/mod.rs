@@ -1,15 +1,16 @@
-//! The one canonical form of a request path: it is decided on and exactly these bytes are forwarded.
+//! Request path canonicalization. Policy evaluates the canonical form, and exactly those bytes are
+//! forwarded.
 //!
-//! Nothing is repaired that two servers could read in two ways. What is left to normalise is spelling: escapes of unreserved
-//! characters are decoded, the hex digits of the others become upper case, what clients send raw although it belongs escaped is
-//! escaped, and segments of one dot, which mean nothing, are dropped.
+//! Paths that servers could interpret differently are rejected, not repaired. Only the spelling is
+//! normalized: unreserved characters are percent-decoded, other escapes get uppercase hex digits,
+//! characters that clients commonly leave unescaped are encoded, and `.` segments are removed.
 //!
-//! Three things stay that servers do read in more than one way ([`Ambiguity`]): `%2F`, an escape that is escaped itself, and empty
-//! segments. A path that has one keeps it, holds every check of this module in all readings, and is matched only by rules that
-//! say so.
+//! Three [`Ambiguity`] kinds are preserved: `%2F`, double encoding and empty segments. Such a path
+//! must pass this module's checks in every interpretation, and only matches rules that opt in.
 //!
-//! Object stores are the exception: they treat the path as an opaque key. [`CanonicalPath::literal`] keeps such a path intact, and
-//! only a rule with `literal_paths` matches it.
+//! Object stores are the exception: they treat the path as an opaque key.
+//! [`CanonicalPath::literal`] keeps such a path intact, and only a rule with `literal_paths`
+//! matches it.
 
 mod ambiguity;
 pub mod pattern;
@@ -19,61 +20,64 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-pub use self::ambiguity::{Ambiguity, AlternatePaths};
+pub use self::ambiguity::{AlternatePaths, Ambiguity};
 use self::ambiguity::{ESCAPED_SLASH, find_alternates};
 
-/// Longest path accepted, in bytes, as it came and in its canonical form. Common servers stop at the same size.
+/// Maximum path length in bytes, both before and after canonicalization. Common servers use the
+/// same limit.
 pub const MAX_PATH_LEN: usize = 8 * 1024;
-/// Longest query accepted, in bytes. It is only carried, never matched.
+/// Maximum query length in bytes. The query is forwarded but never matched.
 pub const MAX_QUERY_LEN: usize = 32 * 1024;
 
-/// Why a request target is refused. All of these are answered with 400.
+/// An invalid request target. Every variant results in a 400 response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PathError {
-    /// Not origin-form: empty, or no `/` at the start.
+    /// The target is not in origin form: it is empty or lacks the leading `/`.
     #[error("the target does not start with '/'")]
     NotOriginForm,
-    /// Longer than [`MAX_PATH`].
+    /// The path exceeds [`MAX_PATH_LEN`].
     #[error("the path is longer than {MAX_PATH_LEN} bytes")]
     TooLong,
-    /// Longer than [`MAX_QUERY`].
+    /// The query exceeds [`MAX_QUERY_LEN`].
     #[error("the query is longer than {MAX_QUERY_LEN} bytes")]
     QueryTooLong,
-    /// A byte that no client has a reason to send raw: control, space, non-ASCII or one of `\ < >`.
+    /// The path has an unescaped control character, space, non-ASCII byte, `\`, `<` or `>`.
     #[error("the path has a character that is not allowed in a path")]
     ForbiddenByte,
-    /// A byte that is not allowed in a query: control, space or non-ASCII.
+    /// The query has an unescaped control character, space or non-ASCII byte.
     #[error("the query has a character that is not allowed in a query")]
     ForbiddenQueryByte,
-    /// `#`: some servers cut the target there, others do not.
+    /// The target contains `#`, at which only some servers truncate it.
     #[error("the target has a fragment")]
     Fragment,
-    /// `%` that is not followed by two hex digits.
-    #[error("a percent escape is broken")]
+    /// A `%` is not followed by two hex digits.
+    #[error("invalid percent-encoding")]
     InvalidEscape,
-    /// An escaped control character.
-    #[error("a control character is escaped in the path")]
+    /// The path has a percent-encoded control character.
+    #[error("the path has a percent-encoded control character")]
     EscapedControl,
-    /// `%5C`: a separator for some servers and a plain character for others.
-    #[error("a backslash is escaped in the path")]
+    /// The path contains `%5C`, which only some servers treat as a separator.
+    #[error("the path has a percent-encoded backslash")]
     EscapedSeparator,
-    /// `%25` followed by two hex digits, in any spelling, where a server that decodes twice reads a dot segment, a separator, a
-    /// control character or one more escape.
-    #[error("a percent escape is escaped itself")]
+    /// Decoding the path a second time would yield a dot segment, separator, control character or
+    /// further escape.
+    #[error("the path has unsafe double percent-encoding")]
     DoubleEscape,
-    /// Escaped bytes that are a longer spelling of an ASCII character for servers that do not check UTF-8.
-    #[error("a character is escaped in more bytes than UTF-8 has for it")]
+    /// The path has an overlong UTF-8 sequence, which servers that skip validation may decode as
+    /// ASCII.
+    #[error("the path has an overlong UTF-8 sequence")]
     OverlongEscape,
-    /// `..` as a segment, in any spelling; and both `..` and `.` before `;` or spaces and beside an escaped slash.
+    /// The path has a `..` segment in any encoding, or has `.` or `..` before `;` or spaces or next
+    /// to an encoded slash.
     #[error("the path has a dot segment")]
     DotSegment,
-    /// Nothing on one side of an escaped slash: merged by some servers.
+    /// An encoded slash has an empty segment on one side, which some servers merge.
     #[error("the path has an empty segment")]
     EmptySegment,
 }
 
 impl PathError {
-    /// The code for logs and metrics.
+    /// Returns the code used in logs and metrics.
     #[must_use]
     pub fn code(self) -> &'static str {
         match self {
@@ -93,7 +97,7 @@ impl PathError {
         }
     }
 
-    /// The same with the place in `target` that it is about, in characters from 1.
+    /// Formats the error with its 1-based position in `target`, if it has one.
     #[must_use]
     pub fn describe_with_position(self, target: &[u8]) -> String {
         let Some(offset) = place::find(self, target) else { return self.to_string() };
@@ -109,7 +113,8 @@ impl PathError {
     }
 }
 
-/// A request path that every server reads the same way, or of which all readings are known, with its query carried along.
+/// A request path that is unambiguous or whose interpretations are all known, together with its
+/// query.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct CanonicalPath {
     text: String,
@@ -121,7 +126,8 @@ impl CanonicalPath {
     /// Parses a request target in origin form (`/path?query`).
     ///
     /// # Errors
-    /// When two servers could disagree on what the target means: see [`PathError`].
+    /// Returns a [`PathError`] if the target is malformed or too long, or if servers could disagree
+    /// on its meaning.
     pub fn parse(target: &[u8]) -> Result<Self, PathError> {
         let (path, query) = match target.iter().position(|byte| *byte == b'?') {
             Some(offset) => (&target[..offset], Some(&target[offset + 1..])),
@@ -159,26 +165,28 @@ impl CanonicalPath {
         Some(Self { text, path_len, alternates: Some(Arc::new(alternates)) })
     }
 
-    /// The target `*` of `OPTIONS *`. The caller makes sure that the method is OPTIONS; only a rule that lists `*`
-    /// itself matches it.
+    /// Returns the asterisk-form target of `OPTIONS *`, which only matches rules that list `*`
+    /// explicitly.
+    ///
+    /// The caller must check that the method is OPTIONS.
     #[must_use]
     pub fn asterisk() -> Self {
         Self { text: "*".to_owned(), path_len: 1, alternates: None }
     }
 
-    /// The path alone: what rules are matched against.
+    /// Returns the path without the query. Rules are matched against this.
     #[must_use]
     pub fn path(&self) -> &str {
         &self.text[..self.path_len]
     }
 
-    /// What else servers read in it, if anything.
+    /// Returns the other interpretations of the path, if it is ambiguous.
     #[must_use]
     pub fn alternates(&self) -> Option<&Arc<AlternatePaths>> {
         self.alternates.as_ref()
     }
 
-    /// Exactly the bytes to forward.
+    /// Returns the exact request target to forward.
     #[must_use]
     pub fn path_and_query(&self) -> &str {
         &self.text
@@ -207,7 +215,7 @@ enum EscapeMode {
     Literal,
 }
 
-/// A path with every character in its one spelling.
+/// Normalizes the percent-encoding of `path`.
 fn normalize_encoding(path: &[u8], escapes: EscapeMode) -> Result<String, PathError> {
     let mut text = String::with_capacity(path.len());
     let mut rest = path;
@@ -229,7 +237,7 @@ fn normalize_encoding(path: &[u8], escapes: EscapeMode) -> Result<String, PathEr
     Ok(text)
 }
 
-/// Handles what follows a `%` and returns the bytes behind the escape.
+/// Appends the escape whose hex digits start `after`, and returns the remaining bytes.
 fn normalize_escape<'a>(text: &mut String, after: &'a [u8], escapes: EscapeMode) -> Result<&'a [u8], PathError> {
     let value = hex_pair(after).ok_or(PathError::InvalidEscape)?;
     let rest = &after[2..];
@@ -255,7 +263,7 @@ fn push_escaped(text: &mut String, value: u8) {
     }
 }
 
-/// RFC 3986 section 5.2.4 for the segments that lead nowhere.
+/// Removes `.` segments as in RFC 3986, section 5.2.4, leaving `..` in place.
 fn remove_single_dots(text: String) -> String {
     if !text.contains("/./") && !text.ends_with("/.") {
         return text;
@@ -274,7 +282,7 @@ fn remove_single_dots(text: String) -> String {
     output
 }
 
-/// Whether `first` and the escape behind it begin a sequence that stands for a character of fewer bytes.
+/// Returns whether `first` and the following escape start an overlong UTF-8 sequence.
 fn is_overlong(first: u8, rest: &[u8]) -> bool {
     let second = rest.strip_prefix(b"%").and_then(hex_pair);
     matches!((first, second), (0xc0 | 0xc1, Some(0x80..=0xbf)) | (0xe0, Some(0x80..=0x9f)) | (0xf0, Some(0x80..=0x8f)))
@@ -287,8 +295,10 @@ fn check_segments(path: &str) -> Result<(), PathError> {
     if Ambiguity::EscapedSlash.is_in(path) { check_encoded_slashes(path) } else { Ok(()) }
 }
 
-/// The same with the escaped slashes as separators. Here nothing may be empty, neither the end nor what is left of a piece
-/// without its parameters: a server that strips those first finds `//` where another one does not.
+/// Checks segments with encoded slashes treated as separators.
+///
+/// No piece may be empty, not even the last one or after stripping its parameters: a server that
+/// strips parameters first would see `//` where others do not.
 fn check_encoded_slashes(path: &str) -> Result<(), PathError> {
     let segments = path[1..].split('/').filter(|segment| segment.contains(ESCAPED_SLASH));
     for name in segments.flat_map(|segment| segment.split(ESCAPED_SLASH)).map(segment_name) {
@@ -302,8 +312,10 @@ fn check_encoded_slashes(path: &str) -> Result<(), PathError> {
     Ok(())
 }
 
-/// What is left of a segment for servers that strip its parameters before they resolve dots, where `%3B` is such a `;` for
-/// those that decode first, and for servers that drop spaces at the end of a name.
+/// Returns a segment without its parameters and trailing spaces, which some servers strip before
+/// resolving dots.
+///
+/// `%3B` counts as `;`, for servers that decode first.
 fn segment_name(segment: &str) -> &str {
     let head = segment.split(';').next().unwrap_or_default();
     head.split("%3B").next().unwrap_or_default().trim_end_matches("%20")
@@ -330,7 +342,8 @@ fn is_path_byte(byte: u8) -> bool {
     byte.is_ascii_graphic() && !b"\\<>".contains(&byte)
 }
 
-/// What browsers and libraries send as it is, and every server reads as it reads the escape.
+/// Returns whether clients commonly leave `byte` unescaped. All servers treat these bytes like
+/// their escapes.
 fn is_commonly_unescaped(byte: u8) -> bool {
     b"\"^`{|}".contains(&byte)
 }

@@ -1,5 +1,7 @@
-//! Path patterns of rules. Three forms only, so that every engine gives the same answer: an exact path, `/**` at the
-//! end, and `*` for one whole segment.
+//! Path patterns in rules.
+//!
+//! To keep all engines in agreement there are only three forms: an exact path, a trailing `/**`,
+//! and `*` for one whole segment.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -9,31 +11,31 @@ use super::{Ambiguity, CanonicalPath, PathError};
 /// A compiled path pattern.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathPattern {
-    /// This path and no other.
+    /// Matches exactly this path.
     Exact(String),
-    /// Everything below; the text ends in `/`.
+    /// Matches any path under this prefix, which ends in `/`.
     Prefix(String),
-    /// As many segments as listed; `*` stands for one segment that is not empty and has no `;`. An escaped slash is a part
-    /// of its segment.
+    /// Matches paths with the same number of segments. `*` matches one non-empty segment without
+    /// `;`. An encoded slash is part of its segment.
     Segments(Vec<String>),
-    /// At least one segment more than listed.
+    /// Like `Segments`, but requires at least one further segment.
     SegmentsPrefix(Vec<String>),
 }
 
-/// Why a text is not a path pattern.
+/// An error parsing a path pattern.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PatternError {
-    /// `?`, braces, brackets, `a*` or a `**` that is not at the end.
-    #[error("{0:?} is not a pattern we know: '*' may only be a whole segment and '**' only the last one")]
+    /// Unsupported glob syntax: `?`, braces, brackets, `a*`, or `**` before the end.
+    #[error("unsupported pattern {0:?}: '*' may only be a whole segment and '**' only the last one")]
     Glob(String),
-    /// The text can never equal a request's path.
+    /// The pattern is not a valid request path.
     #[error("{0:?} can match no request: {1}")]
     InvalidPath(String, #[source] PathError),
-    /// The text is not in canonical spelling.
+    /// The pattern is not in canonical form.
     #[error("{0:?} can match no request: its canonical form is {1:?}")]
     NotCanonical(String, String),
-    /// Servers read the text in two ways, and a rule has to match both.
-    #[error("{0:?} would match one reading of a request alone: write '*' or '**' for the part with {1}")]
+    /// The pattern is ambiguous, and a rule must match every interpretation of a path.
+    #[error("{0:?} would match only one interpretation of a request: use '*' or '**' for the part with {1}")]
     Ambiguous(String, &'static str),
 }
 
@@ -41,7 +43,7 @@ impl PathPattern {
     /// Parses one entry of a rule's `paths`.
     ///
     /// # Errors
-    /// When the text uses other globs or could never match a canonical path.
+    /// Fails if `text` uses unsupported glob syntax or could never match a canonical path.
     pub fn parse(text: &str) -> Result<Self, PatternError> {
         if text == "*" {
             return Ok(Self::Exact(text.to_owned()));
@@ -64,15 +66,18 @@ impl PathPattern {
         })
     }
 
-    /// Whether it names an escaped slash, so that only a rule that accepts one can ever match by it.
+    /// Returns whether the pattern contains an encoded slash, and so can only match in a rule with
+    /// `encoded_slash`.
     pub(crate) fn has_escaped_slash(&self) -> bool {
         match self {
             Self::Exact(text) | Self::Prefix(text) => Ambiguity::EscapedSlash.is_in(text),
-            Self::Segments(segments) | Self::SegmentsPrefix(segments) => segments.iter().any(|segment| Ambiguity::EscapedSlash.is_in(segment)),
+            Self::Segments(segments) | Self::SegmentsPrefix(segments) => {
+                segments.iter().any(|segment| Ambiguity::EscapedSlash.is_in(segment))
+            }
         }
     }
 
-    /// Whether `path` (canonical) matches.
+    /// Returns whether the canonical `path` matches.
     #[must_use]
     pub fn matches(&self, path: &str) -> bool {
         match self {
@@ -84,15 +89,18 @@ impl PathPattern {
     }
 }
 
-/// Compares segment by segment; `open` wants at least one segment behind the pattern. The target `*` has no segments.
+/// Matches `path` segment by segment. With `is_prefix`, at least one segment must follow the
+/// pattern. The target `*` has no segments and never matches.
 pub fn segments_match(pattern: &[String], path: &str, is_prefix: bool) -> bool {
     let Some(inner) = path.strip_prefix('/') else { return false };
     let parts: Vec<&str> = inner.split('/').collect();
     let length_matches = if is_prefix { parts.len() > pattern.len() } else { parts.len() == pattern.len() };
-    length_matches && pattern.iter().zip(&parts).all(|(want, got)| want == got || (want == "*" && is_plain_segment(got)))
+    length_matches
+        && pattern.iter().zip(&parts).all(|(want, got)| want == got || (want == "*" && is_plain_segment(got)))
 }
 
-/// A segment that `*` may stand for: parameters are text that some servers strip, so `*` never covers them.
+/// Returns whether `*` may match `segment`. It never matches path parameters, which some servers
+/// strip.
 fn is_plain_segment(segment: &str) -> bool {
     !segment.is_empty() && !segment.contains(';') && !segment.contains("%3B")
 }

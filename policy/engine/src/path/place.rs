@@ -1,8 +1,8 @@
-//! Where in a refused target the fault is. Looked for only when somebody is told.
+//! Locates the cause of a [`PathError`] in a request target. Only runs when the error is displayed.
 
 use super::{CanonicalPath, EscapeMode, PathError, is_path_byte, normalize_escape};
 
-/// The first byte of what `error` is about; none when it is about the whole.
+/// Returns the byte offset that caused `error`, or `None` if it concerns the whole target.
 pub(super) fn find(error: PathError, target: &[u8]) -> Option<usize> {
     let path = target.split(|&byte| byte == b'?').next().unwrap_or_default();
     match error {
@@ -13,14 +13,14 @@ pub(super) fn find(error: PathError, target: &[u8]) -> Option<usize> {
         PathError::InvalidEscape
         | PathError::EscapedControl
         | PathError::EscapedSeparator
-        | PathError::OverlongEscape => (0..path.len())
-            .filter(|&offset| path[offset] == b'%')
-            .find(|&offset| normalize_escape(&mut String::new(), &path[offset + 1..], EscapeMode::Strict).err() == Some(error)),
+        | PathError::OverlongEscape => (0..path.len()).filter(|&offset| path[offset] == b'%').find(|&offset| {
+            normalize_escape(&mut String::new(), &path[offset + 1..], EscapeMode::Strict).err() == Some(error)
+        }),
         PathError::DoubleEscape | PathError::DotSegment | PathError::EmptySegment => find_segment(error, path),
     }
 }
 
-/// The segment that is refused by itself.
+/// Returns the offset of the first segment that causes `error` on its own.
 fn find_segment(error: PathError, path: &[u8]) -> Option<usize> {
     let mut start = 1;
     for segment in path.get(1..)?.split(|&byte| byte == b'/') {

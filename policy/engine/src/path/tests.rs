@@ -1,4 +1,5 @@
-//! Refusals first, then what is left, then the property that no backend leaves the prefix.
+//! Tests for path rejection and normalization, and property tests that no backend can escape a
+//! matched prefix.
 
 use proptest::prelude::*;
 
@@ -96,7 +97,7 @@ fn rejects_unsafe_targets_with_code() {
     assert_eq!(
         parse(&format!("/{}", "|".repeat(MAX_PATH_LEN / 2))),
         Err(PathError::TooLong),
-        "it is longer when it is escaped"
+        "the limit also applies after encoding"
     );
     let long = format!("/?{}", "q".repeat(MAX_QUERY_LEN + 1));
     assert_eq!(parse(&long), Err(PathError::QueryTooLong));
@@ -143,9 +144,9 @@ fn reports_error_position() {
         ("/v1/a b", "the path has a character that is not allowed in a path (0x20, character 6)"),
         ("/v1?a\t", "the query has a character that is not allowed in a query (0x09, character 6)"),
         ("/v1?a#", "the target has a fragment (character 6)"),
-        ("/%41/%4", "a percent escape is broken (character 6)"),
-        ("/%41/%0a", "a control character is escaped in the path (character 6)"),
-        ("/b/%252e", "a percent escape is escaped itself (character 4)"),
+        ("/%41/%4", "invalid percent-encoding (character 6)"),
+        ("/%41/%0a", "the path has a percent-encoded control character (character 6)"),
+        ("/b/%252e", "the path has unsafe double percent-encoding (character 4)"),
         ("/a//b/%2F", "the path has an empty segment (character 7)"),
         ("v1", "the target does not start with '/'"),
     ] {
@@ -166,11 +167,12 @@ fn lists_alternates_of_ambiguous_paths() {
     ] {
         let parsed = parse(target).expect(target);
         assert_eq!(parsed.path(), path);
-        assert_eq!(serde_json::to_string(&parsed.alternates()).expect("JSON"), alternates, "{target}");
+        assert_eq!(serde_json::to_string(&parsed.alternates()).unwrap(), alternates, "{target}");
     }
 }
 
-/// What a careless server makes of a path: decode, strip parameters, treat '\' as '/', resolve dots, merge slashes.
+/// Models a lenient server that decodes, strips parameters, treats `\` as `/`, resolves dots and
+/// merges slashes.
 fn naive_backend(path: &str, decodes: usize, strip: bool, backslash: bool, merge: bool) -> String {
     let mut bytes = path.as_bytes().to_vec();
     for _ in 0..decodes {
@@ -227,7 +229,7 @@ proptest! {
         let Ok(first) = parse(&target) else { return Ok(()) };
         let reparsed = parse(first.path_and_query());
         prop_assert_eq!(Ok(&first), reparsed.as_ref());
-        // Read as separators, its escaped slashes leave a path that would be accepted as well.
+        // The path must also be valid with its encoded slashes treated as separators.
         let separated = parse(&first.path().replace(ESCAPED_SLASH, "/"));
         prop_assert!(separated.is_ok(), "{}: {separated:?}", first.path());
         if first.path().starts_with("/v1/orders/") {

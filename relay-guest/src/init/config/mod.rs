@@ -1,4 +1,4 @@
-//! The guest's configuration file, written by novalet for each boot.
+//! The guest configuration, which the node agent writes for each boot.
 
 mod check;
 
@@ -15,146 +15,128 @@ use nova_proto::ids::BootToken;
 use nova_proto::link::SYSCALL_PORT;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ConfigError, Dependency, EgressSocket, IngressTarget, HostLink, token_hex};
+use crate::config::{ConfigError, Dependency, EgressSocket, HostLink, IngressTarget, token_hex};
 use crate::relay::config::{RelayConfig, default_max_connections, default_socket_dir};
 pub(crate) use check::are_nested;
 
-/// Longest file that is read, in bytes.
+/// Maximum size of the configuration, in bytes.
 const MAX_CONFIG_SIZE: u64 = 1 << 20;
-/// File name of the egress socket that is the proxy.
+/// File name of the egress proxy socket.
 const PROXY_SOCKET: &str = "egress.sock";
 
-/// What happens when the relay of a service has ended.
+/// The action taken in service mode when the relay exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExitAction {
-    /// The machine is powered off: its containers have no way in or out any more.
+    /// Power off the machine, since its containers have lost all connectivity.
     PowerOff,
-    /// nova-init ends, and whoever started it knows what to do.
+    /// Exit and leave recovery to the parent process.
     Exit,
 }
 
-/// Everything a guest needs to know.
+/// Configuration for one boot of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GuestConfig {
-    /// Name of the workload, also the guest's host name.
+    /// Workload name, also used as the guest's hostname.
     pub workload: String,
-    /// Address of the workload; /32 on lo.
+    /// Workload address, assigned to `lo` as a /32.
     pub workload_ip: Ipv4Addr,
-    /// Freshness of this boot.
+    /// Token that identifies this boot to the supervisor.
     #[serde(with = "token_hex")]
     pub boot_token: BootToken,
-    /// The way to the host.
+    /// Transport to the host.
     pub link: HostLink,
-    /// Where the supervisor's instances listen, slot A first.
+    /// Ports of the supervisor instances, slot A first.
     pub host_ports: Vec<u32>,
-    /// Where the relay listens for the supervisor.
+    /// Port on which the relay accepts connections from the supervisor.
     pub guest_port: u32,
-    /// Whether the link loses half-close.
+    /// Whether to frame streams because the link does not propagate half-close.
     pub framed: bool,
     /// Port of the HTTP proxy and SOCKS5 on 127.0.0.1.
     pub proxy_port: u16,
-    /// What the supervisor may reach.
+    /// Ports and sockets that the supervisor may connect to.
     #[serde(default)]
     pub ingress: Vec<IngressTarget>,
-    /// Folder of the ingress sockets.
+    /// Directory of the ingress sockets.
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,
-    /// Group of the ingress sockets, which relay and app are in; none: the app's own.
+    /// Group shared by the relay and the app for the ingress sockets. Defaults to the app's group.
     #[serde(default)]
     pub socket_gid: Option<u32>,
-    /// Fixed dependencies.
+    /// Upstreams that get a dedicated local listener.
     #[serde(default)]
     pub dependencies: Vec<Dependency>,
-    /// Connections in all, both directions.
+    /// Maximum number of connections, ingress and egress combined.
     #[serde(default = "default_max_connections")]
     pub max_connections: usize,
-    /// Folder of the egress sockets; none without it.
+    /// Directory of the egress sockets. If unset, none are created.
     #[serde(default)]
     pub egress_dir: Option<PathBuf>,
-    /// Whether the app may ping; the guest's kernel needs tun devices.
+    /// Whether the app may send pings. Requires TUN support in the guest kernel.
     #[serde(default)]
     pub icmp: bool,
-    /// Written anew, if given.
+    /// Hosts file to overwrite, if any.
     #[serde(default)]
     pub hosts_file: Option<PathBuf>,
     /// Kernel modules, loaded in this order.
     #[serde(default)]
     pub modules: Vec<PathBuf>,
-    /// Whether this is the first process of a microVM: mounts, modules, power off at the end.
+    /// Whether `nova-init` is PID 1 of a microVM. If so, it mounts filesystems, loads modules and
+    /// powers off on exit.
     #[serde(default)]
     pub is_guest_init: bool,
-    /// The relay's user and group; none where no user can be changed to (rootless process guests).
+    /// UID and GID of the relay. Unset in rootless process guests, which cannot switch users.
     #[serde(default)]
     pub relay_uid: Option<u32>,
-    /// The app's user and group.
+    /// UID and GID of the app.
     #[serde(default)]
     pub app_uid: Option<u32>,
-    /// The app. None: nova-init is a service of a guest whose programs somebody else starts.
+    /// The app's command line. If empty, `nova-init` runs in service mode and another program
+    /// starts the containers.
     #[serde(default)]
     pub command: Vec<String>,
-    /// What a service does when its relay has ended; without it a machine is powered off, and a process guest exits.
+    /// Action when the relay exits in service mode. By default a VM powers off and a process guest
+    /// exits.
     #[serde(default)]
     pub at_end: Option<ExitAction>,
-    /// Added to the app's environment, also over our own variables.
+    /// Extra environment variables for the app. These override the built-in ones.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
-    /// Where the CA goes that the supervisor intercepts with; none: it is not asked for.
+    /// Directory for the supervisor's TLS interception CA. If unset, the CA is not requested.
     #[serde(default)]
     pub trust_dir: Option<PathBuf>,
-    /// The relay's binary.
+    /// Path of the `nova-relay` binary.
     #[serde(default = "default_relay")]
     pub relay: PathBuf,
-    /// How long relay and forwarder may take until they serve, in seconds.
+    /// Startup timeout for the relay and the forwarder, in seconds.
     #[serde(default = "default_ready_timeout_s")]
     pub ready_timeout_s: u32,
-    /// Whether the node decides the app's syscalls.
+    /// Whether the node supervises the app's syscalls.
     #[serde(default)]
     pub syscalls: bool,
-    /// Where the node's syscall supervisor listens.
+    /// Port of the node's syscall supervisor.
     #[serde(default = "default_syscall_port")]
     pub syscall_port: u32,
-    /// The binary that asks it.
+    /// Path of the `nova-shim` binary.
     #[serde(default = "default_shim")]
     pub shim: PathBuf,
 }
 
-/// Why there is no configuration.
+/// An error loading the guest configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum GuestConfigError {
-    /// The file cannot be read.
     #[error("cannot read {path}: {source}", path = .path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// Others can read the boot token.
+    Io { path: PathBuf, source: io::Error },
+    /// Other users could read the boot token.
     #[error(
-        "{path} must belong to uid {expected_uid} and be closed to everybody else, but it belongs to uid {owner} with mode \
-         {mode:04o}: chown {expected_uid} it and chmod 0600 it, it holds the boot token", path = .path.display()
+        "{path} holds the boot token and must be accessible only to uid {expected_uid}, but has owner \
+         {owner} and mode {mode:04o}: run chown {expected_uid} and chmod 0600 on it", path = .path.display()
     )]
-    Exposed {
-        /// The file.
-        path: PathBuf,
-        /// Who must own it.
-        expected_uid: u32,
-        /// Who owns it.
-        owner: u32,
-        /// Its permission bits.
-        mode: u32,
-    },
-    /// Not JSON of this shape.
+    Exposed { path: PathBuf, expected_uid: u32, owner: u32, mode: u32 },
+    /// The file is not valid JSON or does not match the schema.
     #[error("{path} is not a guest configuration: {source}", path = .path.display())]
-    Json {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong, with line and column.
-        source: serde_json::Error,
-    },
-    /// Values that do not fit.
+    Json { path: PathBuf, source: serde_json::Error },
     #[error(transparent)]
     Invalid(#[from] ConfigError),
 }
@@ -176,59 +158,58 @@ fn default_shim() -> PathBuf {
 }
 
 impl GuestConfig {
-    /// Reads `path`, or standard input if it is `-`, and validates.
+    /// Reads and validates the configuration at `path`, or on stdin if `path` is `-`.
     ///
     /// # Errors
-    /// When the file is exposed, unreadable or not valid.
+    /// Fails if the file is unreadable, invalid or accessible to other users.
     pub fn load(path: &Path) -> Result<Self, GuestConfigError> {
         let text = if path == Path::new("-") { read_to_end(io::stdin().lock()) } else { read_private(path)? };
         let text = text.map_err(|source| GuestConfigError::Io { path: path.to_owned(), source })?;
         Self::parse(&text, path)
     }
 
-    /// Reads and validates the text of a configuration. `from` is what messages call it.
-    ///
-    /// # Errors
-    /// When it is not valid.
+    /// Parses and validates a configuration. `origin` is used in error messages.
     pub fn parse(text: &[u8], origin: &Path) -> Result<Self, GuestConfigError> {
-        let config: Self =
-            serde_json::from_slice(text).map_err(|source| GuestConfigError::Json { path: origin.to_owned(), source })?;
+        let config: Self = serde_json::from_slice(text)
+            .map_err(|source| GuestConfigError::Json { path: origin.to_owned(), source })?;
         config.validate()?;
         Ok(config)
     }
 
-    /// Whether nova-init runs no app, but serves the programs that somebody else starts.
+    /// Returns whether `nova-init` runs in service mode, without an app of its own.
     #[must_use]
     pub fn is_service(&self) -> bool {
         self.command.is_empty()
     }
 
-    /// Whether the end of the relay is the end of the machine that nova-init is a service of.
+    /// Returns whether `nova-init` is in service mode and powers off the machine when the relay
+    /// exits.
     #[must_use]
     pub fn powers_off(&self) -> bool {
-        let default_action = if matches!(self.link, HostLink::Vsock { .. }) { ExitAction::PowerOff } else { ExitAction::Exit };
+        let default_action =
+            if matches!(self.link, HostLink::Vsock { .. }) { ExitAction::PowerOff } else { ExitAction::Exit };
         self.is_service() && self.at_end.unwrap_or(default_action) == ExitAction::PowerOff
     }
 
-    /// Whether the app serves on Unix sockets.
+    /// Returns whether the app listens on any Unix socket.
     #[must_use]
     pub fn has_sockets(&self) -> bool {
         self.ingress.iter().any(|ingress| matches!(ingress, IngressTarget::Socket(_)))
     }
 
-    /// The group through which the relay reaches the app's sockets, if there are any.
+    /// Returns the group that gives the relay access to the app's sockets, if there are any.
     #[must_use]
     pub fn socket_group(&self) -> Option<u32> {
         self.socket_gid.or(self.app_uid).filter(|_| self.has_sockets())
     }
 
-    /// How long relay and forwarder may take until they serve.
+    /// Returns the startup timeout for the relay and the forwarder.
     #[must_use]
     pub fn ready_timeout(&self) -> Duration {
         Duration::from_secs(self.ready_timeout_s.into())
     }
 
-    /// The sockets in `egress_dir`: the proxy's, then one for each fixed dependency.
+    /// Returns the sockets to create in `egress_dir`: the proxy socket, then one per dependency.
     #[must_use]
     pub fn egress_sockets(&self) -> Vec<EgressSocket> {
         if self.egress_dir.is_none() {
@@ -242,13 +223,13 @@ impl GuestConfig {
         std::iter::once(proxy).chain(dependencies).collect()
     }
 
-    /// The socket in `egress_dir` that is the proxy.
+    /// Returns the path of the egress proxy socket.
     #[must_use]
     pub fn proxy_socket(&self) -> Option<PathBuf> {
         self.egress_dir.as_ref().map(|dir| dir.join(PROXY_SOCKET))
     }
 
-    /// The relay's part.
+    /// Derives the relay's configuration.
     #[must_use]
     pub fn for_relay(&self) -> RelayConfig {
         RelayConfig {
@@ -269,7 +250,7 @@ impl GuestConfig {
     }
 }
 
-/// Opens once and looks at what was opened, so that nothing can be swapped in between.
+/// Reads a file that only its owner can access. Checks the open descriptor to avoid a TOCTOU race.
 fn read_private(path: &Path) -> Result<io::Result<Vec<u8>>, GuestConfigError> {
     let io_error = |source| GuestConfigError::Io { path: path.to_owned(), source };
     let file = File::open(path).map_err(io_error)?;

@@ -1,4 +1,4 @@
-//! Tests of the guest's configuration, and one that others begin with.
+//! Guest configuration tests and a shared sample configuration.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -13,21 +13,21 @@ pub(crate) fn sample() -> GuestConfig {
         "hosts_file": "/etc/hosts", "modules": [], "is_guest_init": true, "relay_uid": 64001, "app_uid": 64002,
         "command": ["/nova/app"], "env": {"K": "V"}, "relay": "/nova/nova-relay",
     }))
-    .expect("valid")
+    .unwrap()
 }
 
 #[test]
 fn rejects_file_accessible_to_others() {
-    let dir = tempfile::tempdir().expect("dir");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("guest.json");
-    std::fs::write(&path, serde_json::to_vec(&sample()).expect("json")).expect("write");
+    std::fs::write(&path, serde_json::to_vec(&sample()).unwrap()).unwrap();
     for mode in [0o640, 0o604, 0o610] {
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("chmod");
-        let error = GuestConfig::load(&path).expect_err("exposed").to_string();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+        let error = GuestConfig::load(&path).unwrap_err().to_string();
         assert!(error.contains("chmod 0600"), "{error}");
     }
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).expect("chmod");
-    assert_eq!(GuestConfig::load(&path).expect("valid"), sample());
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+    assert_eq!(GuestConfig::load(&path).unwrap(), sample());
 }
 
 #[test]
@@ -54,12 +54,12 @@ fn lists_one_socket_per_dependency() {
 fn validates_egress_socket_names() {
     let long = "x".repeat(100);
     for (name, message) in [
-        ("a/b", "one file name"),
-        ("..", "one file name"),
-        ("", "one file name"),
-        ("a b", "one file name"),
+        ("a/b", "single file name"),
+        ("..", "single file name"),
+        ("", "single file name"),
+        ("a b", "single file name"),
         ("egress.sock", "two egress sockets"),
-        (&long, "has 117 bytes and may have 107"),
+        (&long, "is 117 bytes, limit is 107"),
     ] {
         let mut config = GuestConfig { egress_dir: Some("/run/nova/egress".into()), ..sample() };
         config.dependencies[0].socket = Some(name.to_owned());
@@ -82,14 +82,14 @@ fn rejects_dirs_nested_with_socket_dir() {
         let egress = GuestConfig { socket_dir: sockets.into(), egress_dir: Some(other.into()), ..sample() };
         assert!(egress.validate().is_err(), "{sockets} {other}: the app could replace the sockets");
         let trust = GuestConfig { socket_dir: sockets.into(), trust_dir: Some(other.into()), ..sample() };
-        assert!(trust.validate().is_err(), "{sockets} {other}: the app could lead root elsewhere");
+        assert!(trust.validate().is_err(), "{sockets} {other}: the app could redirect root's writes");
     }
     let disjoint = GuestConfig {
         egress_dir: Some("/run/nova/egress".into()),
         trust_dir: Some("/run/nova/trust".into()),
         ..sample()
     };
-    assert_eq!(disjoint.validate(), Ok(()), "beside the default");
+    assert_eq!(disjoint.validate(), Ok(()), "siblings of the default socket_dir");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn derives_socket_group() {
     assert_eq!(serving.socket_group(), serving.app_uid);
     let explicit = GuestConfig { socket_gid: Some(65532), ..serving.clone() };
     assert_eq!((explicit.socket_group(), explicit.validate()), (Some(65532), Ok(())));
-    assert!(GuestConfig { socket_gid: Some(0), ..serving }.validate().is_err(), "that group is root's");
+    assert!(GuestConfig { socket_gid: Some(0), ..serving }.validate().is_err(), "root group must be rejected");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn validates_service_mode() {
     let process = GuestConfig { link: HostLink::Unix { dir: "/x".into() }, ..service.clone() };
     assert!(process.validate().is_ok() && !process.powers_off());
     for (invalid, message) in [
-        (GuestConfig { at_end: Some(ExitAction::PowerOff), ..process }, "no machine of its own"),
+        (GuestConfig { at_end: Some(ExitAction::PowerOff), ..process }, "cannot power off"),
         (GuestConfig { is_guest_init: true, app_uid: Some(1), ..service.clone() }, "command is empty"),
         (GuestConfig { at_end: Some(ExitAction::Exit), ..sample() }, "this guest has a command"),
         (GuestConfig { relay_uid: None, ..service.clone() }, "relay_uid is missing"),
@@ -136,9 +136,9 @@ fn requires_uids_with_syscall_supervision() {
     let config = GuestConfig { is_guest_init: false, syscalls: true, ..sample() };
     assert_eq!(config.validate(), Ok(()));
     for (relay, app) in [(Some(1), None), (None, Some(1)), (None, None)] {
-        let error = GuestConfig { relay_uid: relay, app_uid: app, ..config.clone() }.validate().expect_err("refused");
-        assert!(error.to_string().contains("give an unprivileged user"), "{relay:?} {app:?}: {error}");
+        let error = GuestConfig { relay_uid: relay, app_uid: app, ..config.clone() }.validate().unwrap_err();
+        assert!(error.to_string().contains("use an unprivileged user"), "{relay:?} {app:?}: {error}");
     }
     let process = GuestConfig { relay_uid: None, app_uid: None, link: HostLink::Unix { dir: "/x".into() }, ..config };
-    assert_eq!(process.validate(), Ok(()), "its root is none of the machine's");
+    assert_eq!(process.validate(), Ok(()), "root in a process guest is unprivileged on the host");
 }

@@ -1,5 +1,7 @@
-//! Asks the supervisor's instances which CAs they use, and listens for more. Each has CAs of its own, unless an intermediate signs
-//! them all. An instance that ends is asked again as soon as there is one.
+//! Subscribes to the interception CAs of each supervisor instance, reconnecting when an instance
+//! restarts.
+//!
+//! Every instance has its own CAs unless a shared intermediate signs them all.
 
 use std::io;
 use std::time::Duration;
@@ -15,21 +17,21 @@ use tokio::time::{sleep, timeout};
 use crate::init::config::GuestConfig;
 use crate::relay::slots::SupervisorSlots;
 
-/// For one answer that has begun, and for the first of a connection.
+/// Timeout for the first update on a connection, and for completing any update once it has started.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two tries, doubled each time. However long an instance was away: when it is back, calls that it must intercept fail until
-/// it is asked.
+/// Initial and maximum reconnect delay. The maximum is low because intercepted requests through a
+/// restarted instance fail until its CA has been fetched.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
-/// All that are asked, each by a task of its own.
+/// CA updates from all supervisor instances, with one task per instance.
 #[derive(Debug)]
 pub(super) struct CaSubscription {
     updates: mpsc::Receiver<CaUpdate>,
-    #[allow(dead_code, reason = "held: the tasks end with it")]
+    #[allow(dead_code, reason = "dropping the set aborts the tasks")]
     tasks: JoinSet<()>,
 }
 
-/// What one instance said. It waits for an answer before it says more.
+/// A CA update from one instance, which sends no further update until this one is acknowledged.
 #[derive(Debug)]
 pub(super) struct CaUpdate {
     port: u32,
@@ -58,14 +60,14 @@ impl CaUpdate {
         self.port
     }
 
-    /// The certificates as PEM, empty when nothing is intercepted.
+    /// Takes the PEM certificates, which are empty if nothing is intercepted.
     pub(super) fn take_pem(&mut self) -> String {
         std::mem::take(&mut self.pem)
     }
 
-    /// Whether they are installed.
+    /// Tells the instance whether the certificates were installed.
     pub(super) fn ack(self, installed: bool) {
-        // Nobody waits when the instance has ended meanwhile; it is asked again.
+        // If the connection has closed, the update is sent again after reconnecting.
         let _ = self.ack.send(installed);
     }
 }
@@ -74,7 +76,7 @@ async fn subscribe(slots: SupervisorSlots, port: u32, updates_tx: mpsc::Sender<C
     let mut delay = BACKOFF.0;
     loop {
         let mut received_update = false;
-        // Whatever ends it, the next try may go on.
+        // Every error is retried.
         let _ = receive_updates(&slots, port, &updates_tx, &mut received_update).await;
         if received_update {
             delay = BACKOFF.0;
@@ -84,8 +86,13 @@ async fn subscribe(slots: SupervisorSlots, port: u32, updates_tx: mpsc::Sender<C
     }
 }
 
-/// Takes answers for as long as the instance lives.
-async fn receive_updates(slots: &SupervisorSlots, port: u32, updates_tx: &mpsc::Sender<CaUpdate>, received_update: &mut bool) -> io::Result<()> {
+/// Receives updates until the connection fails.
+async fn receive_updates(
+    slots: &SupervisorSlots,
+    port: u32,
+    updates_tx: &mpsc::Sender<CaUpdate>,
+    received_update: &mut bool,
+) -> io::Result<()> {
     let (stream, _counted) = slots.open(HelloKind::Trust, "").await?;
     let mut stream = Channel::new(stream, slots.framed());
     let mut head = timeout(UPDATE_TIMEOUT, stream.read_u32()).await??;
@@ -100,7 +107,7 @@ async fn receive_updates(slots: &SupervisorSlots, port: u32, updates_tx: &mpsc::
             stream.flush().await
         };
         timeout(UPDATE_TIMEOUT, send_ack).await??;
-        // Nothing comes for weeks, but its end does at once.
+        // No timeout: updates can be weeks apart, and a disconnect is detected immediately.
         head = stream.read_u32().await?;
     }
 }
@@ -123,22 +130,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reconnects_promptly_after_long_outage() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let link = HostLink::Unix { dir: dir.path().to_owned() };
         let (updates_tx, _updates) = mpsc::channel(1);
         tokio::spawn(subscribe(SupervisorSlots::new(link, BootToken([7; 16]), false, &[15001]), 15001, updates_tx));
         sleep(Duration::from_secs(600)).await;
-        let instance = UnixListener::bind(dir.path().join("host_15001")).expect("bound");
+        let instance = UnixListener::bind(dir.path().join("host_15001")).unwrap();
         let restarted_at = Instant::now();
-        instance.accept().await.expect("asked");
+        instance.accept().await.unwrap();
         assert!(restarted_at.elapsed() < Duration::from_secs(1), "{:?}", restarted_at.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn absent_instance_delays_start_only_briefly() {
         let (updates_tx, updates) = mpsc::channel(1);
-        updates_tx.send(CaUpdate { port: 15002, pem: String::new(), ack: oneshot::channel().0 }).await.expect("sent");
-        let mut refresher = TrustRefresher { subscription: CaSubscription { updates, tasks: JoinSet::new() }, latest: [].into(), trust_dir: None };
+        updates_tx.send(CaUpdate { port: 15002, pem: String::new(), ack: oneshot::channel().0 }).await.unwrap();
+        let mut refresher = TrustRefresher {
+            subscription: CaSubscription { updates, tasks: JoinSet::new() },
+            latest: [].into(),
+            trust_dir: None,
+        };
         let start = Instant::now();
         assert_eq!(refresher.initial_updates(2).await.len(), 1);
         assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());

@@ -1,14 +1,17 @@
-//! The CAs that the supervisor uses to look into the app's TLS, made known to the app: asked for before it starts, and kept up to
-//! date for every program that starts later.
+//! Installs the supervisor's TLS interception CAs for the app.
 //!
-//! ```text
-//! hello Trust --> supervisor: PEM --> <trust_dir>/ca.pem          the CAs alone         Node, Deno: they keep their own roots
-//!            <-- installed            <trust_dir>/bundle.pem      the image's and them  OpenSSL, Python, curl, git, ...
-//!                                     <trust_dir>/truststore.p12  the same              Java
-//!                                     <trust_dir>/system.pem      mounted over the image's bundle, for GnuTLS and others
-//! ```
-//! Where the supervisor intercepts nothing when the app starts, nothing is written and no variable is set. In a microVM the
-//! folder is a file system of its own that is read-only but for the moments in which its files are replaced.
+//! The CAs are fetched before the app starts and kept up to date for programs that start later.
+//! These files are written to `trust_dir`:
+//!
+//! | File | Contents | Used by |
+//! |---|---|---|
+//! | `ca.pem` | interception CAs | Node.js and Deno, which keep their own roots |
+//! | `bundle.pem` | image roots and CAs | OpenSSL, Python, curl, git and others |
+//! | `truststore.p12` | image roots and CAs | Java |
+//! | `system.pem` | mounted over the image's bundle | GnuTLS and others |
+//!
+//! If the supervisor intercepts nothing when the app starts, no files are written and no variables
+//! are set. In a microVM the directory is a separate mount that is read-only except during updates.
 
 mod ask;
 mod place;
@@ -29,7 +32,7 @@ use self::ask::{CaSubscription, CaUpdate};
 use self::place::TrustDir;
 use super::config::GuestConfig;
 
-/// Where images keep the roots of their programs, in one file. The first that is there counts.
+/// Usual locations of an image's CA bundle. The first that exists is used.
 const SYSTEM_BUNDLE_PATHS: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -38,13 +41,14 @@ const SYSTEM_BUNDLE_PATHS: [&str; 6] = [
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-/// Longest of these files, in bytes. The place of a machine has room for what is made of it.
+/// Maximum number of bytes read from the image's CA bundle. The trust directory's tmpfs is sized
+/// for the files derived from it.
 const MAX_ROOTS_SIZE: u64 = 4 << 20;
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const PEM_END: &str = "-----END CERTIFICATE-----";
-/// What names the roots of an image that keeps them elsewhere.
+/// Variable that points to an image's CA bundle in a non-standard location.
 const ROOTS_VARIABLE: &str = "SSL_CERT_FILE";
-/// Programs that use this file instead of their own roots.
+/// Variables that replace a program's root certificates.
 const BUNDLE_VARIABLES: [&str; 14] = [
     ROOTS_VARIABLE,
     "CURL_CA_BUNDLE",
@@ -61,39 +65,43 @@ const BUNDLE_VARIABLES: [&str; 14] = [
     "HEX_CACERTS_PATH",
     "CLOUDSDK_CORE_CUSTOM_CA_CERTS_FILE",
 ];
-/// Programs that use this file beside their own roots.
+/// Variables that add to a program's root certificates.
 const CA_VARIABLES: [&str; 2] = ["NODE_EXTRA_CA_CERTS", "DENO_CERT"];
 
-/// For the first answer. An instance that is there answers at once, also that there is nothing to trust.
+/// Timeout for the first response. A running supervisor instance responds immediately, even if it
+/// has no CA.
 const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// For the others after it: most nodes run one instance.
+/// Time to wait for further instances after the first response. Short, because most nodes run only
+/// one.
 const OTHER_INSTANCES_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Certificates that the app finds on disk.
+/// The trust files installed for the app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrustFiles {
     dir: PathBuf,
 }
 
-/// Asks for the CAs and puts them where the app's programs look. No [`Trust`]: there is none, or nobody said so in time, which is
-/// reported; the app then starts without it. The [`Keeper`] goes on listening; without one nobody is asked.
+/// Fetches the interception CAs and installs them in `trust_dir`.
 ///
-/// # Errors
-/// When the files cannot be written.
+/// The first result is `None` if there is no CA or no supervisor responded in time, in which case
+/// the app starts without one. The second applies later updates, and is `None` only if `trust_dir`
+/// is unset.
 pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Option<TrustRefresher>)> {
     let Some(dir) = &config.trust_dir else { return Ok((None, None)) };
-    let mut refresher = TrustRefresher { subscription: CaSubscription::start(config), latest: BTreeMap::new(), trust_dir: None };
+    let mut refresher =
+        TrustRefresher { subscription: CaSubscription::start(config), latest: BTreeMap::new(), trust_dir: None };
     let initial = refresher.initial_updates(config.host_ports.len()).await;
     if initial.is_empty() {
         eprintln!(
-            "nova-init: the supervisor did not say in time which CA to trust; the app starts without it, and calls whose \
-             rule says tls: intercept fail until this guest is started anew"
+            "nova-init: timed out fetching the interception CA from the supervisor; starting the app without \
+             it, so requests under `tls: intercept` rules will fail until the guest is restarted"
         );
     }
     if !refresher.combined_pem().is_empty() {
-        // A service shares no mounts with the containers of its guest.
+        // In service mode, the guest's containers do not share this mount namespace.
         let system = SYSTEM_BUNDLE_PATHS.map(Path::new).into_iter().filter(|_| !config.is_service());
-        let trust_dir = TrustDir::new(dir.clone(), image_roots(config).unwrap_or_default(), config.is_guest_init).replacing(system);
+        let trust_dir =
+            TrustDir::new(dir.clone(), image_roots(config).unwrap_or_default(), config.is_guest_init).replacing(system);
         trust_dir.install(&refresher.combined_pem())?;
         if let Err(error) = trust_dir.mount_system_bundle() {
             eprintln!(
@@ -107,18 +115,20 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
     Ok((is_installed.then(|| TrustFiles { dir: dir.clone() }), Some(refresher)))
 }
 
-/// Keeps the certificates of a running guest up to date.
+/// Keeps the trust files of a running guest up to date.
 #[derive(Debug)]
 pub struct TrustRefresher {
     subscription: CaSubscription,
-    /// What each instance said last, by its port. One that is away keeps its word: nobody else has its keys.
+    /// Latest PEM from each supervisor instance, by port. An entry is kept while its instance is
+    /// down, since no other party holds its keys.
     latest: BTreeMap<u32, String>,
-    /// None where the app was started without: no variable of its environment leads to any file.
+    /// `None` if the app started without a CA, in which case no environment variable points to the
+    /// files.
     trust_dir: Option<TrustDir>,
 }
 
 impl TrustRefresher {
-    /// Installs whatever the supervisor says from now on, for ever.
+    /// Installs each update from the supervisors. Never returns.
     pub async fn run(mut self) -> Infallible {
         while let Some(mut update) = self.subscription.next().await {
             let previous = self.latest.insert(update.port(), update.take_pem());
@@ -126,17 +136,17 @@ impl TrustRefresher {
             let installed = self.trust_dir.is_some() && self.install().inspect_err(log_update_error).is_ok();
             if self.trust_dir.is_none() && is_new && !self.combined_pem().is_empty() {
                 eprintln!(
-                    "nova-init: a rule says tls: intercept by now, but the app was started without a CA to trust: start \
-                     this guest anew"
+                    "nova-init: a rule now uses `tls: intercept`, but the app was started without an \
+                     interception CA: restart the guest"
                 );
             }
             update.ack(installed);
         }
-        // All who ask have ended, which they do not by themselves.
+        // Only reached if all subscription tasks have exited, which they never do on their own.
         std::future::pending().await
     }
 
-    /// The first answer of each of `instances`, as far as they come in time.
+    /// Collects the first update from each of `instances`, until the timeout.
     async fn initial_updates(&mut self, instances: usize) -> Vec<CaUpdate> {
         let mut initial = Vec::new();
         let mut deadline = Instant::now() + FIRST_UPDATE_TIMEOUT;
@@ -149,7 +159,7 @@ impl TrustRefresher {
         initial
     }
 
-    /// Every certificate that counts, once.
+    /// Returns the PEM of all instances, without duplicates.
     fn combined_pem(&self) -> String {
         let pems: BTreeSet<&str> = self.latest.values().map(String::as_str).collect();
         pems.into_iter().collect()
@@ -161,7 +171,7 @@ impl TrustRefresher {
 }
 
 fn log_update_error(error: &io::Error) {
-    eprintln!("nova-init: the certificates to trust cannot be replaced, the old ones stay: {error}");
+    eprintln!("nova-init: failed to update the trusted certificates, keeping the old ones: {error}");
 }
 
 impl TrustFiles {
@@ -183,15 +193,16 @@ impl TrustFiles {
     }
 }
 
-/// The roots that the image's programs use without us.
+/// Returns the image's own root certificates.
 fn image_roots(config: &GuestConfig) -> Option<Vec<u8>> {
     let configured = config.env.get(ROOTS_VARIABLE).map(PathBuf::from);
     configured.into_iter().chain(SYSTEM_BUNDLE_PATHS.map(PathBuf::from)).find_map(|path| read_certificates(&path))
 }
 
-/// The certificates of a file, and nothing else of it: root may read what the app may not, and everybody may read what is made of this.
+/// Returns only the certificates in a PEM file. Everything else is dropped, because the file is
+/// read as root and the result is world-readable.
 fn read_certificates(path: &Path) -> Option<Vec<u8>> {
-    // A device may have no end.
+    // Reading a device might never finish.
     fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
     let mut text = Vec::new();
     File::open(path).ok()?.take(MAX_ROOTS_SIZE).read_to_end(&mut text).ok()?;
@@ -219,15 +230,14 @@ mod tests {
     #[test]
     fn publishes_only_certificates() {
         const ROOT: &str = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("guest.json");
         let key = ROOT.replace("CERTIFICATE", "PRIVATE KEY");
         let broken = ROOT.replace("AQID", "boot_token: a5a5");
-        fs::write(&file, format!("{{\"boot_token\": \"a5a5\"}}\n{ROOT}{key}# the next\n{broken}{ROOT}a5a5"))
-            .expect("written");
+        fs::write(&file, format!("{{\"boot_token\": \"a5a5\"}}\n{ROOT}{key}# the next\n{broken}{ROOT}a5a5")).unwrap();
         let env = BTreeMap::from([(ROOTS_VARIABLE.to_owned(), file.display().to_string())]);
-        let published = image_roots(&GuestConfig { env, ..sample() }).expect("there");
+        let published = image_roots(&GuestConfig { env, ..sample() }).unwrap();
         assert_eq!(String::from_utf8_lossy(&published), ROOT.repeat(2));
-        assert_eq!(read_certificates(Path::new("/dev/null")), None, "a device");
+        assert_eq!(read_certificates(Path::new("/dev/null")), None, "devices must be skipped");
     }
 }

@@ -1,4 +1,4 @@
-//! The folder in which the app's programs find what to trust.
+//! The directory that holds the app's trust files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -17,11 +17,11 @@ const RESTRICTED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(Ms
 const TMPFS: Option<&str> = Some("tmpfs");
 const SYSTEM_BUNDLE: &str = "system.pem";
 
-/// Where the files are, and what else is in them.
+/// Writes the trust files, combining the interception CAs with the image's roots.
 #[derive(Debug)]
 pub(super) struct TrustDir {
     dir: PathBuf,
-    /// The image's, read before the app started: by now it might have put anything there.
+    /// The image's roots, read before the app started and could modify them.
     roots: Vec<u8>,
     is_vm: bool,
     /// The image's CA bundles, with symlinks resolved, and the certificates in the first of them.
@@ -34,7 +34,7 @@ impl TrustDir {
         Self { dir, roots, is_vm, system_paths: BTreeSet::new(), system_roots: Vec::new() }
     }
 
-    /// Also maintains a replacement for those of the CA `bundles` that exist.
+    /// Also maintains a replacement for each of the CA `bundles` that exists.
     pub(super) fn replacing<'a>(self, bundles: impl Iterator<Item = &'a Path>) -> Self {
         // The image chooses where its symlinks lead, so only files that hold certificates are replaced.
         let is_bundle = |path: &PathBuf| read_certificates(path).is_some_and(|pem| !pem.is_empty());
@@ -56,7 +56,7 @@ impl TrustDir {
         Ok(self.system_paths.iter().try_for_each(|path| mount(Some(&source), path, NONE, MsFlags::MS_BIND, NONE))?)
     }
 
-    /// Writes or replaces the files, each in one step: whoever reads one has the old or the new.
+    /// Writes the trust files, replacing each one atomically.
     pub(super) fn install(&self, ca: &str) -> io::Result<()> {
         let is_mounted = self.dir.join("bundle.pem").exists();
         create_world_readable(&self.dir)?;
@@ -78,7 +78,7 @@ impl TrustDir {
         if !self.system_paths.is_empty() {
             self.write_system_bundle(ca)?;
         }
-        // Last: whoever waits for the bundle finds the others, too.
+        // Written last, so that its presence implies that the other files exist.
         self.write("bundle.pem", &bundle)
     }
 
@@ -93,11 +93,11 @@ impl TrustDir {
         file.set_len(bundle.len() as u64)
     }
 
-    /// For everybody to read and nobody to write.
+    /// Atomically replaces `name` with a read-only, world-readable file.
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let temp_path = self.dir.join(format!(".{name}.new"));
         remove_if_exists(&temp_path)?;
-        // Made by us and by nobody else, and never what a link leads to.
+        // `O_EXCL` guarantees a new file and does not follow symlinks.
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o444).open(&temp_path)?;
         file.set_permissions(fs::Permissions::from_mode(0o444))?;
         file.write_all(bytes)?;
@@ -118,29 +118,29 @@ mod tests {
 
     #[test]
     fn bundle_contains_ca_and_image_roots() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let trust_dir = TrustDir::new(dir.path().to_owned(), b"roots".to_vec(), false);
-        let read = |name: &str| fs::read_to_string(dir.path().join(name)).expect("there");
+        let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
         for round in ["first", "second"] {
-            trust_dir.install(round).expect("written");
+            trust_dir.install(round).unwrap();
             assert_eq!((read("bundle.pem"), read("ca.pem")), (format!("{round}\nroots"), round.to_owned()));
-            let mode = fs::metadata(dir.path().join("truststore.p12")).expect("there").permissions().mode();
+            let mode = fs::metadata(dir.path().join("truststore.p12")).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o444);
         }
-        assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 3, "nothing is left beside them");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3, "no temporary files remain");
     }
 
     #[test]
     fn replaces_atomically_ignoring_symlinks() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let trust_dir = TrustDir::new(dir.path().to_owned(), Vec::new(), false);
-        trust_dir.install("first").expect("written");
-        let mut open = fs::File::open(dir.path().join("ca.pem")).expect("there");
+        trust_dir.install("first").unwrap();
+        let mut open = fs::File::open(dir.path().join("ca.pem")).unwrap();
         let link_target = dir.path().join("elsewhere");
-        std::os::unix::fs::symlink(&link_target, dir.path().join(".ca.pem.new")).expect("linked");
-        trust_dir.install("second").expect("written");
+        std::os::unix::fs::symlink(&link_target, dir.path().join(".ca.pem.new")).unwrap();
+        trust_dir.install("second").unwrap();
         let mut text = String::new();
-        io::Read::read_to_string(&mut open, &mut text).expect("readable");
+        io::Read::read_to_string(&mut open, &mut text).unwrap();
         assert_eq!(text, "first");
         assert!(!link_target.exists());
     }
@@ -150,31 +150,30 @@ mod tests {
     fn remounts_read_only_after_update() {
         const INSIDE: &str = "INSIDE_A_MOUNT_NAMESPACE";
         if std::env::var_os(INSIDE).is_none() {
-            let test =
-                "init::trust::place::tests::in_a_machine_the_files_are_replaced_and_the_file_system_is_read_only_again";
+            let test = "init::trust::dir::tests::remounts_read_only_after_update";
             let mut command = std::process::Command::new("unshare");
             command
                 .arg("-Urm")
-                .arg(std::env::current_exe().expect("a program"))
+                .arg(std::env::current_exe().unwrap())
                 .args(["--exact", test, "--include-ignored"])
                 .env(INSIDE, "1");
-            let output = command.output().expect("unshare starts");
+            let output = command.output().unwrap();
             assert!(
                 output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"),
                 "{output:?}"
             );
             return;
         }
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let trust_dir = TrustDir::new(dir.path().to_owned(), b"roots".to_vec(), true);
         for round in ["first", "second", "third"] {
-            trust_dir.install(round).expect("written");
-            assert_eq!(fs::read_to_string(dir.path().join("ca.pem")).expect("there"), round);
-            let error = fs::write(dir.path().join("more"), "").expect_err("read-only");
+            trust_dir.install(round).unwrap();
+            assert_eq!(fs::read_to_string(dir.path().join("ca.pem")).unwrap(), round);
+            let error = fs::write(dir.path().join("more"), "").unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::ReadOnlyFilesystem);
         }
-        let mounts = fs::read_to_string("/proc/self/mounts").expect("readable");
-        assert_eq!(mounts.matches(&*dir.path().to_string_lossy()).count(), 1, "one on top of another would never go");
-        nix::mount::umount(dir.path()).expect("ours");
+        let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
+        assert_eq!(mounts.matches(&*dir.path().to_string_lossy()).count(), 1, "mounts must not stack");
+        nix::mount::umount(dir.path()).unwrap();
     }
 }

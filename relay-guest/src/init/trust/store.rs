@@ -1,6 +1,8 @@
-//! The form in which Java reads trusted certificates: PKCS#12 (RFC 7292) without password, encryption or checksum, since
-//! nothing in it is secret and the folder is read-only. Written by hand: it is a nest of lengths, and libraries for it bring
-//! ciphers that have no place in a guest.
+//! Encodes a Java trust store in PKCS#12 format (RFC 7292).
+//!
+//! The store has no password, encryption or MAC, since its contents are public and the directory is
+//! read-only. The DER is written by hand because PKCS#12 crates pull in ciphers that the guest does
+//! not need.
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -22,15 +24,16 @@ const CERT_BAG: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x0a, 
 const X509: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
 /// 1.2.840.113549.1.9.20
 const FRIENDLY_NAME: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
-/// 2.16.840.1.113894.746875.1.1: Java trusts only certificates that carry it.
+/// 2.16.840.1.113894.746875.1.1. Java trusts only certificates with this attribute.
 const TRUSTED_KEY_USAGE: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x86, 0xf9, 0x66, 0xad, 0xca, 0x7b, 0x01, 0x01];
 /// 2.5.29.37.0
 const ANY_USAGE: &[u8] = &[0x55, 0x1d, 0x25, 0x00];
 
-/// A trust store with every certificate of a PEM text, up to the first section that is broken.
+/// Builds a trust store from the certificates in `pem`, stopping at the first malformed section.
 pub(super) fn pkcs12(pem: &[u8]) -> Vec<u8> {
     let certificates = CertificateDer::pem_slice_iter(pem).map_while(Result::ok);
-    let bags: Vec<u8> = certificates.enumerate().flat_map(|(index, certificate)| cert_bag(index, &certificate)).collect();
+    let bags: Vec<u8> =
+        certificates.enumerate().flat_map(|(index, certificate)| cert_bag(index, &certificate)).collect();
     let contents = content_info(&tlv(SEQUENCE, &[&bags]));
     let safe = content_info(&tlv(SEQUENCE, &[&contents]));
     tlv(SEQUENCE, &[&tlv(INTEGER, &[&[3]]), &safe])
@@ -52,7 +55,7 @@ fn attribute(kind: &[u8], value: &[u8]) -> Vec<u8> {
     tlv(SEQUENCE, &[&tlv(OID, &[kind]), &tlv(SET, &[value])])
 }
 
-/// One value of DER: tag, length, contents.
+/// Encodes a DER tag-length-value.
 fn tlv(tag: u8, contents: &[&[u8]]) -> Vec<u8> {
     let contents = contents.concat();
     let length = contents.len().to_be_bytes();

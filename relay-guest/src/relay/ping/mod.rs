@@ -1,12 +1,11 @@
-//! The app's pings. The guest's kernel sends every ICMP packet to a tun device; this reads it.
+//! Relays the app's pings, which the guest kernel routes to a TUN device.
 //!
-//! ```text
-//! app -- echo request --> tun0 -> packet::parse -> destination, id, sequence --> supervisor
-//!                                   payload kept in Waiting                          |
-//! app <-- echo reply ---- tun0 <- packet::reply <- payload taken out  <--- answered --
-//! ```
+//! Only the destination, identifier and sequence number of an echo request go to the supervisor.
+//! The payload stays in the guest and is copied into the echo reply once the supervisor reports
+//! one.
 //!
-//! Everything that is not a whole IPv4 echo request of the workload's address is dropped and counted.
+//! Any packet other than an unfragmented IPv4 echo request from the workload address is dropped and
+//! counted.
 
 pub mod packet;
 mod waiting;
@@ -29,22 +28,30 @@ use self::waiting::PendingPings;
 use super::slots::SupervisorSlots;
 use super::stream::Stream;
 
-/// The device's name.
+/// Name of the TUN device.
 pub const DEVICE: &str = "tun0";
-/// For the supervisor to take a request; it takes fewer at a time than fit into a socket's buffer.
+/// Timeout for sending a request to the supervisor, which reads fewer at a time than fit in the
+/// socket buffer.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two tries to reach the supervisor.
+/// Minimum interval between attempts to connect to the supervisor.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two lines of the log about dropped packets.
+/// Minimum interval between log messages about dropped packets.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Serves the device until it breaks, which it does only when it is taken down.
+/// Relays pings until the device fails, which only happens if it is taken down. Never returns.
 pub async fn serve(tun: AsyncFd<OwnedFd>, workload_ip: Ipv4Addr, slots: Arc<SupervisorSlots>) {
-    let mut relay =
-        PingRelay { tun, workload_ip, slots, link: None, last_attempt: None, pending: PendingPings::default(), drops: DropCounters::default() };
+    let mut relay = PingRelay {
+        tun,
+        workload_ip,
+        slots,
+        link: None,
+        last_attempt: None,
+        pending: PendingPings::default(),
+        drops: DropCounters::default(),
+    };
     let error = relay.run().await;
-    tracing::error!(%error, device = DEVICE, "the app cannot ping any more: its device broke");
-    // The relay goes on with everything else.
+    tracing::error!(%error, device = DEVICE, "TUN device failed, ping is no longer available");
+    // Returning would stop the whole relay.
     std::future::pending::<()>().await;
 }
 
@@ -52,24 +59,24 @@ struct PingRelay {
     tun: AsyncFd<OwnedFd>,
     workload_ip: Ipv4Addr,
     slots: Arc<SupervisorSlots>,
-    /// To the supervisor, from the first ping on.
+    /// Connection to the supervisor, opened on the first ping.
     link: Option<IcmpChannel>,
-    /// When the supervisor was dialled last.
+    /// Time of the last connection attempt.
     last_attempt: Option<Instant>,
     pending: PendingPings,
     drops: DropCounters,
 }
 
 enum Event {
-    /// The app's kernel sent a packet of this length, or one too long to look at.
+    /// A packet of this length was read from the device. Oversized packets are truncated.
     Packet(usize),
-    /// The supervisor said something, or is gone.
+    /// A message from the supervisor, or a connection error.
     Link(io::Result<Message>),
 }
 
 impl PingRelay {
     async fn run(&mut self) -> io::Error {
-        // One byte more than a packet may have, so that longer ones are seen as such.
+        // The extra byte makes oversized packets detectable.
         let mut buffer = vec![0; MAX_PACKET_LEN + 1];
         loop {
             let event = tokio::select! {
@@ -103,15 +110,15 @@ impl PingRelay {
         }
     }
 
-    /// Dials the supervisor, at most once a second.
+    /// Connects to the supervisor, at most once per second.
     async fn connect(&mut self) {
         if self.last_attempt.is_some_and(|last_attempt| last_attempt.elapsed() < RECONNECT_INTERVAL) {
             return;
         }
         match self.slots.open(HelloKind::Icmp, "").await {
-            // One connection carries all pings: where it goes says nothing of how busy an instance is.
+            // All pings share this connection, so it does not count toward the instance's load.
             Ok((stream, _)) => self.link = Some(IcmpChannel::new(Channel::new(stream, self.slots.framed()))),
-            Err(error) => tracing::debug!(%error, "a ping is lost: the supervisor does not answer"),
+            Err(error) => tracing::debug!(%error, "dropped ping: supervisor is unreachable"),
         }
         self.last_attempt = Some(Instant::now());
     }
@@ -119,9 +126,9 @@ impl PingRelay {
     fn write_reply(&mut self, echo: Echo) {
         let Some(payload) = self.pending.take_payload(echo, Instant::now()) else { return self.drops.count_late() };
         let packet = packet::reply(echo, self.workload_ip, &payload);
-        // A device takes a packet at once or not at all, and a lost answer is what pings are for.
+        // TUN writes are all-or-nothing, and ping tolerates loss, so there is no retry.
         if let Err(error) = rustix::io::write(self.tun.get_ref(), &packet) {
-            tracing::debug!(%error, "an answer to a ping is lost");
+            tracing::debug!(%error, "failed to write echo reply");
         }
     }
 }
@@ -136,7 +143,7 @@ async fn read_packet(tun: &AsyncFd<OwnedFd>, buffer: &mut [u8]) -> io::Result<us
     }
 }
 
-/// The connection to the supervisor and what is read of its next message.
+/// The connection to the supervisor, with a partially read message.
 struct IcmpChannel {
     stream: Channel<Stream>,
     bytes: [u8; MESSAGE_LEN],
@@ -153,7 +160,7 @@ impl IcmpChannel {
         self.stream.flush().await
     }
 
-    /// Loses nothing when it is dropped before it is done.
+    /// Reads the next message. Cancel safe.
     async fn next(&mut self) -> io::Result<Message> {
         while self.read < MESSAGE_LEN {
             match self.stream.read(&mut self.bytes[self.read..]).await? {
@@ -173,15 +180,15 @@ async fn next_message(link: &mut Option<IcmpChannel>) -> io::Result<Message> {
     }
 }
 
-/// Counts what is dropped, and says so now and then.
+/// Counters of dropped packets, with rate-limited logging.
 #[derive(Debug, Default)]
 struct DropCounters {
     counts: [u64; DropReason::ALL.len()],
-    /// Answers that nobody waited for.
+    /// Replies without a matching pending request.
     late: u64,
-    /// Something was counted for the first time.
+    /// Whether any counter has left zero since the last log message.
     has_new_kind: bool,
-    /// When there was a line last, and about how many.
+    /// Time and total count of the last log message.
     reported: Option<(Instant, u64)>,
 }
 
@@ -203,13 +210,16 @@ impl DropCounters {
         self.counts.iter().sum::<u64>() + self.late
     }
 
-    /// A line when something happens for the first time, and else at most one in [`REPORT`].
+    /// Logs the counters on the first drop of each kind, and otherwise at most once per
+    /// [`REPORT_INTERVAL`].
     fn report(&mut self) {
         let (total, now) = (self.total(), Instant::now());
-        let is_due = |(reported_at, reported_total)| total > reported_total && now.saturating_duration_since(reported_at) >= REPORT_INTERVAL;
+        let is_due = |(reported_at, reported_total)| {
+            total > reported_total && now.saturating_duration_since(reported_at) >= REPORT_INTERVAL
+        };
         if self.has_new_kind || self.reported.is_some_and(is_due) {
             (self.has_new_kind, self.reported) = (false, Some((now, total)));
-            tracing::warn!(counts = %self, "dropped packets that are no echo requests of the workload, since the start");
+            tracing::warn!(counts = %self, "dropped packets other than the workload's echo requests (totals since start)");
         }
     }
 }
@@ -219,7 +229,7 @@ impl std::fmt::Display for DropCounters {
         for (reason, count) in DropReason::ALL.into_iter().zip(self.counts).filter(|(_, count)| *count > 0) {
             write!(f, "{}={count} ", reason.as_str())?;
         }
-        write!(f, "late_answers={}", self.late)
+        write!(f, "late_replies={}", self.late)
     }
 }
 
@@ -231,10 +241,10 @@ mod tests {
     fn rate_limits_drop_reports() {
         let mut drops = DropCounters::default();
         for reason in DropReason::ALL {
-            assert_eq!(DropReason::ALL[reason as usize], reason, "the counters are in the order of the reasons");
+            assert_eq!(DropReason::ALL[reason as usize], reason, "ALL must be in discriminant order");
         }
         drops.report();
-        assert!(drops.reported.is_none(), "there is nothing to tell of");
+        assert!(drops.reported.is_none(), "nothing to report yet");
         let report = |drops: &mut DropCounters| {
             drops.report();
             drops.reported.map(|(_, total)| total)
@@ -243,9 +253,9 @@ mod tests {
         drops.count(DropReason::Fragment);
         assert_eq!(report(&mut drops), Some(2));
         drops.count(DropReason::Fragment);
-        assert_eq!(report(&mut drops), Some(2), "more of the same waits for its time");
+        assert_eq!(report(&mut drops), Some(2), "repeats are rate-limited");
         drops.count_late();
-        assert_eq!(report(&mut drops), Some(4), "something new does not");
-        assert_eq!(drops.to_string(), "fragment=3 late_answers=1");
+        assert_eq!(report(&mut drops), Some(4), "a new kind is reported immediately");
+        assert_eq!(drops.to_string(), "fragment=3 late_replies=1");
     }
 }

@@ -1,46 +1,44 @@
-//! IPv4 packets of the tun device: whole echo requests in, whole echo replies out, nothing else.
+//! Parses IPv4 echo requests and builds echo replies (RFC 792) for the TUN device.
 
 use std::net::Ipv4Addr;
 
 use nova_proto::icmp::Echo;
 
-/// Longest payload of an echo: what is left of 1,500 bytes after the two headers.
+/// Maximum echo payload: a 1,500-byte MTU minus the IP and ICMP headers.
 pub const MAX_PAYLOAD_LEN: usize = 1_472;
-/// Longest packet that is looked at, in bytes.
+/// Maximum packet size, in bytes.
 pub const MAX_PACKET_LEN: usize = IP_HEADER_LEN + ECHO_HEADER_LEN + MAX_PAYLOAD_LEN;
 /// Length of an IPv4 header without options.
 const IP_HEADER_LEN: usize = 20;
-/// Length of an echo's header.
 const ECHO_HEADER_LEN: usize = 8;
 const ICMP: u8 = 1;
 const ECHO_REPLY: u8 = 0;
 const ECHO_REQUEST: u8 = 8;
-/// What hosts give a packet that they send.
+/// The usual initial TTL.
 const TIME_TO_LIVE: u8 = 64;
 
-/// Why a packet is dropped.
+/// The reason a packet was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropReason {
-    /// Not IPv4.
     NotIpv4,
-    /// Shorter than its headers say, or longer than a packet may be.
+    /// The packet is truncated, oversized or does not match its length field.
     Length,
-    /// A header or a checksum that no kernel makes.
+    /// The IP or ICMP checksum is wrong.
     Malformed,
-    /// A part of a packet.
+    /// The packet is an IP fragment.
     Fragment,
-    /// A header with options, which could ask for another way.
+    /// The header has IP options, which could request source routing.
     Options,
-    /// Not from the workload's address.
+    /// The source is not the workload address.
     Source,
-    /// Another protocol than ICMP.
+    /// The protocol is not ICMP.
     Protocol,
-    /// Another type than echo request.
+    /// The ICMP message is not an echo request.
     Type,
 }
 
 impl DropReason {
-    /// All of them, in the order of the counters.
+    /// All reasons, in discriminant order.
     pub const ALL: [Self; 8] = [
         Self::NotIpv4,
         Self::Length,
@@ -52,7 +50,7 @@ impl DropReason {
         Self::Type,
     ];
 
-    /// For the log.
+    /// Returns the label used in logs.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -68,10 +66,7 @@ impl DropReason {
     }
 }
 
-/// Takes a packet apart: the echo that is asked for, and the app's payload.
-///
-/// # Errors
-/// Why it is none that goes on.
+/// Parses an echo request from `source_ip`, returning its identifying fields and its payload.
 pub fn parse(packet: &[u8], source_ip: Ipv4Addr) -> Result<(Echo, &[u8]), DropReason> {
     let first = *packet.first().ok_or(DropReason::Length)?;
     if first >> 4 != 4 {
@@ -88,7 +83,7 @@ pub fn parse(packet: &[u8], source_ip: Ipv4Addr) -> Result<(Echo, &[u8]), DropRe
     if checksum(header) != 0 {
         return Err(DropReason::Malformed);
     }
-    // Everything but "don't fragment": more fragments, an offset, the reserved bit.
+    // Reject everything but DF: the MF flag, a fragment offset or the reserved bit.
     if header[6] & 0b1011_1111 != 0 || header[7] != 0 {
         return Err(DropReason::Fragment);
     }
@@ -115,7 +110,7 @@ fn parse_echo(message: &[u8], destination: Ipv4Addr) -> Result<(Echo, &[u8]), Dr
     Ok((Echo { destination, id, sequence: u16::from_be_bytes([seq_high, seq_low]) }, payload))
 }
 
-/// Makes the packet that answers `echo`, with the app's own payload.
+/// Builds the echo reply for `echo` with the app's original payload.
 #[must_use]
 pub fn reply(echo: Echo, to: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
     let payload = &payload[..payload.len().min(MAX_PAYLOAD_LEN)];
@@ -139,7 +134,8 @@ pub fn reply(echo: Echo, to: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// The internet checksum (RFC 1071); zero over bytes that hold their own.
+/// Computes the Internet checksum (RFC 1071). The result is zero for data that includes a valid
+/// checksum.
 fn checksum(bytes: &[u8]) -> u16 {
     let word = |pair: &[u8]| u32::from(u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
     let mut sum: u32 = bytes.chunks(2).map(word).sum();
@@ -159,7 +155,7 @@ pub(super) mod tests {
     pub(in crate::relay::ping) const ECHO: Echo =
         Echo { destination: Ipv4Addr::new(10, 64, 3, 1), id: 0x1234, sequence: 7 };
 
-    /// A reply turned around: what a guest's kernel sends.
+    /// Builds an echo request as the guest kernel would send it.
     pub(in crate::relay::ping) fn request(echo: Echo, payload: &[u8]) -> Vec<u8> {
         let mut packet = reply(Echo { destination: WORKLOAD, ..echo }, echo.destination, payload);
         packet[6] = 0x40;
@@ -168,7 +164,7 @@ pub(super) mod tests {
         packet
     }
 
-    /// Makes the checksums right.
+    /// Recomputes both checksums.
     fn fix_checksums(packet: &mut [u8]) {
         packet[10..12].fill(0);
         let sum = checksum(&packet[..IP_HEADER_LEN]);
@@ -183,7 +179,7 @@ pub(super) mod tests {
         for payload in [&b""[..], b"x", &[7; 56], &[9; MAX_PAYLOAD_LEN]] {
             assert_eq!(parse(&request(ECHO, payload), WORKLOAD), Ok((ECHO, payload)), "{} bytes", payload.len());
         }
-        // What Linux makes of `ping -c 1 10.64.3.1` with 2 bytes, checksums and all.
+        // Sent by Linux for `ping -c 1 10.64.3.1` with a 2-byte payload.
         let recorded = [
             0x45, 0, 0, 30, 0x12, 0x34, 0x40, 0, 64, 1, 0x0d, 0xf9, 10, 64, 3, 11, 10, 64, 3, 1, 8, 0, 0xe3, 0x5e,
             0x12, 0x34, 0, 7, 0x02, 0x66,
@@ -197,7 +193,7 @@ pub(super) mod tests {
     fn drops_invalid_packets_with_reason() {
         type Change = fn(&mut Vec<u8>);
         let rows: [(&str, Change, DropReason); 17] = [
-            ("nothing", Vec::clear, DropReason::Length),
+            ("empty packet", Vec::clear, DropReason::Length),
             ("IPv6", |packet| packet[0] = 0x60, DropReason::NotIpv4),
             ("a truncated IP header", |packet| packet.truncate(19), DropReason::Length),
             (
@@ -209,11 +205,11 @@ pub(super) mod tests {
                 },
                 DropReason::Length,
             ),
-            ("fewer bytes than the header says", |packet| packet.truncate(29), DropReason::Length),
-            ("more bytes than the header says", |packet| packet.push(0), DropReason::Length),
+            ("shorter than the length field", |packet| packet.truncate(29), DropReason::Length),
+            ("longer than the length field", |packet| packet.push(0), DropReason::Length),
             ("IP options", |packet| packet[0] = 0x46, DropReason::Options),
-            ("a bad checksum of IP", |packet| packet[10] ^= 1, DropReason::Malformed),
-            ("a bad checksum of ICMP", |packet| packet[22] ^= 1, DropReason::Malformed),
+            ("bad IP checksum", |packet| packet[10] ^= 1, DropReason::Malformed),
+            ("bad ICMP checksum", |packet| packet[22] ^= 1, DropReason::Malformed),
             (
                 "a first fragment",
                 |packet| {
@@ -239,7 +235,7 @@ pub(super) mod tests {
                 DropReason::Fragment,
             ),
             (
-                "another source",
+                "wrong source address",
                 |packet| {
                     packet[15] = 12;
                     fix_checksums(packet);
@@ -271,7 +267,7 @@ pub(super) mod tests {
                 DropReason::Type,
             ),
             (
-                "a code",
+                "non-zero code",
                 |packet| {
                     packet[21] = 1;
                     fix_checksums(packet);
@@ -286,7 +282,7 @@ pub(super) mod tests {
         }
         let mut jumbo = request(ECHO, &[0; MAX_PAYLOAD_LEN]);
         jumbo.push(0);
-        let length = u16::try_from(jumbo.len()).expect("short").to_be_bytes();
+        let length = u16::try_from(jumbo.len()).unwrap().to_be_bytes();
         jumbo[2..4].copy_from_slice(&length);
         fix_checksums(&mut jumbo);
         assert_eq!(parse(&jumbo, WORKLOAD), Err(DropReason::Length), "one byte too many");
@@ -312,7 +308,7 @@ pub(super) mod tests {
                 let echo_reply = reply(echo, WORKLOAD, payload);
                 prop_assert_eq!(checksum(&echo_reply[..IP_HEADER_LEN]), 0);
                 prop_assert_eq!(checksum(&echo_reply[IP_HEADER_LEN..]), 0);
-                prop_assert_eq!(&echo_reply[24..], &packet[24..], "id, sequence and payload come back as they were");
+                prop_assert_eq!(&echo_reply[24..], &packet[24..], "id, sequence and payload must be echoed");
             }
         }
     }

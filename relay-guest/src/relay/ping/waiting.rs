@@ -1,16 +1,17 @@
-//! The app's pings that wait for their answer, with the bytes that the app sent and must get back.
+//! Echo requests awaiting a reply, with the payloads to echo back to the app.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use nova_proto::icmp::Echo;
 
-/// Pings that wait at once. One more takes the place of the oldest, so pings that nobody answers keep out no others.
+/// Maximum number of pending pings. The oldest is evicted when full, so unanswered pings cannot
+/// block new ones.
 pub(super) const MAX_PENDING: usize = 256;
-/// An answer that comes later is not passed on: the app has given up.
+/// Replies that take longer are dropped, since the app has given up by then.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// All of them, oldest first. At most [`WAITING_MAX`] times the longest payload, 377 KB.
+/// Pending pings, oldest first. Holds at most [`MAX_PENDING`] full-size payloads, or 377 KB.
 #[derive(Debug, Default)]
 pub(super) struct PendingPings {
     pings: VecDeque<Ping>,
@@ -24,7 +25,6 @@ struct Ping {
 }
 
 impl PendingPings {
-    /// Remembers a ping.
     pub(super) fn add(&mut self, echo: Echo, payload: &[u8], now: Instant) {
         while self.pings.len() >= MAX_PENDING || self.pings.front().is_some_and(|ping| ping.is_expired(now)) {
             self.pings.pop_front();
@@ -32,7 +32,7 @@ impl PendingPings {
         self.pings.push_back(Ping { echo, payload: payload.into(), sent_at: now });
     }
 
-    /// The payload of the ping that `echo` answers; none when nobody waits for it, or no more.
+    /// Removes the ping that matches `echo` and returns its payload, unless it has expired.
     pub(super) fn take_payload(&mut self, echo: Echo, now: Instant) -> Option<Box<[u8]>> {
         let index = self.pings.iter().position(|ping| ping.echo == echo && !ping.is_expired(now))?;
         self.pings.remove(index).map(|ping| ping.payload)
@@ -60,9 +60,9 @@ mod tests {
         }
         assert_eq!(pending.take_payload(other, now).as_deref(), Some(&b"six"[..]));
         assert_eq!(pending.take_payload(ECHO, now).as_deref(), Some(&b"one"[..]));
-        assert_eq!(pending.take_payload(ECHO, now), None, "a second answer");
-        assert_eq!(pending.take_payload(Echo { id: 1, ..second }, now), None, "another's");
-        assert_eq!(pending.take_payload(second, now + REPLY_TIMEOUT + Duration::from_millis(1)), None, "too late");
+        assert_eq!(pending.take_payload(ECHO, now), None, "duplicate reply");
+        assert_eq!(pending.take_payload(Echo { id: 1, ..second }, now), None, "wrong id");
+        assert_eq!(pending.take_payload(second, now + REPLY_TIMEOUT + Duration::from_millis(1)), None, "expired");
     }
 
     #[test]
@@ -73,8 +73,10 @@ mod tests {
             pending.add(echo_with(sequence), b"x", now);
         }
         assert_eq!(pending.pings.len(), MAX_PENDING);
-        assert!(pending.take_payload(echo_with(0), now).is_none() && pending.take_payload(echo_with(999), now).is_some());
+        assert!(
+            pending.take_payload(echo_with(0), now).is_none() && pending.take_payload(echo_with(999), now).is_some()
+        );
         pending.add(echo_with(1000), b"x", now + REPLY_TIMEOUT * 2);
-        assert_eq!(pending.pings.len(), 1, "late ones go");
+        assert_eq!(pending.pings.len(), 1, "expired pings are evicted");
     }
 }

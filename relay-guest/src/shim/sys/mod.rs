@@ -1,5 +1,4 @@
-//! What the shim asks of the kernel and no crate has: notifications of calls, Landlock, and the start of a program under a filter. Each
-//! block says which invariant it needs and who keeps it.
+//! Unsafe wrappers for seccomp user notification, Landlock and exec under a filter.
 #![allow(unsafe_code, reason = "these calls have no safe wrapper; see each block")]
 
 pub(super) mod landlock;

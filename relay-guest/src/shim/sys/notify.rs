@@ -1,53 +1,49 @@
-//! Notifications of calls: how the forwarder hears of a call that waits in the kernel, and answers it.
+//! Bindings for seccomp user notification (`seccomp_unotify(2)`).
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use nix::errno::Errno;
 use nix::libc::{self, c_int};
 
-/// `AUDIT_ARCH_X86_64`: what calls of this program's own architecture say.
+/// The native architecture, `AUDIT_ARCH_X86_64`.
 #[cfg(target_arch = "x86_64")]
 pub(crate) const ARCH: u32 = 0xc000_003e;
-/// `AUDIT_ARCH_AARCH64`: what calls of this program's own architecture say.
+/// The native architecture, `AUDIT_ARCH_AARCH64`.
 #[cfg(target_arch = "aarch64")]
 pub(crate) const ARCH: u32 = 0xc000_00b7;
 
 /// `SECCOMP_USER_NOTIF_FLAG_CONTINUE`
 const FLAG_CONTINUE: u32 = 1;
 
-/// A call that waits for its answer.
+/// A syscall that is blocked until the forwarder responds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Notification {
-    /// The kernel's name for it.
+    /// Notification ID assigned by the kernel.
     pub(crate) id: u64,
-    /// Who calls; 0 if this process cannot see that thread.
+    /// ID of the calling thread, or 0 if it is not visible in this PID namespace.
     pub(crate) thread: u32,
     /// `AUDIT_ARCH_*`
     pub(crate) arch: u32,
-    /// Its number on that architecture.
+    /// Syscall number on `arch`.
     pub(crate) number: u32,
-    /// Its registers.
+    /// Raw syscall arguments.
     pub(crate) registers: [u64; 6],
 }
 
-/// What a listener has to say.
+/// The readiness of a seccomp listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ListenerState {
-    /// A call waits: [`receive`] does not block.
+    /// A notification is pending, so [`receive`] will not block.
     Pending,
-    /// Nothing.
     Idle,
-    /// Nobody lives under the filter any more.
+    /// No process uses the filter any more.
     Closed,
 }
 
-/// Looks whether a call waits.
-///
-/// # Errors
-/// Those of poll(2).
+/// Polls the listener without blocking.
 pub(crate) fn poll_state(listener: BorrowedFd<'_>) -> nix::Result<ListenerState> {
     let mut pollfd = libc::pollfd { fd: listener.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    // SAFETY: the kernel reads and writes the one entry that it is told of, which is ours; it does not wait.
+    // SAFETY: the pointer refers to exactly one valid `pollfd`, matching the count of 1.
     Errno::result(unsafe { libc::poll(&raw mut pollfd, 1, 0) })?;
     Ok(match pollfd.revents {
         0 => ListenerState::Idle,
@@ -56,29 +52,27 @@ pub(crate) fn poll_state(listener: BorrowedFd<'_>) -> nix::Result<ListenerState>
     })
 }
 
-/// Length of a notification as this kernel writes it.
-///
-/// # Errors
-/// When the kernel has no notifications.
+/// Returns the buffer size needed for a notification on this kernel. Fails if the kernel lacks
+/// seccomp user notification.
 pub(crate) fn notification_size() -> nix::Result<usize> {
     let mut sizes = libc::seccomp_notif_sizes { seccomp_notif: 0, seccomp_notif_resp: 0, seccomp_data: 0 };
-    // SAFETY: the kernel writes one `seccomp_notif_sizes`, which is ours.
+    // SAFETY: `sizes` is valid for writes of one `seccomp_notif_sizes`.
     let ret = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_GET_NOTIF_SIZES, 0, &raw mut sizes) };
     Errno::result(ret)?;
     Ok(usize::from(sizes.seccomp_notif).max(size_of::<libc::seccomp_notif>()))
 }
 
-/// Takes the next call; `length` is that of [`length()`].
+/// Receives the next notification. `size` must come from [`notification_size`].
 ///
-/// # Errors
-/// ENOENT and EINTR: it is gone already, and another may come.
+/// `ENOENT` and `EINTR` mean that the syscall was interrupted. The listener remains usable.
 pub(crate) fn receive(listener: BorrowedFd<'_>, size: usize) -> nix::Result<Notification> {
-    // Zeroed, as the kernel demands, and aligned for the numbers in it.
+    // The kernel requires a zeroed buffer. `u64` elements provide the alignment.
     let mut buffer = vec![0_u64; size.div_ceil(size_of::<u64>())];
-    // SAFETY: the kernel writes as many bytes as it said that its notifications have, and the buffer has no fewer.
+    // SAFETY: the buffer is at least as large as the notification size that the kernel reported.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, buffer.as_mut_ptr()) };
     Errno::result(ret)?;
-    // SAFETY: `length()` is no less than this structure's; the buffer is aligned for it, and any bytes are a valid value of it.
+    // SAFETY: `notification_size` is at least `size_of::<seccomp_notif>()`, the buffer is suitably
+    // aligned, and every bit pattern is valid for the type.
     let notification = unsafe { buffer.as_ptr().cast::<libc::seccomp_notif>().read() };
     let data = notification.data;
     Ok(Notification {
@@ -90,21 +84,20 @@ pub(crate) fn receive(listener: BorrowedFd<'_>, size: usize) -> nix::Result<Noti
     })
 }
 
-/// Whether the call still waits. Whatever was read of its thread before is the caller's only if it does.
+/// Returns whether the syscall is still blocked. Data read from its thread can be trusted only if
+/// this holds afterwards, since thread IDs are reused.
 pub(crate) fn is_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
-    // SAFETY: the kernel reads one number, which lives until the call ends.
+    // SAFETY: `id` is valid for reads of one `u64` and outlives the call.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const id) };
     ret == 0
 }
 
-/// Lets the call go on (0) or fail with an error.
-///
-/// # Errors
-/// ENOENT: it is gone.
+/// Continues the syscall if `errno` is 0, and otherwise fails it with `errno`. Returns `ENOENT` if
+/// it is no longer blocked.
 pub(crate) fn respond(listener: BorrowedFd<'_>, id: u64, errno: u16) -> nix::Result<()> {
     let flags = if errno == 0 { FLAG_CONTINUE } else { 0 };
     let mut response = libc::seccomp_notif_resp { id, val: 0, error: -c_int::from(errno), flags };
-    // SAFETY: the kernel reads one answer, which is ours.
+    // SAFETY: the pointer refers to a valid `seccomp_notif_resp` that outlives the call.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut response) };
     Errno::result(ret).map(drop)
 }

@@ -9,11 +9,11 @@ use super::*;
 use crate::policy::active::testing::policy;
 
 fn path(text: &str) -> CanonicalPath {
-    CanonicalPath::parse(text.as_bytes()).expect("a path")
+    CanonicalPath::parse(text.as_bytes()).unwrap()
 }
 
 fn request_input(source: &str, target: &str) -> Arc<Input> {
-    let host = Host::parse("a.example").expect("a host");
+    let host = Host::parse("a.example").unwrap();
     Arc::new(Input::egress_request(source, &host, 443, "GET", &path(target)))
 }
 
@@ -26,7 +26,7 @@ fn denied() -> Decision {
     Decision::deny(DecisionReason::L7Mismatch)
 }
 
-/// A caller that asks for a new path every time forgets its own denials at most.
+/// A client that requests a new path every time can evict only its own endpoint's entries.
 #[test]
 fn isolates_eviction() {
     let mut cache = DecisionCache::default();
@@ -41,7 +41,7 @@ fn isolates_eviction() {
         cache.insert("pod-x", &request_input("x", &format!("/granted/{n}")), &granted());
     }
     assert!(cache.get("pod-b", &others).is_some());
-    assert!(cache.get("pod-x", &own).is_none(), "its own end is reached");
+    assert!(cache.get("pod-x", &own).is_none(), "its own grants should have been evicted");
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn enforces_size_limits() {
     cache.insert("pod-busy", &busy, &granted());
     for n in 0..3 * MAX_ENDPOINTS {
         cache.insert(&format!("pod-{n}"), &request_input("x", "/"), &granted());
-        assert!(cache.get("pod-busy", &busy).is_some(), "one that is asked stays");
+        assert!(cache.get("pod-busy", &busy).is_some(), "a recently used endpoint should stay cached");
         assert!(cache.endpoints.len() <= MAX_ENDPOINTS);
     }
 }
@@ -72,10 +72,10 @@ fn keys_on_input_endpoint_and_bundle() {
     assert!(cache.sync_policy(Some(&first)).is_some());
     let input = request_input("x", "/v1");
     cache.insert("pod-x", &input, &granted());
-    let (cached, decision) = cache.get("pod-x", &request_input("x", "/v1")).expect("an equal input");
+    let (cached, decision) = cache.get("pod-x", &request_input("x", "/v1")).unwrap();
     assert!(Arc::ptr_eq(&cached, &input) && decision == granted());
     assert!(cache.get("pod-y", &input).is_none());
-    let host = Host::parse("a.example").expect("a host");
+    let host = Host::parse("a.example").unwrap();
     for other in [
         Input::egress_request("x", &host, 443, "GET", &path("/v1/")),
         Input::egress_request("x", &host, 443, "PUT", &path("/v1")),
@@ -87,12 +87,12 @@ fn keys_on_input_endpoint_and_bundle() {
         assert!(cache.get("pod-x", &other).is_none(), "{other:?}");
     }
     assert!(cache.sync_policy(Some(&first)).is_some());
-    assert!(cache.get("pod-x", &input).is_some(), "the same bundle keeps its answers");
+    assert!(cache.get("pod-x", &input).is_some(), "the same bundle should keep the cache");
     assert_eq!(cache.sync_policy(Some(&second)).map(|policy| policy.serial()), Some(2));
-    assert!(cache.get("pod-x", &input).is_none(), "another one has none yet");
+    assert!(cache.get("pod-x", &input).is_none(), "a new bundle should clear the cache");
     cache.insert("pod-x", &input, &denied());
     assert!(cache.sync_policy(None).is_none());
-    assert!(cache.get("pod-x", &input).is_none(), "and none is left without a bundle");
+    assert!(cache.get("pod-x", &input).is_none(), "removing the bundle should clear the cache");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The body of an answer as the other side sends it.
+//! Response bodies as received from an upstream.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -13,47 +13,51 @@ use tokio::task::JoinHandle;
 use super::{BodyError, content_length};
 use crate::protocol::framing::OpenedStreams;
 
-/// How long the body of a request may go on when its answer is over: a server that reads none of it would keep it for ever.
+/// How long a request body may keep uploading after the response has ended. Otherwise a server that
+/// never reads it would hold it open forever.
 const UPLOAD_LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The body of an answer, in either version of HTTP.
+/// An upstream response body, over either HTTP version.
 pub enum UpstreamBody {
-    /// From hyper, of HTTP/1.
+    /// An HTTP/1 body from hyper.
     Http1(Incoming),
-    /// A stream of HTTP/2.
+    /// An HTTP/2 stream from h2.
     Http2(H2ResponseBody),
 }
 
-/// The receiving half of a stream that we opened. Its window opens as its bytes go on.
+/// The receiving half of an HTTP/2 stream that we opened. Flow control capacity is released as data
+/// is forwarded.
 pub struct H2ResponseBody {
     stream: RecvStream,
     data_done: bool,
     is_complete: bool,
-    /// Bytes of the announced length that are still to come; h2 holds the other side to it.
+    /// Bytes remaining of the `content-length`, which h2 enforces.
     remaining: Option<u64>,
     upload: UploadTask,
-    /// Knows whether the other side has sent the end of the stream, which h2 forgets when a reset follows.
+    /// Tracks whether the peer sent `END_STREAM`, which h2 forgets if a reset follows.
     streams: OpenedStreams,
 }
 
-/// The task that sends the body of the request. It stops with the exchange, or a while later if the answer was whole:
-/// some servers answer first and read on.
+/// The task that sends the request body.
+///
+/// It is aborted with the exchange, or after a grace period if the response was complete, because
+/// some servers respond first and keep reading.
 pub struct UploadTask(Option<JoinHandle<()>>);
 
 impl UploadTask {
-    /// An upload that still goes on.
+    /// Wraps an upload that is in progress.
     #[must_use]
     pub fn running(task: JoinHandle<()>) -> Self {
         Self(Some(task))
     }
 
-    /// An upload that is over.
+    /// Returns an upload that has already finished.
     #[must_use]
     pub fn done() -> Self {
         Self(None)
     }
 
-    /// Lets the upload go on for `REST_TIME`.
+    /// Lets the upload continue for `UPLOAD_LINGER_TIMEOUT`.
     fn linger(mut self) {
         let Some(task) = self.0.take().filter(|task| !task.is_finished()) else { return };
         tokio::task::spawn_local(async move {
@@ -72,7 +76,7 @@ impl Drop for UploadTask {
 }
 
 impl H2ResponseBody {
-    /// The body of an answer with these headers.
+    /// Wraps the body of a response with the given headers.
     #[must_use]
     pub fn new(stream: RecvStream, headers: &HeaderMap, upload: UploadTask, streams: OpenedStreams) -> Self {
         Self { stream, data_done: false, is_complete: false, remaining: content_length(headers), upload, streams }
@@ -82,7 +86,7 @@ impl H2ResponseBody {
         if !self.data_done {
             match ready!(self.stream.poll_data(cx)) {
                 Some(Ok(data)) => {
-                    // Fails only on a stream that is over, which has no window any more.
+                    // Fails only if the stream has closed, when its window no longer matters.
                     let _ = self.stream.flow_control().release_capacity(data.len());
                     self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
                     return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -99,8 +103,9 @@ impl H2ResponseBody {
         Poll::Ready(frame)
     }
 
-    /// What a reset means for the answer. A server that wants no more of the request resets the stream behind its
-    /// answer: if the end of the stream has come, the answer is whole. Else it is not, whatever code the reset has.
+    /// Handles a stream error. A server may reset the stream after a complete response to stop the
+    /// upload (RFC 9113, section 8.1), so the response is complete if `END_STREAM` was received.
+    /// Otherwise it is truncated, regardless of the error code.
     fn on_stream_error(&mut self, error: h2::Error) -> Option<Result<Frame<Bytes>, BodyError>> {
         self.is_complete = self.streams.has_ended(self.stream.stream_id().as_u32());
         (!self.is_complete).then(|| Err(BodyError::UpstreamHttp2(error)))

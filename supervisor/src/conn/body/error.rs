@@ -1,43 +1,44 @@
-//! Why bodies break off.
+//! Errors that abort an HTTP body.
 
 use std::error::Error;
 use std::io;
 
 use crate::protocol::framing::RejectReason;
 
-/// Why a body broke off. Its source has the HTTP/2 code, if any, that the other connection's stream is reset with.
+/// An error that aborts a body. Its source carries the HTTP/2 error code, if any, with which the
+/// opposite stream is reset.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
-    /// The app or upstream that it came from broke off.
-    #[error("the answer broke off")]
+    /// An HTTP/1 response body from the app or upstream failed.
+    #[error("the response body was interrupted")]
     UpstreamHttp1(#[source] hyper::Error),
-    /// The same for a stream of HTTP/2.
-    #[error("the answer broke off")]
+    /// An HTTP/2 response body from the app or upstream failed.
+    #[error("the response body was interrupted")]
     UpstreamHttp2(#[source] h2::Error),
-    /// The caller that it came from broke off, or was cut off.
-    #[error("the request broke off")]
+    /// The client aborted its request body, or was disconnected.
+    #[error("the request body was interrupted")]
     ClientAborted(#[source] h2::Error),
-    /// Nothing, or next to nothing, came for too long.
-    #[error("the body stood still for too long")]
+    /// The body stalled, or arrived too slowly.
+    #[error("the body timed out")]
     TimedOut,
     /// The body announces signed `aws-chunked` framing and does not follow it.
     #[error("invalid aws-chunked request body")]
     BadChunks,
-    /// The answer holds the secret that was in the request.
-    #[error("the answer says the credential of the request")]
+    /// The response contains the secret that was injected into the request.
+    #[error("the response echoes the request's credential")]
     CredentialEchoed,
-    /// Trailers that may not pass.
-    #[error("the trailers are not fit to be passed on: {}", .refusal.as_str())]
+    /// The trailers failed validation.
+    #[error("invalid trailers: {}", .refusal.as_str())]
     InvalidTrailers {
-        /// The rule that they break.
+        /// The rule that they violate.
         refusal: RejectReason,
-        /// The code that the stream is reset with.
+        /// The error code with which the stream is reset.
         source: h2::Error,
     },
 }
 
 impl BodyError {
-    /// For a caller that is gone: with the caller's own code if it gave one.
+    /// Returns the error for an aborted request, with the client's own reset code if it sent one.
     pub(super) fn client_aborted(code: Option<h2::Reason>) -> Self {
         Self::ClientAborted(code.unwrap_or(h2::Reason::CANCEL).into())
     }
@@ -46,7 +47,7 @@ impl BodyError {
         Self::InvalidTrailers { refusal, source: h2::Reason::PROTOCOL_ERROR.into() }
     }
 
-    /// The HTTP/2 code for this error.
+    /// Returns the HTTP/2 error code with which to reset the stream.
     #[must_use]
     pub fn code(&self) -> h2::Reason {
         let code = |error: &(dyn Error + 'static)| error.downcast_ref::<h2::Error>().and_then(h2::Error::reason);
@@ -54,7 +55,7 @@ impl BodyError {
     }
 }
 
-/// Whether a connection broke off because it held too much memory.
+/// Returns whether a connection failed because it exceeded its memory limit.
 #[must_use]
 pub fn is_out_of_memory(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|error| {
@@ -64,7 +65,7 @@ pub fn is_out_of_memory(error: &(dyn Error + 'static)) -> bool {
     })
 }
 
-/// An error, and what caused it.
+/// Iterates over an error and its sources.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |error| Error::source(*error))
 }

@@ -1,6 +1,10 @@
-//! Request bodies that the caller holds back until it is asked for them (`Expect: 100-continue`). The other side is
-//! asked whether it wants the body. A refusal without a 100 spares it. Silence only delays it, for servers that know no
-//! 100. After any other answer it is sent too: the server may still read it, and wait for it before it goes on.
+//! `Expect: 100-continue` handling. The expectation is forwarded upstream, and the request body is
+//! held back until one of these happens:
+//!
+//! - A 100 response arrives: the body is sent.
+//! - The upstream rejects the request without a 100: the body is never sent.
+//! - Any other final response arrives: the body is sent, because the server may still wait for it.
+//! - The wait times out: the body is sent, for servers that do not implement 100.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -12,7 +16,8 @@ use futures_util::task::AtomicWaker;
 use super::BodyError;
 use crate::protocol::framing::deadline::LazyTimer;
 
-/// How long the other side may keep silent before it gets the body all the same (RFC 9110, section 10.1.1 leaves the time open).
+/// How long to wait for a 100 response before sending the body anyway. RFC 9110, section 10.1.1
+/// leaves this time unspecified.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const WAITING: u8 = 0;
@@ -21,7 +26,8 @@ const REJECTED: u8 = 2;
 const RESPONDED: u8 = 3;
 const ABANDONED: u8 = 4;
 
-/// Lets a held body go. Shared with the reader of the answer, which hyper wants to be able to send to other threads.
+/// A signal that releases a held request body. It is `Send` because hyper requires that of the
+/// response callback that shares it.
 #[derive(Clone, Default)]
 pub struct ContinueSignal(Arc<Shared>);
 
@@ -32,17 +38,17 @@ struct Shared {
 }
 
 impl ContinueSignal {
-    /// The other side asks for the body.
+    /// Releases the body after a 100 response.
     pub fn release(&self) {
         self.transition(WAITING, RELEASED);
     }
 
-    /// The other side has answered. A body that it has not asked for by then is not sent when it `refuses`.
+    /// Records a final response. If it is a rejection, a body that is still held is never sent.
     pub(super) fn on_final_response(&self, is_rejection: bool) {
         self.transition(WAITING, if is_rejection { REJECTED } else { RESPONDED });
     }
 
-    /// The answer is over, and with it the exchange.
+    /// Ends the exchange once the response is complete.
     pub(super) fn abandon(&self) {
         self.transition(REJECTED, ABANDONED);
         self.transition(RESPONDED, ABANDONED);
@@ -55,7 +61,7 @@ impl ContinueSignal {
     }
 }
 
-/// The body's side of a [`GoAhead`].
+/// The receiving side of a [`ContinueSignal`].
 pub(super) struct ContinueWaiter {
     signal: ContinueSignal,
     timer: LazyTimer,
@@ -66,7 +72,8 @@ impl ContinueWaiter {
         Self { signal, timer: LazyTimer::default() }
     }
 
-    /// Ready when the body may be sent, or must not be any more. To be polled until its first piece has come.
+    /// Resolves when the body may be sent, or with an error when it no longer may. Poll this until
+    /// the first chunk has arrived.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         self.signal.0.waker.register(cx.waker());
         match self.signal.0.state.load(Ordering::Acquire) {

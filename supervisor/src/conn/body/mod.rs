@@ -1,4 +1,4 @@
-//! Bodies on their way through: counted, and tied to what must happen at their end.
+//! HTTP body wrappers that count bytes and run completion actions when a body ends.
 
 mod answer;
 mod error;
@@ -7,15 +7,15 @@ mod reply;
 mod request;
 mod rest;
 
-pub use self::answer::{UpstreamBody, H2ResponseBody, UploadTask};
+pub use self::answer::{H2ResponseBody, UploadTask, UpstreamBody};
 pub use self::error::{BodyError, is_out_of_memory};
 pub use self::expect::ContinueSignal;
 pub use self::reply::{ForwardedBody, InFlight, ResponseBody, ReturnToPool, is_bodiless};
-pub use self::request::{InboundBody, RequestBodyMeter, BufferBodyError, RequestBody};
+pub use self::request::{BufferBodyError, InboundBody, RequestBody, RequestBodyMeter};
 pub use self::rest::StreamDrain;
 pub use super::paced::BodyRules;
 
-/// The length that a head of HTTP/2 announces, if it does.
+/// Returns the `content-length` of an HTTP/2 header section, if present.
 fn content_length(headers: &http::HeaderMap) -> Option<u64> {
     headers.get(http::header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }

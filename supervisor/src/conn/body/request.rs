@@ -1,4 +1,4 @@
-//! Request bodies on their way to upstreams.
+//! Request bodies being forwarded upstream.
 
 use std::cell::{Cell, OnceCell};
 use std::future::poll_fn;
@@ -21,7 +21,7 @@ use crate::credentials::sigv4::ChunkSigner;
 use crate::protocol::framing::{MessageLimits, RejectReason, check_trailers};
 use crate::protocol::headers::strip_trailers;
 
-/// How much of a request body has passed, shared with the code that waits for the answer.
+/// Progress of a request body, shared with the task that awaits the response.
 #[derive(Default)]
 pub struct RequestBodyMeter {
     bytes: Cell<u64>,
@@ -35,45 +35,46 @@ pub struct RequestBodyMeter {
 }
 
 impl RequestBodyMeter {
-    /// The head of the final answer has come, and `refuses` says whether it is a refusal.
+    /// Records that the final response head has arrived. `rejected` is true if the upstream
+    /// rejected the request.
     pub fn on_response(&self, rejected: bool) {
         if let Some(signal) = self.continue_signal.get() {
             signal.on_final_response(rejected);
         }
     }
 
-    /// What lets the body go, if its sender holds it back.
+    /// Returns the handle that releases the body, if the client sent `Expect: 100-continue`.
     #[must_use]
     pub fn continue_signal(&self) -> Option<ContinueSignal> {
         self.continue_signal.get().cloned()
     }
 
-    /// The answer is over.
+    /// Records that the response has ended, so a body that is still withheld is never sent.
     pub(super) fn on_response_end(&self) {
         if let Some(signal) = self.continue_signal.get() {
             signal.abandon();
         }
     }
 
-    /// Whether the whole body has passed.
+    /// Returns whether the entire body has been forwarded.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.done.get()
     }
 
-    /// Payload that has passed so far.
+    /// Returns the number of payload bytes forwarded so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes.get()
     }
 
-    /// Whether the body ended with an error.
+    /// Returns whether the body ended with an error.
     #[must_use]
     pub fn is_aborted(&self) -> bool {
         self.aborted.get()
     }
 
-    /// Whether the body was given up because its sender stood still.
+    /// Returns whether the body was aborted because the client stalled.
     #[must_use]
     pub fn is_timed_out(&self) -> bool {
         self.timed_out.get()
@@ -96,57 +97,58 @@ impl RequestBodyMeter {
         self.last_progress.get().map_or(Duration::ZERO, |last| last.elapsed())
     }
 
-    /// Why the body was refused on its way, if it was. For HTTP/1 the gate knows it.
+    /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the gate
+    /// records the error instead.
     #[must_use]
     pub fn rejection(&self) -> Option<RejectReason> {
         self.rejection.get()
     }
 }
 
-/// A request body as it comes from the caller.
+/// A request body as received from the client.
 pub enum InboundBody {
-    /// From hyper, of HTTP/1.
     Http1(Incoming),
-    /// A stream of HTTP/2.
     Http2(Http2RequestBody),
-    /// No body.
     Empty,
-    /// A body that was read before, with its place among those held whole.
+    /// A fully buffered body, with the permit that bounds the number of such buffers.
     Buffered(Bytes, #[allow(dead_code, reason = "held")] OwnedSemaphorePermit),
 }
 
-/// Why a body could not be read whole.
+/// An error from buffering a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BufferBodyError {
-    /// There is more than may be read.
+    /// The body exceeds the size limit.
     TooLong,
-    /// It stood still for too long.
+    /// The client stalled.
     TimedOut,
-    /// It broke off.
+    /// The body ended with an error.
     Aborted,
 }
 
-/// The receiving half of an HTTP/2 stream. Its window opens as its bytes go on, so whoever takes them slowly holds the
-/// caller back.
+/// The receiving half of an HTTP/2 stream. Flow-control capacity is released only as data is
+/// consumed, so a slow upstream applies backpressure to the client.
 pub struct Http2RequestBody {
     drain: Rc<StreamDrain>,
     data_done: bool,
-    /// Bytes of the announced length that are still to come; h2 holds the caller to it.
+    /// Bytes still expected according to `Content-Length`, which h2 enforces.
     remaining: Option<u64>,
-    /// The first piece, if it came while `begin` waited.
+    /// The first DATA payload, if `wait_for_start` received it.
     first_chunk: Option<Bytes>,
 }
 
 impl InboundBody {
-    /// The body of a request with these headers, and what is left of it when it is dropped.
+    /// Wraps an HTTP/2 stream. Also returns the handle that drains the stream once the body is
+    /// dropped.
     #[must_use]
     pub fn from_h2(stream: h2::RecvStream, headers: &HeaderMap) -> (Self, Rc<StreamDrain>) {
         let remaining = if stream.is_end_stream() { Some(0) } else { content_length(headers) };
         let drain = Rc::new(StreamDrain::new(stream));
-        (Self::Http2(Http2RequestBody { drain: Rc::clone(&drain), data_done: false, remaining, first_chunk: None }), drain)
+        (
+            Self::Http2(Http2RequestBody { drain: Rc::clone(&drain), data_done: false, remaining, first_chunk: None }),
+            drain,
+        )
     }
 
-    /// Whether nothing comes any more.
     #[must_use]
     pub fn is_end_stream(&self) -> bool {
         match self {
@@ -157,15 +159,16 @@ impl InboundBody {
         }
     }
 
-    /// Waits until it is known whether there is a body. Some clients end every request by an empty piece of its own,
-    /// also one that has no body.
+    /// Waits until it is known whether the request has a body. Some clients end every request with
+    /// a separate empty DATA frame, even if there is no body.
     pub async fn wait_for_start(&mut self) {
         if let Self::Http2(body) = self {
             poll_fn(|cx| body.poll_first(cx)).await;
         }
     }
 
-    /// Whether all is there that was announced: the end of a stream of HTTP/2 may still be on its way.
+    /// Returns whether the declared length has been received. HTTP/2 `END_STREAM` may still be in
+    /// flight.
     fn is_complete(&self) -> bool {
         self.is_end_stream() || self.size_hint().exact() == Some(0)
     }
@@ -217,10 +220,11 @@ impl Http2RequestBody {
                 None => ready!(stream.poll_data(cx)),
             };
             match next {
-                // Empty pieces are not carried; h2 has a budget for them.
+                // Empty DATA frames are not forwarded. h2 limits how many it accepts.
                 Some(Ok(data)) if data.is_empty() => {}
                 Some(Ok(data)) => {
-                    // Fails only on a stream that is over, which has no window any more.
+                    // Fails only if the stream is closed, in which case the window no longer
+                    // matters.
                     let _ = stream.flow_control().release_capacity(data.len());
                     self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
                     return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -244,7 +248,7 @@ impl Drop for Http2RequestBody {
     }
 }
 
-/// A request body on its way to the upstream.
+/// A metered, rate-limited request body for the upstream.
 pub struct RequestBody {
     inner: InboundBody,
     meter: Rc<RequestBodyMeter>,
@@ -254,16 +258,19 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
-    /// Wraps `inner`, and counts what passes.
+    /// Wraps `inner` and returns the meter that tracks its progress.
     #[must_use]
     pub fn new(inner: impl Into<InboundBody>) -> (Self, Rc<RequestBodyMeter>) {
         let inner = inner.into();
         let meter = Rc::new(RequestBodyMeter::default());
         meter.done.set(inner.is_complete());
-        (Self { inner, meter: Rc::clone(&meter), paced: PacedBody::default(), signer: None, continue_wait: None }, meter)
+        (
+            Self { inner, meter: Rc::clone(&meter), paced: PacedBody::default(), signer: None, continue_wait: None },
+            meter,
+        )
     }
 
-    /// The same, under rules.
+    /// Applies a bandwidth limit and a progress timeout.
     #[must_use]
     pub fn with_rules(self, rules: BodyRules) -> Self {
         Self { paced: PacedBody::new(Some(rules)), ..self }
@@ -285,7 +292,9 @@ impl RequestBody {
         }
         let mut buffer = Vec::new();
         while let Some(frame) = self.frame().await {
-            let frame = frame.map_err(|_| if self.meter.is_timed_out() { BufferBodyError::TimedOut } else { BufferBodyError::Aborted })?;
+            let frame = frame.map_err(|_| {
+                if self.meter.is_timed_out() { BufferBodyError::TimedOut } else { BufferBodyError::Aborted }
+            })?;
             let data = frame.into_data().unwrap_or_default();
             if buffer.len() + data.len() > limit {
                 return Err(BufferBodyError::TooLong);
@@ -299,8 +308,8 @@ impl RequestBody {
         Ok(buffer)
     }
 
-    /// A body that was read before and is sent as `bytes`. `meter` goes on saying how much came from the caller: what
-    /// is sent may be longer by a secret.
+    /// Creates a body from buffered `bytes`. `meter` keeps reporting the size received from the
+    /// client, since `bytes` may be longer after credential injection.
     #[must_use]
     pub fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
         meter.done.set(bytes.is_empty());
@@ -313,10 +322,10 @@ impl RequestBody {
         }
     }
 
-    /// The same, not read before `ahead` lets it go.
+    /// Defers reading the body until `signal` releases it.
     #[must_use]
     pub fn with_continue_signal(self, signal: ContinueSignal) -> Self {
-        // Never fails: a body that was just made has no `GoAhead` yet.
+        // Cannot fail: a new body has no signal yet.
         let _ = self.meter.continue_signal.set(signal.clone());
         Self { continue_wait: Some(ContinueWaiter::new(signal)), ..self }
     }
@@ -339,11 +348,13 @@ impl RequestBody {
                     strip_trailers(trailers);
                 }
             }
-            Some(Err(BodyError::InvalidTrailers { refusal: rejection, .. })) => self.meter.rejection.set(Some(*rejection)),
+            Some(Err(BodyError::InvalidTrailers { refusal: rejection, .. })) => {
+                self.meter.rejection.set(Some(*rejection))
+            }
             Some(Err(BodyError::TimedOut)) => self.meter.timed_out.set(true),
             Some(Err(_)) | None => {}
         }
-        // Whoever gets trailers may not ask for the end behind them.
+        // The consumer may stop polling once it has received trailers.
         let is_last = frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
         let finished = is_last || self.paced.is_empty() && self.inner.is_complete();
         let failed = matches!(frame, Some(Err(_)));

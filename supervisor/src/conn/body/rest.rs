@@ -1,8 +1,9 @@
-//! What a caller still sends on a stream of HTTP/2 whose body nobody reads any more.
+//! Drains HTTP/2 request bodies that are no longer being read.
 //!
-//! A stream that is dropped before its end is reset. A server may do that once its answer is whole (RFC 9113 section 8.1), but
-//! clients that are still sending then lose the answer, among them Java's HttpClient and curl before version 8. So what they
-//! send is read and forgotten: while they are answered, and for a moment after that.
+//! Dropping an unfinished stream resets it. A server may do so once its response is complete (RFC
+//! 9113 section 8.1), but some clients that are still sending then lose the response, including
+//! Java's HttpClient and curl before version 8. The remaining data is therefore read and discarded
+//! while the response is sent, and briefly afterwards.
 
 use std::cell::{RefCell, RefMut};
 use std::future::poll_fn;
@@ -15,12 +16,12 @@ use h2::RecvStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How long the rest is read after the answer.
+/// How long to keep draining after the response is complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most bytes of the rest that are read.
 const MAX_DRAIN_BYTES: usize = 8 * 1024 * 1024;
 
-/// The receiving half of a stream, shared by the body and by the code that reads what the body leaves.
+/// The receiving half of an HTTP/2 stream, shared between the request body and the future that
+/// drains it.
 pub struct StreamDrain {
     stream: RefCell<RecvStream>,
     released: Notify,
@@ -35,11 +36,13 @@ impl StreamDrain {
         self.stream.borrow_mut()
     }
 
-    /// Whether h2 has reset the stream by itself, for a fault of the caller such as another length than announced. Only
-    /// to be called for a stream that is reset: what is left of its body is lost.
+    /// Returns whether h2 itself reset the stream because of a client protocol error, such as a
+    /// `Content-Length` mismatch.
+    ///
+    /// Discards any buffered data, so call this only on a stream that has been reset.
     #[must_use]
     pub fn is_protocol_error(&self) -> bool {
-        // No waker is needed: on a stream that is over everything is ready.
+        // A closed stream is always ready, so no waker is needed.
         let mut cx = Context::from_waker(Waker::noop());
         loop {
             match self.stream().poll_data(&mut cx) {
@@ -50,17 +53,18 @@ impl StreamDrain {
         }
     }
 
-    /// The body is gone: from here on the rest is read and forgotten.
+    /// Signals that the body was dropped and draining may start.
     pub(super) fn release(&self) {
         self.released.notify_one();
     }
 
-    /// Reads and forgets the rest beside `answering`, which says whether the caller got a whole answer.
+    /// Drains the stream while driving `respond`, which resolves to whether a complete response was
+    /// sent.
     pub async fn drain_during(&self, respond: impl Future<Output = bool>) {
         let (respond, discard) = (pin!(respond), pin!(self.discard_remaining()));
         match select(respond, discard).await {
             Either::Left((true, discard)) if !self.stream().is_end_stream() => {
-                // After that a reset is all that is left to say.
+                // On timeout the stream is dropped, which resets it.
                 let _ = timeout(DRAIN_TIMEOUT, discard).await;
             }
             Either::Left(_) => {}
@@ -74,7 +78,7 @@ impl StreamDrain {
         while discarded < MAX_DRAIN_BYTES {
             let Some(Ok(data)) = poll_fn(|cx| self.stream().poll_data(cx)).await else { return };
             discarded += data.len();
-            // Fails only on a stream that is over, which has no window any more.
+            // Fails only if the stream is closed, in which case the window no longer matters.
             let _ = self.stream().flow_control().release_capacity(data.len());
         }
     }

@@ -1,6 +1,8 @@
-//! From the control protocol's messages to endpoints. Every message is taken apart field by field, so that a field
-//! that is added to the protocol does not compile until somebody decides what it means here. The types check their
-//! values; this module gives each mistake its reason.
+//! Converts control protocol messages into validated endpoints.
+//!
+//! Messages are destructured exhaustively, so a new protocol field fails to compile until it is
+//! handled here. The domain types validate their own values, and this module assigns a reason code
+//! to each error.
 
 mod port;
 #[cfg(test)]
@@ -12,36 +14,38 @@ use std::time::Duration;
 
 use nova_model::host::Host;
 use nova_model::{
-    Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, Limits, MAX_CREDENTIALS, MAX_DEPENDENCIES,
-    State, Workload,
+    Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, Limits, MAX_CREDENTIALS,
+    MAX_DEPENDENCIES, State, Workload,
 };
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
 use nova_proto::ids::{BootToken, ImageDigest, InvalidIdError, PodUid, SpiffeId, TenantId, WorkloadId};
-use nova_proto::uds::{SocketRequest, SocketFile};
+use nova_proto::uds::{SocketFile, SocketRequest};
 use serde_json::Value;
 
 use super::mistakes::Diagnostics;
-use super::order::{EndpointKey, Rejection, EndpointResult, Update};
+use super::order::{EndpointKey, EndpointResult, Rejection, Update};
 use super::stream::StreamError;
 use super::why::PhaseReason;
 
-/// A volume's name has at most 63 bytes, and a file's 255.
+/// A volume name (63 bytes), a separator and a file name (255 bytes).
 const MAX_DELIVERY_LEN: usize = 63 + 1 + 255;
 
-/// Converts one update of a stream, for an instance that serves all that is shared, or `only` one workload.
+/// Converts a stream update. `dedicated` is this instance's workload, or `None` for a shared
+/// supervisor.
 ///
 /// # Errors
-/// When the update holds nothing that this build knows.
+/// [`StreamError::NoOperation`] if the update has no operation known to this build.
 pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) -> Result<Update, StreamError> {
     use proto::endpoint_update::Op;
-    // `live_slots` changes no endpoint: `client` reads it.
+    // `live_slots` does not affect endpoints and is handled by the client.
     let proto::EndpointUpdate { op, revision, epoch, live_slots: _ } = message;
     Ok(match op {
         None => return Err(StreamError::NoOperation(revision)),
-        Some(Op::Snapshot(proto::Snapshot { endpoints })) => {
-            Update::Snapshot { epoch, rows: endpoints.into_iter().map(|message| endpoint(message, dedicated)).collect() }
-        }
+        Some(Op::Snapshot(proto::Snapshot { endpoints })) => Update::Snapshot {
+            epoch,
+            rows: endpoints.into_iter().map(|message| endpoint(message, dedicated)).collect(),
+        },
         Some(Op::Upsert(message)) => Update::Upsert(Box::new(endpoint(message, dedicated))),
         Some(Op::Remove(proto::EndpointKey { pod_uid, generation })) => match PodUid::new(pod_uid.clone()) {
             Ok(pod) => Update::Remove(EndpointKey { pod, generation }),
@@ -55,10 +59,8 @@ pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) ->
     })
 }
 
-/// Converts one endpoint; all its mistakes are reported together.
-///
-/// # Errors
-/// The first mistake as reason, all of them as message.
+/// Converts one endpoint. A rejection has the reason code of the first error and the messages of
+/// all of them.
 pub fn endpoint(message: proto::Endpoint, dedicated: Option<&WorkloadId>) -> EndpointResult {
     let (pod, generation) = (message.pod_uid.clone(), message.generation);
     let mut diagnostics = Diagnostics::default();
@@ -76,7 +78,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         workload_ip,
         backend,
         ports,
-        isolation: _, // `check_isolation` has looked at it
+        isolation: _, // handled by `check_isolation`
         state,
         delivery,
         credentials,
@@ -85,7 +87,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         boot_token,
         additional_ips,
         drain_timeout_ms,
-        policy_ref: _, // SERVING always waits until the bundle knows the workload
+        policy_ref: _, // SERVING always waits until the bundle contains the workload
         image_digest,
     } = message;
     let ids = identity(&workload_id, &spiffe_id, diagnostics);
@@ -97,7 +99,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
     let backend = self::backend(backend, diagnostics);
     let limits = self::limits(limits, diagnostics);
     let boot_token = match backend {
-        // There is no guest that could show one.
+        // There is no guest to present a boot token.
         Some(Backend::Uds { .. }) => Some(BootToken::NONE),
         _ => diagnostics.check(PhaseReason::BadToken, nova_model::parse_boot_token(&boot_token)),
     };
@@ -125,31 +127,44 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
     })
 }
 
-/// Comes first: whose an endpoint is matters more than what else is wrong with it.
+/// Checks that the endpoint belongs to this instance. Runs first, so that its error becomes the
+/// reason code.
 fn check_isolation(message: &proto::Endpoint, dedicated: Option<&WorkloadId>, diagnostics: &mut Diagnostics) {
     match message.isolation.as_str() {
         "shared" => diagnostics.check_instance(dedicated, &message.workload_id, false),
         "dedicated" => diagnostics.check_instance(dedicated, &message.workload_id, true),
-        other => diagnostics
-            .add(PhaseReason::UnknownIsolation, format!("isolation {other:?} is unknown; write \"shared\" or \"dedicated\"")),
+        other => diagnostics.add(
+            PhaseReason::UnknownIsolation,
+            format!("unknown isolation {other:?}; use \"shared\" or \"dedicated\""),
+        ),
     }
 }
 
-/// The SPIFFE ID must be this workload's: it decides in whose name the supervisor speaks.
-fn identity(workload: &str, spiffe_id: &str, diagnostics: &mut Diagnostics) -> Option<(WorkloadId, TenantId, SpiffeId)> {
+/// Parses the workload's identity. The SPIFFE ID must name this workload, because it selects the
+/// SVID that the supervisor presents.
+fn identity(
+    workload: &str,
+    spiffe_id: &str,
+    diagnostics: &mut Diagnostics,
+) -> Option<(WorkloadId, TenantId, SpiffeId)> {
     let workload = diagnostics.check(PhaseReason::BadWorkload, nova_model::parse_workload_id(workload));
     let spiffe_id = diagnostics.check(PhaseReason::BadSpiffeId, SpiffeId::new(spiffe_id));
     let (workload, spiffe_id) = (workload?, spiffe_id?);
     let describe = || format!("SPIFFE ID {spiffe_id} is not spiffe://<trust domain>/t/<tenant>/w/{workload}");
-    let tenant = diagnostics.check(PhaseReason::BadSpiffeId, nova_model::tenant_of(&spiffe_id, &workload).ok_or_else(describe))?;
+    let tenant = diagnostics
+        .check(PhaseReason::BadSpiffeId, nova_model::tenant_of(&spiffe_id, &workload).ok_or_else(describe))?;
     Some((workload, tenant, spiffe_id))
 }
 
 fn other_ip(first: Option<IpAddr>, addresses: &[String]) -> Result<Option<IpAddr>, String> {
     match addresses {
         [] => Ok(None),
-        [address] => nova_model::parse_other_pod_ip(first, address).map(Some).map_err(|error| format!("additional_ips: {error}")),
-        _ => Err(String::from("additional_ips has more than one address; one of the other family is all there can be")),
+        [address] => {
+            nova_model::parse_other_pod_ip(first, address).map(Some).map_err(|error| format!("additional_ips: {error}"))
+        }
+        _ => {
+            Err(String::from("additional_ips has more than one address; only one, of the other IP family, is allowed"))
+        }
     }
 }
 
@@ -168,26 +183,30 @@ fn state(state: i32, diagnostics: &mut Diagnostics) -> Option<State> {
 fn backend(backend: Option<ProtoBackend>, diagnostics: &mut Diagnostics) -> Option<Backend> {
     match backend {
         None => {
-            diagnostics
-                .add(PhaseReason::WaitingForBackend, "the guest is not there yet: send its CID or socket with the next upsert");
+            diagnostics.add(
+                PhaseReason::WaitingForBackend,
+                "endpoint has no backend yet; send the guest's CID or socket with the next upsert",
+            );
             None
         }
         Some(ProtoBackend::VsockCid(cid)) => diagnostics.check(PhaseReason::BadCid, Backend::vsock(cid)),
-        // The group is for whoever makes the directory; we check the user.
+        // The GID matters only when the directory is created. The supervisor checks the UID.
         Some(ProtoBackend::Hybrid(proto::HybridVsock { file, vmm_uid, vmm_gid: _, half_close })) => {
             let describe = |error| format!("socket file {file:?}: {error}");
-            let file = diagnostics.check(PhaseReason::BadSocket, nova_model::parse_socket_file(&file).map_err(describe))?;
+            let file =
+                diagnostics.check(PhaseReason::BadSocket, nova_model::parse_socket_file(&file).map_err(describe))?;
             Some(Backend::Hybrid { file, vmm_uid: Some(vmm_uid), half_close })
         }
         Some(ProtoBackend::Uds(proto::UdsCarrier { file })) => {
-            let describe = |_| format!("socket file {file:?} is not a name without a path");
+            let describe = |_| format!("socket file {file:?} must be a file name, not a path");
             let file = diagnostics.check(PhaseReason::BadSocket, SocketFile::new(&file).map_err(describe))?;
             Some(Backend::Uds { file })
         }
     }
 }
 
-/// The fields are the keys of [`Limits`]. Zero, which protobuf cannot tell from absent, is the default everywhere.
+/// Converts limits, whose field names match the keys of [`Limits`]. Zero selects the default,
+/// because protobuf cannot distinguish it from an absent field.
 fn limits(message: Option<proto::Limits>, diagnostics: &mut Diagnostics) -> Limits {
     let mut limits = Limits::default();
     let Ok(Value::Object(fields)) = serde_json::to_value(message.unwrap_or_default()) else { return limits };
@@ -205,7 +224,10 @@ fn limits(message: Option<proto::Limits>, diagnostics: &mut Diagnostics) -> Limi
 fn drain_timeout(millis: Option<u32>, diagnostics: &mut Diagnostics) -> Duration {
     let Some(millis) = millis.map(u64::from) else { return DEFAULT_DRAIN_TIMEOUT };
     if !DRAIN_TIMEOUT_RANGE_MS.contains(&millis) {
-        diagnostics.add(PhaseReason::BadLimit, format!("drain_timeout_ms {millis} is more than {}", DRAIN_TIMEOUT_RANGE_MS.end()));
+        diagnostics.add(
+            PhaseReason::BadLimit,
+            format!("drain_timeout_ms {millis} exceeds the maximum of {}", DRAIN_TIMEOUT_RANGE_MS.end()),
+        );
     }
     Duration::from_millis(millis)
 }
@@ -229,26 +251,28 @@ fn dependencies(messages: Vec<proto::Dependency>, diagnostics: &mut Diagnostics)
 
 fn dependency(proto::Dependency { host, port, guest_ip }: &proto::Dependency) -> Result<Dependency, String> {
     let name = Host::parse(host).map_err(|error| error.to_string())?;
-    // The relay will ask for the host as it is written here, byte for byte.
+    // The relay requests the host exactly as spelled here, so it must already be canonical.
     if name.as_str() != host {
-        return Err(format!("the host is written {name}"));
+        return Err(format!("host must be written as {name}"));
     }
-    let port = port_number(*port).ok_or("the port is not 1 to 65535")?;
+    let port = port_number(*port).ok_or("port must be between 1 and 65535")?;
     let guest_ip = (!guest_ip.is_empty()).then(|| nova_model::parse_dependency_ip(guest_ip)).transpose()?;
     Ok(Dependency { host: name, port, guest_ip })
 }
 
-/// Names only: the node has the values, and the policy says which calls carry a credential.
+/// Validates credential names. The node holds the values, and the policy selects the requests that
+/// receive them.
 fn credentials(names: &[String], diagnostics: &mut Diagnostics) -> BTreeSet<String> {
     if names.len() > MAX_CREDENTIALS {
         let (count, max) = (names.len(), MAX_CREDENTIALS);
-        diagnostics.add(PhaseReason::BadCredential, format!("{count} credentials are more than the {max} that a pod may have"));
+        diagnostics.add(PhaseReason::BadCredential, format!("{count} credentials exceed the limit of {max} per pod"));
     }
     let names = names.iter().take(MAX_CREDENTIALS).map(|name| nova_model::parse_credential_name(name));
     names.filter_map(|name| diagnostics.check(PhaseReason::BadCredential, name)).collect()
 }
 
-/// What the pod asked for, for people. Its author wrote it: what is no request, or is longer than one can be, tells nobody anything.
+/// Parses the pod's requested delivery, which is for display only. The pod's author controls the
+/// value, so it is ignored if invalid or too long.
 fn delivery(requested: &str) -> Option<SocketRequest> {
     Some(requested).filter(|requested| requested.len() <= MAX_DELIVERY_LEN)?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! Ports of endpoints.
+//! Converts the ports of an endpoint message.
 
 use nova_daemon::report::InvalidFieldError;
 use nova_model::{
@@ -12,7 +12,8 @@ use nova_proto::ids::PortName;
 use super::{Diagnostics, port_number};
 use crate::control::why::PhaseReason;
 
-/// The ports of an endpoint, and the plan for their health checks. An app on the node has one socket for all of them.
+/// Converts an endpoint's ports and merges their health check plans. With a `Uds` backend, all
+/// ports share the app's one socket.
 pub(super) fn ports(
     messages: Vec<proto::Port>,
     backend: Option<&Backend>,
@@ -41,7 +42,7 @@ pub(super) fn ports(
     (ports, HealthPlan::strictest(plans))
 }
 
-/// Where mistakes of one port go.
+/// Collects diagnostics for one port, prefixing each with the port's name.
 struct PortDiagnostics<'a> {
     prefix: &'a str,
     diagnostics: &'a mut Diagnostics,
@@ -82,14 +83,17 @@ fn port(
         strip_token,
         trusted_proxies,
     } = message;
-    let unknown = |field: &str, value| format!("{field} {value} is unknown to this version");
+    let unknown = |field: &str, value| format!("{field} {value} is not supported by this version");
     let known = ProtoMode::try_from(mode).ok().and_then(|mode| lookup(&Mode::NAMES, mode.as_str_name()));
     let mode = errors.check(PhaseReason::UnsupportedMode, known.ok_or_else(|| unknown("mode", mode)));
     let known = Proto::try_from(protocol).ok().and_then(|protocol| lookup(&Protocol::NAMES, protocol.as_str_name()));
     let protocol = errors.check(PhaseReason::UnsupportedProtocol, known.ok_or_else(|| unknown("protocol", protocol)));
     let certificate = (!certificate.is_empty()).then_some(certificate);
     let certificate = certificate.and_then(|name| {
-        errors.check(PhaseReason::BadPort, parse_certificate_name(&name).map_err(|error| format!("certificate {name:?}: {error}")))
+        errors.check(
+            PhaseReason::BadPort,
+            parse_certificate_name(&name).map_err(|error| format!("certificate {name:?}: {error}")),
+        )
     });
     let trusted_proxies = self::trusted_proxies(&trusted_proxies, errors);
     let target = errors.check(PhaseReason::BadTarget, self::target(target_port, &target_unix, socket));
@@ -97,7 +101,8 @@ fn port(
         Some(health) => self::health(health, plans, errors),
         None => Some(HealthCheck::default()),
     };
-    let number = errors.check(PhaseReason::BadPort, port_number(port).ok_or_else(|| format!("{port} is not 1 to 65535")));
+    let number = errors
+        .check(PhaseReason::BadPort, port_number(port).ok_or_else(|| format!("{port} is not between 1 and 65535")));
     let name = errors.diagnostics.check(PhaseReason::BadPort, PortName::new(name));
     Some(Port {
         name: name?,
@@ -112,7 +117,7 @@ fn port(
     })
 }
 
-/// What the protocol calls `MTLS` is `mtls` everywhere else.
+/// Looks up a protobuf enum name such as `MTLS` in a table of lower-case names.
 fn lookup<T: Copy>(names: &[(&str, T)], name: &str) -> Option<T> {
     names.iter().find(|(candidate, _)| candidate.eq_ignore_ascii_case(name)).map(|(_, value)| *value)
 }
@@ -128,7 +133,8 @@ fn trusted_proxies(messages: &[proto::TrustedProxy], errors: &mut PortDiagnostic
     messages.iter().take(MAX_TRUSTED_PROXIES).filter_map(parse).collect()
 }
 
-/// `socket` is the only one that the app has, if it runs on the node; what it would listen on over TCP counts for nothing.
+/// Returns the port's target. `socket` is set if the app runs on the node, in which case
+/// `target_port` is ignored.
 fn target(target_port: u32, target_unix: &str, socket: Option<&str>) -> Result<PortTarget, String> {
     if let Some(socket) = socket {
         let is_consistent = target_unix.is_empty() || target_unix == socket;
@@ -136,17 +142,24 @@ fn target(target_port: u32, target_unix: &str, socket: Option<&str>) -> Result<P
         return is_consistent.then(|| PortTarget::Socket(socket.to_owned())).ok_or_else(mismatch);
     }
     match (target_port, target_unix) {
-        (0, "") => Err("neither target_port nor target_unix says where the app listens".to_owned()),
+        (0, "") => Err("either target_port or target_unix is required".to_owned()),
         (0, file) => {
             parse_socket_file(file).map(PortTarget::Socket).map_err(|error| format!("target_unix {file:?}: {error}"))
         }
-        (port, "") => port_number(port).map(PortTarget::Tcp).ok_or("target_port is not 1 to 65535".to_owned()),
-        _ => Err("target_port and target_unix exclude each other".to_owned()),
+        (port, "") => {
+            port_number(port).map(PortTarget::Tcp).ok_or("target_port must be between 1 and 65535".to_owned())
+        }
+        _ => Err("target_port and target_unix are mutually exclusive".to_owned()),
     }
 }
 
-/// `None` with a mistake noted. Zero means the default.
-fn health(message: proto::HealthCheck, plans: &mut Vec<HealthPlan>, errors: &mut PortDiagnostics<'_>) -> Option<HealthCheck> {
+/// Converts a health check, recording a diagnostic if it is invalid. Zero values select the
+/// defaults.
+fn health(
+    message: proto::HealthCheck,
+    plans: &mut Vec<HealthPlan>,
+    errors: &mut PortDiagnostics<'_>,
+) -> Option<HealthCheck> {
     let proto::HealthCheck { http_path, grpc, interval_ms, timeout_ms, unhealthy_after } = message;
     let mut plan = HealthPlan::default();
     let fields = [("interval_ms", interval_ms), ("timeout_ms", timeout_ms), ("unhealthy_after", unhealthy_after)];

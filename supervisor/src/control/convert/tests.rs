@@ -24,16 +24,16 @@ fn port(name: &str, number: u32, target: u32) -> proto::Port {
     proto::Port { name: name.into(), port: number, target_port: target, ..proto::Port::default() }
 }
 
-/// As the shared instance takes it.
+/// Converts `message` as a shared supervisor would.
 fn endpoint(message: proto::Endpoint) -> EndpointResult {
     super::endpoint(message, None)
 }
 
-/// The reason with which a message is refused after `change`.
+/// Applies `change` to a valid message and returns the rejection reason.
 fn rejection_reason(change: impl FnOnce(&mut proto::Endpoint)) -> PhaseReason {
     let mut message = message();
     change(&mut message);
-    endpoint(message).expect_err("must be refused").reason
+    endpoint(message).expect_err("should be rejected").reason
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn allows_one_address_per_family() {
     }
     let mut dual_stack = message();
     dual_stack.additional_ips = vec!["fd00::1".into()];
-    let spec = endpoint(dual_stack).expect("valid");
+    let spec = endpoint(dual_stack).unwrap();
     assert_eq!(spec.ips().map(|ip| ip.to_string()).collect::<Vec<_>>(), ["10.64.3.21", "fd00::1"]);
 }
 
@@ -119,17 +119,17 @@ fn uds_backend_shares_one_socket() {
     let mut message = proto::Endpoint { backend: uds("app.sock"), boot_token: Vec::new(), ..message() };
     message.delivery = "uds/app.sock".into();
     message.ports = vec![port("https", 443, 0), port("raw", 5432, 15432)];
-    let spec = endpoint(message.clone()).expect("valid");
+    let spec = endpoint(message.clone()).unwrap();
     let socket = PortTarget::Socket("app.sock".into());
     assert!(spec.workload.ports.iter().all(|port| port.target == socket), "{spec:?}");
     assert_eq!(spec.delivery.map(|delivery| delivery.to_string()).as_deref(), Some("uds/app.sock"));
-    // What a pod's author wrote is for people: it never keeps the pod from being served.
+    // `delivery` is informational, so an invalid value does not reject the pod.
     for invalid in ["nonsense", format!("{}/a", "v".repeat(400)).as_str()] {
         let message = proto::Endpoint { delivery: invalid.into(), ..message.clone() };
-        assert_eq!(endpoint(message).expect("valid").delivery, None);
+        assert_eq!(endpoint(message).unwrap().delivery, None);
     }
     message.ports[0].target_unix = "other.sock".into();
-    assert_eq!(endpoint(message).expect_err("two sockets").reason, PhaseReason::BadTarget);
+    assert_eq!(endpoint(message).unwrap_err().reason, PhaseReason::BadTarget);
     for file in ["", "..", "a/b"] {
         assert_eq!(rejection_reason(|m| m.backend = uds(file)), PhaseReason::BadSocket, "{file:?}");
     }
@@ -137,21 +137,21 @@ fn uds_backend_shares_one_socket() {
 
 #[test]
 fn dedicated_accepts_only_own_workload() {
-    let workload = WorkloadId::new("service-a").expect("an id");
+    let workload = WorkloadId::new("service-a").unwrap();
     let dedicated = || proto::Endpoint { isolation: "dedicated".into(), ..message() };
     assert!(super::endpoint(dedicated(), Some(&workload)).is_ok());
     let mut other = dedicated();
     other.workload_id = "service-b".into();
     other.spiffe_id = "spiffe://dev.invalid/t/t/w/service-b".into();
-    // What is wrong with it besides hides nothing.
+    // Other errors must not mask the isolation error.
     let shared_and_broken = proto::Endpoint { workload_ip: "nowhere".into(), ..message() };
     for foreign in [message(), other, shared_and_broken] {
-        let rejection = super::endpoint(foreign, Some(&workload)).expect_err("another instance's");
+        let rejection = super::endpoint(foreign, Some(&workload)).expect_err("belongs to another instance");
         assert_eq!(rejection.reason, PhaseReason::OnlyOneWorkload);
         assert!(rejection.message.contains("the dedicated pods of service-a"), "{}", rejection.message);
     }
     let unknown = proto::Endpoint { isolation: "Dedicated".into(), ..message() };
-    assert_eq!(super::endpoint(unknown, Some(&workload)).expect_err("unknown").reason, PhaseReason::UnknownIsolation);
+    assert_eq!(super::endpoint(unknown, Some(&workload)).unwrap_err().reason, PhaseReason::UnknownIsolation);
 }
 
 #[test]
@@ -172,10 +172,10 @@ fn rejects_tls_options_for_wrong_mode() {
         (p.tls12, p.strip_token) = (true, true);
         p.certificate = "edge".into();
     };
-    let spec = with(Mode::Tls, Proto::Http, all).expect("a tls port may say all of it");
+    let spec = with(Mode::Tls, Proto::Http, all).unwrap();
     let tls = PortTls { tls12: true, certificate: Some("edge".into()), strip_token: true };
     assert_eq!((spec.workload.ports[0].mode, &spec.workload.ports[0].tls), (nova_model::Mode::Tls, &tls));
-    assert!(with(Mode::Mtls, Proto::Http, |p| p.tls12 = true).expect("also mtls").workload.ports[0].tls.tls12);
+    assert!(with(Mode::Mtls, Proto::Http, |p| p.tls12 = true).unwrap().workload.ports[0].tls.tls12);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn rejects_invalid_and_duplicate_ports() {
     assert_eq!(rejection_reason(|m| m.ports[0].target_port = 0), PhaseReason::BadTarget);
     assert_eq!(rejection_reason(|m| m.ports[0].target_port = 70_000), PhaseReason::BadTarget);
     assert_eq!(rejection_reason(|m| m.ports[0].target_unix = "app.sock".into()), PhaseReason::BadTarget);
-    assert!(nova_model::parse_socket_file(".s.PGSQL.5432").is_ok(), "PostgreSQL has no other name");
+    assert!(nova_model::parse_socket_file(".s.PGSQL.5432").is_ok(), "PostgreSQL requires this socket name");
     for file in ["../x", "a/b", ".", "..", "a b"] {
         let change = |m: &mut proto::Endpoint| {
             m.ports[0].target_port = 0;
@@ -202,15 +202,15 @@ fn rejects_invalid_and_duplicate_ports() {
 fn health_check_must_match_protocol() {
     let mut grpc = message();
     grpc.ports[0].protocol = proto::port::Proto::Grpc as i32;
-    assert_eq!(endpoint(grpc.clone()).expect("served").workload.ports[0].protocol, Protocol::Grpc);
+    assert_eq!(endpoint(grpc.clone()).unwrap().workload.ports[0].protocol, Protocol::Grpc);
     grpc.ports[0].health = Some(proto::HealthCheck { http_path: "/health".into(), ..Default::default() });
-    assert_eq!(endpoint(grpc.clone()).expect_err("asked in HTTP/1.1").reason, PhaseReason::BadHealthCheck);
+    assert_eq!(endpoint(grpc.clone()).expect_err("HTTP/1.1 check on a gRPC port").reason, PhaseReason::BadHealthCheck);
     grpc.ports[0].health = Some(proto::HealthCheck { grpc: true, ..Default::default() });
-    assert_eq!(endpoint(grpc.clone()).expect("asked in gRPC").workload.ports[0].health, HealthCheck::Grpc);
+    assert_eq!(endpoint(grpc.clone()).unwrap().workload.ports[0].health, HealthCheck::Grpc);
     grpc.ports[0].protocol = proto::port::Proto::Http as i32;
-    assert_eq!(endpoint(grpc.clone()).expect_err("asked in HTTP/2").reason, PhaseReason::BadHealthCheck);
+    assert_eq!(endpoint(grpc.clone()).expect_err("gRPC check on an HTTP port").reason, PhaseReason::BadHealthCheck);
     grpc.ports[0].protocol = proto::port::Proto::Raw as i32;
-    assert_eq!(endpoint(grpc).expect("bytes may be gRPC").workload.ports[0].health, HealthCheck::Grpc);
+    assert_eq!(endpoint(grpc).unwrap().workload.ports[0].health, HealthCheck::Grpc);
 }
 
 #[test]
@@ -233,12 +233,19 @@ fn rejects_invalid_health_checks() {
 fn validates_tokens_sockets_dependencies() {
     assert_eq!(rejection_reason(|m| m.boot_token = vec![7; 15]), PhaseReason::BadToken);
     assert_eq!(rejection_reason(|m| m.image_digest = "latest".into()), PhaseReason::BadImage);
-    assert_eq!(rejection_reason(|m| m.credentials = (0..65).map(|n| format!("c{n}")).collect()), PhaseReason::BadCredential);
+    assert_eq!(
+        rejection_reason(|m| m.credentials = (0..65).map(|n| format!("c{n}")).collect()),
+        PhaseReason::BadCredential
+    );
     assert_eq!(rejection_reason(|m| m.boot_token = Vec::new()), PhaseReason::BadToken);
     assert_eq!(rejection_reason(|m| m.boot_token = vec![0; 16]), PhaseReason::BadToken);
     for file in ["", "../v.sock", "a/v.sock", ".", &"v".repeat(65)] {
         let hybrid = proto::HybridVsock { file: file.into(), ..proto::HybridVsock::default() };
-        assert_eq!(rejection_reason(|m| m.backend = Some(ProtoBackend::Hybrid(hybrid))), PhaseReason::BadSocket, "{file:?}");
+        assert_eq!(
+            rejection_reason(|m| m.backend = Some(ProtoBackend::Hybrid(hybrid))),
+            PhaseReason::BadSocket,
+            "{file:?}"
+        );
     }
     for (host, port, guest_ip) in [
         ("", 1, ""),
@@ -249,7 +256,11 @@ fn validates_tokens_sockets_dependencies() {
         ("db", 1, "10.0.0.1"),
     ] {
         let dependency = proto::Dependency { host: host.into(), port, guest_ip: guest_ip.into() };
-        assert_eq!(rejection_reason(|m| m.dependencies = vec![dependency]), PhaseReason::BadDependency, "{host:?} {port} {guest_ip:?}");
+        assert_eq!(
+            rejection_reason(|m| m.dependencies = vec![dependency]),
+            PhaseReason::BadDependency,
+            "{host:?} {port} {guest_ip:?}"
+        );
     }
 }
 
@@ -260,9 +271,9 @@ fn reports_all_errors_together() {
     bad.backend = None;
     bad.workload_ip = "nowhere".into();
     bad.boot_token = Vec::new();
-    let rejection = endpoint(bad).expect_err("refused");
+    let rejection = endpoint(bad).expect_err("should be rejected");
     assert_eq!(rejection.reason, PhaseReason::BadIp);
-    for part in ["nowhere", "boot token has 0 bytes", "guest is not there yet"] {
+    for part in ["nowhere", "boot token has 0 bytes", "has no backend yet"] {
         assert!(rejection.message.contains(part), "{part} in {}", rejection.message);
     }
     assert_eq!((rejection.pod.as_str(), rejection.generation), ("pod-a", 1));
@@ -271,25 +282,24 @@ fn reports_all_errors_together() {
 #[test]
 fn rejects_update_without_operation() {
     let empty = proto::EndpointUpdate { revision: 7, ..Default::default() };
-    assert_eq!(update(empty, None).expect_err("refused"), StreamError::NoOperation(7));
+    assert_eq!(update(empty, None).expect_err("should be rejected"), StreamError::NoOperation(7));
 }
 
 #[test]
 fn applies_defaults() {
-    let spec = endpoint(message()).expect("valid");
+    let spec = endpoint(message()).unwrap();
     assert_eq!(spec.drain_timeout, Duration::from_secs(10));
     assert_eq!(spec.limits, Limits::default());
     assert_eq!(spec.limits.max_connections, 4096);
     assert_eq!(spec.health, HealthPlan::default());
     assert_eq!(spec.workload.tenant.as_str(), "t");
     assert_eq!(spec.workload.ports[0].mode, Mode::Mtls);
-    assert_eq!(spec.workload.ports[0].protocol, Protocol::Tcp, "an absent protocol is opaque");
+    assert_eq!(spec.workload.ports[0].protocol, Protocol::Tcp, "protocol should default to TCP");
 }
 
 #[test]
 fn preserves_zero_drain_timeout() {
-    let drain =
-        |millis| endpoint(proto::Endpoint { drain_timeout_ms: millis, ..message() }).expect("valid").drain_timeout;
+    let drain = |millis| endpoint(proto::Endpoint { drain_timeout_ms: millis, ..message() }).unwrap().drain_timeout;
     assert_eq!([drain(None), drain(Some(0))], [Duration::from_secs(10), Duration::ZERO]);
 }
 
@@ -311,18 +321,14 @@ fn converts_optional_fields() {
         unhealthy_after: 2,
         ..Default::default()
     });
-    let spec = endpoint(full).expect("valid");
+    let spec = endpoint(full).unwrap();
     assert_eq!(spec.state, State::Ready);
     assert_eq!(spec.limits, Limits { max_connections: 5, max_handshakes: 6, ..Limits::default() });
-    assert_eq!(spec.limits.destination_connections(), 5, "all that there may be");
+    assert_eq!(spec.limits.destination_connections(), 5, "should default to max_connections");
     assert_eq!(spec.drain_timeout, Duration::from_millis(1500));
     assert_eq!(
         spec.dependencies,
-        [Dependency {
-            host: Host::parse("db.t.nova").expect("a name"),
-            port: 5432,
-            guest_ip: "127.0.1.1".parse().ok()
-        }]
+        [Dependency { host: Host::parse("db.t.nova").unwrap(), port: 5432, guest_ip: "127.0.1.1".parse().ok() }]
     );
     assert_eq!(spec.workload.ports[0].target, PortTarget::Socket("app.sock".into()));
     assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/healthz".into()));
@@ -347,7 +353,7 @@ fn validates_limit_ranges() {
     let mut good = message();
     good.limits =
         Some(proto::Limits { bytes_per_second: 1, body_timeout_ms: 5, max_lifetime_ms: 7, ..Default::default() });
-    let limits = endpoint(good).expect("valid").limits;
+    let limits = endpoint(good).unwrap().limits;
     assert_eq!((limits.bytes_per_second, limits.body_timeout), (1, Duration::from_millis(5)));
     assert_eq!(limits.max_lifetime, Some(Duration::from_millis(7)));
     assert_eq!(limits.idle_timeout, Limits::default().idle_timeout);

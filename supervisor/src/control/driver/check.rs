@@ -1,20 +1,21 @@
-//! One check of an app, and a look for its guest if the app was not heard.
+//! Runs one health check of an app and, if the app is unreachable, probes whether its guest has
+//! exited.
 
 use std::sync::Arc;
 
 use tokio::time::timeout;
 
 use crate::control::plane::DataPlane;
-use crate::control::state_machine::{Event, CheckFailure};
+use crate::control::state_machine::{CheckFailure, Event};
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::net::guest::HealthFailure;
 use crate::reason::Reason;
 
-/// Checks all ports; an endpoint without ports has nothing to check.
+/// Checks every port. An endpoint without ports is always healthy.
 pub(super) async fn check(plane: Arc<dyn DataPlane>, endpoint: Arc<Endpoint>, spec: Arc<EndpointSpec>) -> Event {
     let result = check_ports(plane.as_ref(), &endpoint, &spec).await;
-    let is_unreachable =
-        spec.workload.ports.is_empty() || result.is_err_and(|failure: CheckFailure| failure.reason == Reason::GuestUnreachable);
+    let is_unreachable = spec.workload.ports.is_empty()
+        || result.is_err_and(|failure: CheckFailure| failure.reason == Reason::GuestUnreachable);
     let is_gone = is_unreachable && timeout(spec.health.timeout, plane.is_gone(&endpoint)).await.unwrap_or(false);
     Event::Checked { result, is_gone }
 }

@@ -1,4 +1,4 @@
-//! Where the events of one endpoint come from.
+//! Multiplexes the event sources of one endpoint.
 
 use std::future::pending;
 
@@ -8,38 +8,50 @@ use futures_util::stream::{self, BoxStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::control::state_machine::{StopMode, Event, DesiredState, SvidStatus};
+use crate::control::state_machine::{DesiredState, Event, StopMode, SvidStatus};
 use crate::control::why::PhaseReason;
 use crate::identity::Subscription;
 
-/// Everything that an endpoint hears of.
 pub(super) struct EventSources {
-    /// `None` when the control service is gone.
+    /// `None` once the control service has exited.
     desired_rx: Option<watch::Receiver<DesiredState>>,
     policy: watch::Receiver<u64>,
-    /// While it is held, the source renews the SVID, and trusts the domains that it is federated with.
+    /// While this is held, the identity source renews the SVID and keeps its federated trust
+    /// domains.
     pub(super) svids: Option<Subscription>,
-    /// What app or credentials are asked; dropped when nobody waits for the answer any more.
+    /// The health check or credential fetch in progress. Dropping it cancels it.
     pub(super) request: Option<BoxFuture<'static, Event>>,
-    /// What is being done to the route. It is done on a thread of its own, so it must not be forgotten.
+    /// The route operation in progress. It runs on a blocking thread and cannot be cancelled, so it
+    /// must be awaited.
     pub(super) route: Option<BoxFuture<'static, Event>>,
-    /// What the other instance is told, or says, of who serves the callers.
+    /// Holds this instance's advertisement, or yields whether the other instance is serving.
     pub(super) other_instance: BoxStream<'static, bool>,
 }
 
 impl EventSources {
     pub(super) fn new(desired_rx: watch::Receiver<DesiredState>, policy: watch::Receiver<u64>) -> Self {
-        Self { desired_rx: Some(desired_rx), policy, svids: None, request: None, route: None, other_instance: stream::pending().boxed() }
+        Self {
+            desired_rx: Some(desired_rx),
+            policy,
+            svids: None,
+            request: None,
+            route: None,
+            other_instance: stream::pending().boxed(),
+        }
     }
 
-    /// Nothing is followed any more but the goal and the route.
+    /// Stops watching the SVID and the other instance.
     pub(super) fn release(&mut self) {
         self.svids = None;
         self.other_instance = stream::pending().boxed();
     }
 
-    /// The next event, at the latest when the endpoint `wakes`. `take` takes what the identity source has.
-    pub(super) async fn next(&mut self, deadline: Option<Instant>, install: impl FnOnce(&mut Subscription) -> SvidStatus) -> Event {
+    /// Waits for the next event, or until `deadline`. `install` is called on each SVID update.
+    pub(super) async fn next(
+        &mut self,
+        deadline: Option<Instant>,
+        install: impl FnOnce(&mut Subscription) -> SvidStatus,
+    ) -> Event {
         tokio::select! {
             biased;
             desired = next_desired(&mut self.desired_rx) => Event::Desired(desired),
@@ -53,7 +65,7 @@ impl EventSources {
     }
 }
 
-/// Without the service, nothing wants the endpoint any more.
+/// Waits for a new desired state. Aborts the endpoint if the control service has exited.
 async fn next_desired(service: &mut Option<watch::Receiver<DesiredState>>) -> DesiredState {
     let Some(desired_rx) = service else { return pending().await };
     let changed = desired_rx.changed().await.is_ok();
@@ -65,7 +77,8 @@ async fn next_desired(service: &mut Option<watch::Receiver<DesiredState>>) -> De
     DesiredState { stop: Some(StopMode::Abort(PhaseReason::Shutdown)), ..desired }
 }
 
-/// Waits until the source says something else: for ever, once it has said its last word, as about an ID of another trust domain.
+/// Waits for an SVID update. Never resolves once the source has dropped its sender, as it does for
+/// an ID in a foreign trust domain.
 async fn svid_changed(svids: &mut Option<Subscription>) -> &mut Subscription {
     let Some(svids) = svids else { return pending().await };
     if svids.changed().await.is_err() {
@@ -107,7 +120,7 @@ mod tests {
         let mut svids = Some(source.subscribe());
         source.send_replace(SvidState::Pending("never".to_owned()));
         drop(source);
-        assert!(svid_changed(&mut svids).now_or_never().is_some(), "the last word itself");
-        assert!(svid_changed(&mut svids).now_or_never().is_none(), "a loop around this must not spin");
+        assert!(svid_changed(&mut svids).now_or_never().is_some(), "the final update should be delivered");
+        assert!(svid_changed(&mut svids).now_or_never().is_none(), "a closed channel must not busy-loop");
     }
 }

@@ -1,4 +1,5 @@
-//! One task per endpoint: it does what [`Life`] says and tells it what happened. It decides nothing itself.
+//! The per-endpoint task that executes the actions of [`EndpointStateMachine`] and feeds it events.
+//! It makes no decisions of its own.
 
 mod check;
 mod inputs;
@@ -21,26 +22,22 @@ pub use self::report::StatusReporter;
 use super::lost::PresenceChanges;
 use super::order::EndpointKey;
 use super::plane::Services;
-use super::state_machine::{Event, OpenError, DesiredState, EndpointStateMachine, Conditions, Action, SvidStatus};
+use super::state_machine::{Action, Conditions, DesiredState, EndpointStateMachine, Event, OpenError, SvidStatus};
 use super::why::PhaseReason;
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityRequest, Subscription, SvidState};
 
-/// Everything the life of one endpoint works with.
+/// The driver task of one endpoint.
 pub(super) struct EndpointTask {
-    /// The endpoint.
     pub endpoint: Arc<Endpoint>,
-    /// What it needs from the rest of the program.
     pub services: Services,
-    /// What the service wants of the endpoint.
     pub desired: watch::Receiver<DesiredState>,
-    /// Tells novalet and operators how far the endpoint is.
+    /// Reports the endpoint's phase to the node agent and the admin socket.
     pub reporter: Arc<StatusReporter>,
-    /// Where it notes that the guest is lost.
+    /// Notifies the control service when the guest is lost.
     pub presence: Arc<PresenceChanges>,
 }
 
-/// The sockets of an endpoint.
 #[derive(Default)]
 struct Sockets {
     ports: Ports,
@@ -48,11 +45,12 @@ struct Sockets {
 }
 
 impl EndpointTask {
-    /// Lives until the goal says it shall end, and everything is given back.
+    /// Runs until the endpoint has terminated and released its resources.
     pub(super) async fn run(self) -> EndpointKey {
         let mut desired_rx = self.desired.clone();
         let desired = desired_rx.borrow_and_update().clone();
-        let (mut sockets, mut inputs) = (Sockets::default(), EventSources::new(desired_rx, self.services.policy.watch()));
+        let (mut sockets, mut inputs) =
+            (Sockets::default(), EventSources::new(desired_rx, self.services.policy.watch()));
         let (mut machine, actions) = EndpointStateMachine::new(desired, self.services.timing, &self.now());
         self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
         while !machine.is_terminated() {
@@ -74,8 +72,14 @@ impl EndpointTask {
         }
     }
 
-    /// Does these steps, and those that follow on their answers.
-    fn execute_all(&self, actions: Vec<Action>, machine: &mut EndpointStateMachine, sockets: &mut Sockets, inputs: &mut EventSources) {
+    /// Executes `actions`, followed by any that their synchronous results trigger.
+    fn execute_all(
+        &self,
+        actions: Vec<Action>,
+        machine: &mut EndpointStateMachine,
+        sockets: &mut Sockets,
+        inputs: &mut EventSources,
+    ) {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
             if let Some(event) = self.step(action, sockets, inputs) {
@@ -84,7 +88,7 @@ impl EndpointTask {
         }
     }
 
-    /// Does one step; returns its answer if it has one at once.
+    /// Executes one action and returns its result if it is synchronous.
     fn step(&self, step: Action, sockets: &mut Sockets, inputs: &mut EventSources) -> Option<Event> {
         match step {
             Action::Stage(stage) => self.endpoint.advance(stage),
@@ -95,7 +99,7 @@ impl EndpointTask {
             Action::CloseGuest => sockets.acceptor = None,
             Action::AwaitGuest(awaits) => self.endpoint.set_awaits_guest(awaits),
             Action::GuestLost => {
-                tracing::warn!(endpoint = %self.reporter.key(), "nobody is behind the guest's link any more");
+                tracing::warn!(endpoint = %self.reporter.key(), "guest link has no peer; the guest is lost");
                 self.presence.record(self.reporter.key().clone(), false);
             }
             Action::WatchSvid => {
@@ -116,7 +120,8 @@ impl EndpointTask {
             }
             Action::Advertise(is_serving) => {
                 let (pair, ip) = (&self.services.pair, self.endpoint.spec().ip);
-                inputs.other_instance = if is_serving { pair.advertise_serving(ip) } else { pair.watch_peer_serving(ip) };
+                inputs.other_instance =
+                    if is_serving { pair.advertise_serving(ip) } else { pair.watch_peer_serving(ip) };
                 self.endpoint.defers_to_peer.send_replace(false);
             }
             Action::HandOver => {
@@ -146,8 +151,8 @@ impl EndpointTask {
             let acceptor = plane.accept_guest(&self.endpoint).map_err(|error| OpenError {
                 reason: PhaseReason::GuestSocketFailed,
                 message: format!(
-                    "the guest's socket cannot be opened: {error} (its folder is made by whoever starts the VM; the supervisor's \
-                     user must be able to write it)"
+                    "failed to open the guest socket: {error} (its directory is created by the VM launcher \
+                     and must be writable by the supervisor's user)"
                 ),
             })?;
             sockets.acceptor = Some(acceptor);
@@ -155,26 +160,26 @@ impl EndpointTask {
         if listen { sockets.ports.listen(plane, &self.endpoint) } else { Ok(()) }
     }
 
-    /// What fails here is tried again after the next check of the app.
+    /// Starts listening again. A failure is retried after the next health check.
     fn resume_listening(&self, wanted: &[Port], ports: &mut Ports) {
         let plane = self.services.plane.as_ref();
         let result = ports.bind(plane, &self.endpoint, wanted).and_then(|()| ports.listen(plane, &self.endpoint));
         if let Err(OpenError { message, .. }) = result {
-            tracing::warn!(endpoint = %self.reporter.key(), message, "new callers are not answered");
+            tracing::warn!(endpoint = %self.reporter.key(), message, "failed to resume listening");
         }
     }
 
-    /// Puts the source's present SVID in force.
+    /// Installs the subscription's current SVID on the endpoint.
     fn install_svid(&self, svids: &mut Subscription) -> SvidStatus {
         let (svid, status) = match svids.borrow_and_update().clone() {
             SvidState::Ready { svid, update_error: rejected } => (Some(svid), SvidStatus::Ready { rejected }),
-            SvidState::Requested => (None, SvidStatus::Missing("the identity source has not answered yet".to_owned())),
+            SvidState::Requested => (None, SvidStatus::Missing("the identity source has not responded yet".to_owned())),
             SvidState::Pending(reason) => (None, SvidStatus::Missing(reason)),
             SvidState::Revoked(reason) => (None, SvidStatus::Revoked(reason)),
         };
         if let SvidStatus::Ready { rejected: Some(error) } = &status {
-            // Whatever else is missing is told with the endpoint's phase.
-            tracing::warn!(endpoint = %self.reporter.key(), error, "no new SVID");
+            // Other SVID errors are reported through the endpoint's phase.
+            tracing::warn!(endpoint = %self.reporter.key(), error, "failed to renew SVID");
         }
         match svid {
             Some(svid) => self.endpoint.svid.replace(svid),
@@ -183,20 +188,20 @@ impl EndpointTask {
         status
     }
 
-    /// All addresses or none: after a failure, nobody would give back the one that was added.
+    /// Adds routes for all addresses or none, because nothing would release a partial set later.
     fn add_route(&self) -> BoxFuture<'static, Event> {
         let (routes, spec) = (Arc::clone(&self.services.routes), self.endpoint.spec());
         let added = spawn_blocking(move || {
             let added = spec.ips().try_for_each(|ip| routes.ensure(ip));
             if added.is_err() {
-                // Fails for those that were not added, which is as good.
+                // Errors for addresses that were never added are harmless.
                 spec.ips().for_each(|ip| drop(routes.release(ip)));
             }
             added
         });
         let event = added.map(|added| match added {
             Ok(added) => Event::Routed(added.map_err(|error| error.to_string())),
-            Err(_) => Event::Routed(Err(String::from("adding the route failed inside the supervisor"))),
+            Err(_) => Event::Routed(Err(String::from("internal error while adding the route"))),
         });
         event.boxed()
     }
@@ -206,13 +211,13 @@ impl EndpointTask {
         let released = spawn_blocking(move || {
             for ip in spec.ips() {
                 if let Err(error) = routes.release(ip) {
-                    tracing::warn!(%ip, %error, "the route of a drained endpoint stays");
+                    tracing::warn!(%ip, %error, "failed to remove the route of a drained endpoint");
                 }
             }
         });
         let event = released.map(|released| {
             if let Err(error) = released {
-                tracing::warn!(%error, "the route of a drained endpoint stays");
+                tracing::warn!(%error, "failed to remove the route of a drained endpoint");
             }
             Event::Released
         });

@@ -1,13 +1,14 @@
-//! Tells how far an endpoint is: to novalet, to the admin surface and to the log, each change once.
+//! Publishes each status change of an endpoint once, to the node agent, the admin socket and the
+//! log.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::control::board::{StatusQueue, Status};
+use crate::control::board::{Status, StatusQueue};
 use crate::control::order::EndpointKey;
 use crate::control::why::{Phase, PhaseReason};
 use crate::endpoint::{Endpoint, EndpointStatus};
 
-/// Tells the status of one endpoint.
+/// Publishes the status of one endpoint.
 pub struct StatusReporter {
     endpoint: Arc<Endpoint>,
     key: EndpointKey,
@@ -16,7 +17,6 @@ pub struct StatusReporter {
 }
 
 impl StatusReporter {
-    /// A reporter for `endpoint`.
     #[must_use]
     pub fn new(endpoint: Arc<Endpoint>, statuses: Arc<StatusQueue>) -> Self {
         let spec = endpoint.spec();
@@ -24,31 +24,30 @@ impl StatusReporter {
         Self { endpoint, key, statuses, last: Mutex::new(None) }
     }
 
-    /// The endpoint whose status it tells.
     #[must_use]
     pub fn key(&self) -> &EndpointKey {
         &self.key
     }
 
-    /// Tells phase and reason, unless they were the last that was told.
+    /// Publishes a status, unless it equals the previous one.
     pub fn report(&self, phase: Phase, reason: PhaseReason, message: &str) {
         let open = self.endpoint.open_connections();
         self.publish(phase, reason, message, open);
     }
 
-    /// Tells the end, and how many connections were cut for it.
+    /// Publishes the final `Drained` status with the number of aborted connections.
     pub fn report_drained(&self, reason: PhaseReason, aborted: usize) {
         self.publish(Phase::Drained, reason, "", aborted);
     }
 
-    /// Tells the last status once more.
+    /// Resends the last status to the node agent.
     pub fn resend(&self) {
         if let Some(status) = self.last().clone() {
             self.statuses.push(status);
         }
     }
 
-    /// Tells the end once more if it was told.
+    /// Resends the last status if it is `Drained`.
     pub fn resend_if_drained(&self) {
         if self.last().as_ref().is_some_and(|last| last.phase == Phase::Drained) {
             self.resend();

@@ -1,4 +1,5 @@
-//! What the checks say of an app, and when it may be called: novalet, app and policy must all say so.
+//! Tracks an app's health and decides when it may serve. The node agent, the health checks and the
+//! policy must all agree.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,56 +7,57 @@ use std::time::Duration;
 use nova_model::{HealthCheck, HealthPlan, PortTarget};
 use tokio::time::Instant;
 
-use super::events::{OpenError, Conditions, CheckFailure, Action, SvidStatus};
+use super::events::{Action, CheckFailure, Conditions, OpenError, SvidStatus};
 use crate::control::plane::Timing;
 use crate::control::why::{Phase, PhaseReason};
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::reason::Reason;
 
-/// As long as an app has not been asked, it counts as one that cannot be reached.
-const NOT_CHECKED: CheckFailure = CheckFailure { port: 0, reason: Reason::GuestUnreachable, others_healthy: false, remedy: "" };
+/// An app that has not been checked yet is treated as unreachable.
+const NOT_CHECKED: CheckFailure =
+    CheckFailure { port: 0, reason: Reason::GuestUnreachable, others_healthy: false, remedy: "" };
 
-/// Follows an app from check to check.
+/// The `Running` state: schedules health checks and derives the endpoint's phase from the results.
 #[derive(Debug)]
 pub(super) struct AppMonitor {
-    /// What the newest check is about.
+    /// The spec used for the latest check.
     spec: Arc<EndpointSpec>,
     health: HealthTracker,
     listeners: ListenerState,
-    /// What was told last.
+    /// The last reported phase.
     phase: Phase,
-    /// The guest was seen at least once: one that never came may still come.
+    /// Whether the guest has ever been seen. A guest that has not may still be starting.
     guest_seen: bool,
     pending: PendingOperation,
-    /// Order or policy have changed since the newest check began.
+    /// Whether the spec or the policy has changed since the latest check began.
     is_outdated: bool,
 }
 
-/// Whether callers are let in.
+/// Whether the endpoint's ports accept clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ListenerState {
-    /// The app was never well.
+    /// The endpoint has never served.
     NotStarted,
     Open,
-    /// They were, and are left to the other instance until the app is well again.
+    /// Clients are handed over to the other instance until the app recovers.
     HandedOver,
 }
 
-/// What is waited for.
+/// The operation in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PendingOperation {
-    /// The answer of the app.
+    /// A health check.
     Check,
-    /// The ports, which follow the order.
+    /// Updating the bound ports to match the spec.
     Ports,
-    /// The listeners of an endpoint that may serve.
+    /// Starting the listeners, now that the endpoint may serve.
     Listeners,
-    /// The next check.
+    /// Sleeping until the next check.
     Sleep(Instant),
 }
 
 impl AppMonitor {
-    /// Begins with a check.
+    /// Creates a monitor and returns it with its first health check.
     pub(super) fn new(spec: &Arc<EndpointSpec>, timing: &Timing) -> (Self, Action) {
         let mut monitor = Self {
             spec: Arc::clone(spec),
@@ -70,14 +72,15 @@ impl AppMonitor {
         (monitor, check)
     }
 
-    /// Checks the app as `order` says.
+    /// Starts a health check using `spec`.
     pub(super) fn check(&mut self, spec: &Arc<EndpointSpec>) -> Action {
         self.spec = Arc::clone(spec);
         (self.pending, self.is_outdated) = (PendingOperation::Check, false);
         Action::Check(Arc::clone(spec))
     }
 
-    /// Order or policy have changed: checks now, or when what is under way has ended.
+    /// Checks the app after a spec or policy change: immediately if idle, otherwise after the
+    /// current operation.
     pub(super) fn recheck(&mut self, spec: &Arc<EndpointSpec>) -> Option<Action> {
         if matches!(self.pending, PendingOperation::Sleep(_)) {
             return Some(self.check(spec));
@@ -86,12 +89,12 @@ impl AppMonitor {
         None
     }
 
-    /// Whether callers are served.
     pub(super) fn is_serving(&self) -> bool {
         self.phase == Phase::Serving
     }
 
-    /// Leaves callers to the other instance, or lets them in again although the app is unwell.
+    /// Hands clients over to the other instance, or takes them back even though the app is
+    /// unhealthy.
     pub(super) fn set_handed_over(&mut self, handed_over: bool) {
         if self.listeners != ListenerState::NotStarted {
             self.listeners = if handed_over { ListenerState::HandedOver } else { ListenerState::Open };
@@ -105,7 +108,8 @@ impl AppMonitor {
         }
     }
 
-    /// Notes the answer to a check. A guest may have gone without a word, as while the supervisor was restarted.
+    /// Records a health check result. Also detects a guest that exited unnoticed, for example
+    /// during a supervisor restart.
     pub(super) fn on_checked(&mut self, result: Result<(), CheckFailure>, is_gone: bool) -> Vec<Action> {
         if self.pending != PendingOperation::Check {
             return Vec::new();
@@ -118,7 +122,7 @@ impl AppMonitor {
         is_lost.then_some(Action::GuestLost).into_iter().chain([open]).collect()
     }
 
-    /// The ports are as they should be, or not: says how far the endpoint is, and what comes next.
+    /// Handles the result of opening ports: reports the phase and schedules the next check.
     pub(super) fn on_opened(
         &mut self,
         result: Result<(), OpenError>,
@@ -158,38 +162,42 @@ impl AppMonitor {
         if self.listeners == ListenerState::NotStarted { Phase::Waiting } else { Phase::Unhealthy }
     }
 
-    /// How far the endpoint is while its app is well, and every call would be refused.
+    /// Returns the phase for a healthy app whose requests would all be denied.
     fn blocked_phase(&self) -> Phase {
         if self.listeners == ListenerState::NotStarted { Phase::SvidReady } else { Phase::Unhealthy }
     }
 
-    /// How far the endpoint is; `None`: it may serve from now on.
+    /// Returns the status to report, or `None` if the endpoint may start serving.
     fn evaluate(&self, svid: &SvidStatus, now: &Conditions) -> Option<(Phase, PhaseReason, String)> {
         let svid_error = svid.error();
-        // Without ports too: the workload calls others with it.
+        // A workload without ports also needs an SVID, for outbound calls.
         if !now.has_svid {
-            let message = svid_error.unwrap_or("the SVID is over and no new one came");
+            let message = svid_error.unwrap_or("the SVID expired and was not renewed");
             return Some((self.failure_phase(), PhaseReason::SvidExpired, message.to_owned()));
         }
         let spec = &self.spec;
         let (phase, reason, message) = match self.health.state {
             HealthState::Starting(failure) => {
-                let message = format!("the app does not answer yet on {}", describe_check(spec, failure));
+                let message = format!("the app is not responding yet on {}", describe_check(spec, failure));
                 return Some((Phase::SvidReady, PhaseReason::App(failure.reason), message));
             }
             HealthState::Unhealthy(failure) => {
-                let message = format!("the app does not answer on {}", describe_check(spec, failure));
+                let message = format!("the app is not responding on {}", describe_check(spec, failure));
                 return Some((Phase::Unhealthy, PhaseReason::App(failure.reason), message));
             }
-            HealthState::Healthy if self.listeners == ListenerState::Open && now.can_authorize => {
-                (Phase::Serving, svid_error.map_or(PhaseReason::Normal, |_| PhaseReason::SvidNotRenewed), svid_error.unwrap_or_default())
-            }
-            HealthState::Healthy if !now.is_in_policy => {
-                (self.blocked_phase(), PhaseReason::WaitingForPolicy, "no active bundle knows this workload")
-            }
+            HealthState::Healthy if self.listeners == ListenerState::Open && now.can_authorize => (
+                Phase::Serving,
+                svid_error.map_or(PhaseReason::Normal, |_| PhaseReason::SvidNotRenewed),
+                svid_error.unwrap_or_default(),
+            ),
+            HealthState::Healthy if !now.is_in_policy => (
+                self.blocked_phase(),
+                PhaseReason::WaitingForPolicy,
+                "this workload is not in the active policy bundle",
+            ),
             HealthState::Healthy if !now.can_authorize => {
-                let message =
-                    "every call is refused, since the audit log cannot be written: `nova-supervisor ready` says why";
+                let message = "all requests are denied because the audit log cannot be written: run `nova-supervisor \
+                     ready` for details";
                 (self.blocked_phase(), PhaseReason::AuditUnavailable, message)
             }
             HealthState::Healthy if spec.state == nova_model::State::Pending => {
@@ -201,7 +209,8 @@ impl AppMonitor {
     }
 }
 
-/// Where the app was asked behind a port, what for if that is more than a connection, and what to do if that is known.
+/// Describes the target of a failed check, followed by the remedy if one is known, or else the
+/// expected response.
 fn describe_check(spec: &EndpointSpec, failure: CheckFailure) -> String {
     let CheckFailure { port: number, remedy, .. } = failure;
     let Some(port) = spec.workload.ports.iter().find(|port| port.port == number) else {
@@ -215,27 +224,29 @@ fn describe_check(spec: &EndpointSpec, failure: CheckFailure) -> String {
         return format!("{target}: {remedy}");
     }
     match &port.health {
-        HealthCheck::Http(path) => format!("{target} as its health check wants: GET {path} must give 2xx"),
-        HealthCheck::Grpc => format!("{target} as its health check wants: grpc.health.v1.Health must say SERVING"),
+        HealthCheck::Http(path) => format!("{target} as its health check requires: GET {path} must return 2xx"),
+        HealthCheck::Grpc => {
+            format!("{target} as its health check requires: grpc.health.v1.Health must return SERVING")
+        }
         HealthCheck::Connect => target,
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HealthState {
-    /// It never answered yet.
+    /// No check has succeeded yet.
     Starting(CheckFailure),
     Healthy,
-    /// It answered once, and failed as often as the plan allows.
+    /// The app was healthy and then reached the failure threshold.
     Unhealthy(CheckFailure),
 }
 
-/// What the checks say of an app.
+/// Health state derived from consecutive check results.
 #[derive(Debug)]
 struct HealthTracker {
     state: HealthState,
     failures: u32,
-    /// Until the next check.
+    /// Delay before the next check.
     delay: Duration,
 }
 
@@ -244,7 +255,8 @@ impl HealthTracker {
         Self { state: HealthState::Starting(NOT_CHECKED), failures: 0, delay: initial_delay }
     }
 
-    /// `is_ready`: whoever orders the endpoint wants it to serve. With a node agent, the app was well before then.
+    /// Records a check result. `is_ready` means that the spec's state is READY, which a node agent
+    /// sets only after the app has been healthy.
     fn record(&mut self, result: Result<(), CheckFailure>, plan: &HealthPlan, is_ready: bool) {
         match result {
             Ok(()) => {
@@ -252,7 +264,7 @@ impl HealthTracker {
                 self.failures = 0;
                 self.delay = plan.interval;
             }
-            // It has more to do than it can, which is no illness; nor does it show that the app is well.
+            // An overloaded app is neither unhealthy nor proven healthy.
             Err(failure) if failure.reason == Reason::LimitConnections => {
                 if let HealthState::Starting(_) = self.state {
                     self.state = HealthState::Starting(failure);
@@ -261,13 +273,16 @@ impl HealthTracker {
             Err(failure) => {
                 self.failures = self.failures.saturating_add(1);
                 match self.state {
-                    // As after a restart of the supervisor: what was served goes on. The next check says that the app is sick.
-                    HealthState::Starting(_) if is_ready && failure.others_healthy && self.failures >= plan.unhealthy_after => {
+                    // After a supervisor restart, resume serving the ports that work. The next
+                    // failed check marks the app unhealthy.
+                    HealthState::Starting(_)
+                        if is_ready && failure.others_healthy && self.failures >= plan.unhealthy_after =>
+                    {
                         self.state = HealthState::Healthy;
                     }
                     HealthState::Starting(_) => {
                         self.state = HealthState::Starting(failure);
-                        // A starting app is asked often at first.
+                        // Check a starting app frequently at first, then back off.
                         self.delay = (self.delay * 5 / 4).min(plan.interval);
                     }
                     HealthState::Healthy if self.failures < plan.unhealthy_after => {}
@@ -282,14 +297,15 @@ impl HealthTracker {
 mod tests {
     use super::*;
 
-    const FAILURE: CheckFailure = CheckFailure { port: 8080, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
+    const FAILURE: CheckFailure =
+        CheckFailure { port: 8080, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
 
     #[test]
     fn counts_consecutive_failures() {
         let plan = HealthPlan { unhealthy_after: 3, ..HealthPlan::default() };
         let mut health = HealthTracker::new(Duration::from_millis(250));
         health.record(Err(FAILURE), &plan, true);
-        assert_eq!(health.state, HealthState::Starting(FAILURE), "it never answered");
+        assert_eq!(health.state, HealthState::Starting(FAILURE), "no check has succeeded yet");
         health.record(Ok(()), &plan, true);
         for failed in 1..=3 {
             health.record(Err(FAILURE), &plan, true);
@@ -297,7 +313,7 @@ mod tests {
         }
         health.record(Ok(()), &plan, true);
         health.record(Err(FAILURE), &plan, true);
-        assert_eq!(health.state, HealthState::Healthy, "a row begins anew");
+        assert_eq!(health.state, HealthState::Healthy, "success should reset the failure count");
     }
 
     #[test]
@@ -307,7 +323,7 @@ mod tests {
             let mut health = HealthTracker::new(Duration::from_millis(250));
             for _ in 1..plan.unhealthy_after {
                 health.record(Err(partial), &plan, is_ready);
-                assert_eq!(health.state, HealthState::Starting(partial), "it may be starting");
+                assert_eq!(health.state, HealthState::Starting(partial), "the app may still be starting");
             }
             health.record(Err(partial), &plan, is_ready);
             assert_eq!(health.state == HealthState::Healthy, is_ready);
@@ -321,7 +337,7 @@ mod tests {
         let (plan, busy) = (HealthPlan::default(), CheckFailure { reason: Reason::LimitConnections, ..FAILURE });
         let mut health = HealthTracker::new(Duration::from_millis(250));
         health.record(Err(busy), &plan, true);
-        assert_eq!(health.state, HealthState::Starting(busy), "it has not shown that it is well");
+        assert_eq!(health.state, HealthState::Starting(busy), "overload does not prove health");
         health.record(Ok(()), &plan, true);
         (0..100).for_each(|_| health.record(Err(busy), &plan, true));
         assert_eq!(health.state, HealthState::Healthy);

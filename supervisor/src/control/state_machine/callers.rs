@@ -1,28 +1,31 @@
-//! Who takes new callers while two instances share the address: one that cannot serve them leaves them to the other, if that one can.
+//! Failover between two instances that share an address. An instance that cannot serve new clients
+//! hands them to the other, provided that the other can.
 
 use std::sync::Arc;
 
 use super::events::Action;
-use super::{LifecycleState, EndpointStateMachine};
+use super::{EndpointStateMachine, LifecycleState};
 
-/// What this instance says when it is not the one that takes them.
-const HANDOVER_SUFFIX: &str = "; new callers come to the other instance";
+/// Appended to status messages while clients are handed over.
+const HANDOVER_SUFFIX: &str = "; new clients go to the other instance";
 
-/// Who takes new callers.
+/// The instance that accepts new clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailoverState {
-    /// Nobody has been let in yet.
+    /// This instance has not served yet.
     Inactive,
-    /// This instance, which serves them; the other one is told.
+    /// This instance serves clients and advertises that to the other.
     Serving,
-    /// This instance, which refuses them: as far as it knows, the other one cannot serve them either.
+    /// This instance cannot serve clients but keeps listening, because the other is not known to
+    /// serve them either.
     Degraded,
-    /// The other instance.
+    /// The other instance serves clients.
     HandedOver,
 }
 
 impl EndpointStateMachine {
-    /// What there is to do, with a word to the other instance when callers begin or cease to be served here.
+    /// Returns the pending actions, adding a notification for the other instance if this one has
+    /// started or stopped serving.
     pub(super) fn take_actions(&mut self) -> Vec<Action> {
         self.notify_other_instance();
         let mut actions = std::mem::take(&mut self.actions);
@@ -39,15 +42,17 @@ impl EndpointStateMachine {
     fn notify_other_instance(&mut self) {
         let is_serving = matches!(&self.state, LifecycleState::Running(app) if app.is_serving());
         self.failover = match (is_serving, self.failover) {
-            (true, FailoverState::Inactive | FailoverState::Degraded | FailoverState::HandedOver) => FailoverState::Serving,
+            (true, FailoverState::Inactive | FailoverState::Degraded | FailoverState::HandedOver) => {
+                FailoverState::Serving
+            }
             (false, FailoverState::Serving) => FailoverState::Degraded,
             _ => return,
         };
-        // First, because what is answered at once comes last.
+        // Insert at the front, because an action with an immediate result must be last.
         self.actions.insert(0, Action::Advertise(is_serving));
     }
 
-    /// The other instance serves the callers, or does not any more.
+    /// Handles the other instance starting or ceasing to serve clients.
     pub(super) fn on_other_instance(&mut self, serves: bool) {
         if self.desired.stop.is_some() {
             return;
@@ -62,7 +67,7 @@ impl EndpointStateMachine {
             app.set_handed_over(serves);
         }
         self.actions.push(action);
-        // Again, with or without the word about the other instance.
+        // Repeat the last report to add or remove the handover suffix.
         if let Some((phase, reason, message)) = self.last_report.clone() {
             self.report(phase, reason, message);
         }

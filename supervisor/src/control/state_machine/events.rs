@@ -1,4 +1,4 @@
-//! What the life of an endpoint hears, and what it says.
+//! Inputs and outputs of the endpoint state machine.
 
 use std::sync::Arc;
 
@@ -8,64 +8,61 @@ use crate::control::why::{Phase, PhaseReason};
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::reason::Reason;
 
-/// What the service wants of an endpoint now.
+/// The state that the control service wants an endpoint to reach.
 #[derive(Debug, Clone)]
 pub struct DesiredState {
-    /// The endpoint as its source ordered it.
+    /// The latest spec from the endpoint source.
     pub spec: Arc<EndpointSpec>,
-    /// Set once, when the endpoint shall end; a cut may follow a drain.
+    /// Set when the endpoint must terminate. Never cleared, but a drain may escalate to an abort.
     pub stop: Option<StopMode>,
-    /// Its guest is lost, and not back.
+    /// Whether the guest is lost and has not reconnected.
     pub suspended: bool,
 }
 
-/// How an endpoint ends.
+/// How an endpoint terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopMode {
-    /// Open connections may finish.
+    /// Let open connections finish.
     Drain(PhaseReason),
-    /// Open connections are cut.
+    /// Close open connections immediately.
     Abort(PhaseReason),
 }
 
-/// What failed, as novalet is told.
+/// A failure to open ports or the guest socket, as reported to the node agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenError {
-    /// The reason.
     pub reason: PhaseReason,
-    /// The reason in words, and what to do.
+    /// Human-readable description, including the remedy.
     pub message: String,
 }
 
-/// The first port that failed its check, and how.
+/// The first port that failed its health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckFailure {
-    /// Its number.
     pub port: u16,
-    /// What went wrong.
     pub reason: Reason,
-    /// Another port is well.
+    /// Whether at least one other port passed its check.
     pub others_healthy: bool,
-    /// What more is known of it, and what to do; empty if nothing is.
+    /// Further detail and a remedy, or empty if none is known.
     pub remedy: &'static str,
 }
 
-/// What the identity source has for an endpoint.
+/// The state of an endpoint's SVID at the identity source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SvidStatus {
-    /// An SVID, which is in force.
+    /// An SVID is installed.
     Ready {
-        /// Why a newer one is not.
+        /// The reason a newer SVID was rejected, if one was.
         rejected: Option<String>,
     },
-    /// None yet, and why.
+    /// No SVID has been issued yet, for the given reason.
     Missing(String),
-    /// None any more: the workload has no right to it.
+    /// The workload is no longer entitled to an SVID.
     Revoked(String),
 }
 
 impl SvidStatus {
-    /// Why the source's newest SVID is not in force.
+    /// Returns the reason the latest SVID is missing or was rejected.
     pub(super) fn error(&self) -> Option<&str> {
         match self {
             Self::Ready { rejected } => rejected.as_deref(),
@@ -74,93 +71,98 @@ impl SvidStatus {
     }
 }
 
-/// Something that happened.
+/// An input to the state machine.
 #[derive(Debug)]
 pub enum Event {
-    /// The service wants something else.
+    /// The desired state has changed.
     Desired(DesiredState),
-    /// What the identity source has now. The first one answers [`Step::FollowSvid`].
+    /// An update from the identity source. The first is the result of [`Action::WatchSvid`].
     Svid(SvidStatus),
-    /// Another bundle is active, or this instance decides calls again or no more.
+    /// A new bundle is active, or this instance has gained or lost the ability to authorize
+    /// requests.
     Policy,
-    /// Answers [`Step::Open`].
+    /// Result of [`Action::Open`].
     Opened(Result<(), OpenError>),
-    /// Answers [`Step::AddRoute`]. After a failure no address is held.
+    /// Result of [`Action::AddRoute`]. No address is held after a failure.
     Routed(Result<(), String>),
-    /// Answers [`Step::AskCredentials`].
+    /// Result of [`Action::FetchCredentials`].
     CredentialsFetched,
-    /// Answers [`Step::Check`].
+    /// Result of [`Action::Check`].
     Checked {
-        /// The first port whose check failed.
         result: Result<(), CheckFailure>,
-        /// The guest's VMM does not run any more.
+        /// Whether the guest's VMM has exited.
         is_gone: bool,
     },
-    /// Answers [`Step::ReleaseRoute`].
+    /// Result of [`Action::ReleaseRoute`].
     Released,
-    /// The other instance has begun to serve the callers of the address, or has ceased to. Only after [`Step::Share`] with `false`.
+    /// The other instance has started or stopped serving this address. Sent only after
+    /// `Advertise(false)`.
     OtherInstance(bool),
-    /// It is as late as `Life::wakes` said.
+    /// The time returned by `next_timeout` has been reached.
     Timeout,
 }
 
-/// What is true when an event is taken.
+/// The conditions at the time an event is handled.
 #[derive(Debug, Clone, Copy)]
 pub struct Conditions {
-    /// The time.
     pub time: Instant,
-    /// An SVID is in force, and not over.
+    /// Whether an unexpired SVID is installed.
     pub has_svid: bool,
-    /// The active bundle knows the workload.
+    /// Whether the active bundle contains the workload.
     pub is_in_policy: bool,
-    /// This instance decides calls, and does not refuse every one.
+    /// Whether this instance can authorize requests, as opposed to denying all of them.
     pub can_authorize: bool,
-    /// Connections that are open.
     pub open_connections: usize,
-    /// Nothing is open, and nobody holds connections that are not counted yet.
+    /// Whether no connections are open or about to be counted.
     pub is_idle: bool,
 }
 
-/// Something to do. What says that it is answered comes last among its steps, and its event is the next one.
+/// An effect for the driver to execute.
+///
+/// A synchronous action is always the last of its batch, and its result must be the next event. An
+/// asynchronous action delivers its result later.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// Let the data plane see this stage.
+    /// Publishes a stage to the data plane.
     Stage(EndpointStage),
-    /// Tell novalet and operators.
+    /// Reports a status to the node agent and the admin socket.
     Report(Phase, PhaseReason, String),
-    /// Close the ports that are not ordered, bind those that are new, and open the guest's acceptor if it is not. Answered.
+    /// Closes removed ports, binds new ones and opens the guest acceptor if needed. Synchronous.
     Open {
-        /// What is ordered.
         spec: Arc<EndpointSpec>,
-        /// Listen on everything that is bound.
+        /// Whether to start listening on all bound ports.
         listen: bool,
     },
-    /// Close the guest's acceptor.
+    /// Closes the guest acceptor.
     CloseGuest,
-    /// Whether a lost guest may show that it is back.
+    /// Sets whether a lost guest may reconnect.
     AwaitGuest(bool),
-    /// Tell the service that the guest is lost.
+    /// Notifies the control service that the guest is lost.
     GuestLost,
-    /// Follow the SVID, from now on with a new subscription. Answered.
+    /// Starts a new SVID subscription. Synchronous.
     WatchSvid,
-    /// Make the addresses local. Answered later, also if nobody waits for it any more.
+    /// Makes the addresses local. Asynchronous, and never cancelled.
     AddRoute,
-    /// Wait for the first answers about the credentials. Answered later.
+    /// Waits for the initial credential fetch. Asynchronous.
     FetchCredentials,
-    /// Check the app as this order says. Answered later.
+    /// Runs the health checks in this spec. Asynchronous.
     Check(Arc<EndpointSpec>),
-    /// Tell the other instance whether callers are served here. If they are not, follow whether it serves them.
+    /// Advertises to the other instance whether this one is serving. If it is not, watches whether
+    /// the other is.
     Advertise(bool),
-    /// Leave new callers to the other instance: stop listening. What is open goes on.
+    /// Stops listening, so that new clients go to the other instance. Open connections continue.
     HandOver,
-    /// Listen again, although callers cannot be served: an answer that says why is better than none.
+    /// Listens again even though clients cannot be served, since an error response is better than
+    /// none.
     ResumeListening(Arc<EndpointSpec>),
-    /// Nobody waits for the answer about credentials or app any more.
+    /// Cancels the pending health check or credential fetch.
     CancelPending,
-    /// Forget SVID and CA, stop listening, and stop following the SVID and the other instance.
+    /// Discards the SVID and pod CA, stops listening, and stops watching the SVID and the other
+    /// instance.
     ReleaseResources,
-    /// The addresses are not ours any more. Answered later.
+    /// Removes the route to the addresses. Asynchronous.
     ReleaseRoute,
-    /// Nothing is held any more: tell why it ended, and how many connections were cut.
+    /// Reports that all resources are released, with the reason and the number of aborted
+    /// connections.
     Drained(PhaseReason, usize),
 }

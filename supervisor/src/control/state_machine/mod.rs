@@ -1,23 +1,33 @@
-//! The life of one endpoint, from its first order to DRAINED: events in, steps out. No input, no output, no clock of its own;
-//! `lifecycle` does the steps and says what happened.
+//! Sans-io state machine for one endpoint, from its first spec to DRAINED. It consumes events and
+//! returns actions. The driver executes the actions and supplies the results and the time.
 //!
 //! ```text
-//!  Opening -----------> Svid ---------> Route -------> Credentials -----> Following
-//!  ports bound (no      the first       the addresses  first answers      SVID_READY: the app may call out (EgressOnly)
-//!  listen), guest's     one comes       are local, or                     HEALTHY: the app answers, the bundle knows it
-//!  acceptor opened        ^             SVID_READY says                   LISTENING, SERVING <-> UNHEALTHY: on READY only;
-//!     ^                   |             route_missing                     |          an unhealthy app keeps its listeners, see `callers`
-//!     |                   '----- the source takes the SVID back <---------'          everything open is cut
-//!     |
-//!     '-- Lost <--- the guest is lost. From the socket of its own pod it may come back; with a CID it is Gone for good.
+//!  .-> Opening        bind ports (without listening), open the guest acceptor
+//!  |      v
+//!  |   AwaitingSvid <-- SVID revoked in any later state; connections are aborted
+//!  |      v
+//!  |   AddingRoute    make the addresses local, else SVID_READY with route_missing
+//!  |      v
+//!  |   FetchingCredentials
+//!  |      v
+//!  |   Running        SVID_READY: the app may make outbound calls (EgressOnly)
+//!  |                  HEALTHY: the app responds and is in the policy bundle
+//!  |                  LISTENING, SERVING <-> UNHEALTHY: only if the spec is READY
+//!  |
+//!  '-- Suspended <-- guest lost (hybrid vsock), until its relay reconnects
+//!      Gone      <-- guest lost (CID), permanently
 //!
-//!  drain: Draining (no new connections) --- open ones have ended, or are late ---> Closing
-//!  cut:   ------------------------------------------------------------------------> Closing
+//!  drain: Running --> Draining -- connections finished, or timeout --> Closing
+//!  abort: any state -------------------------------------------------> Closing
 //!
-//!  Closing (the acceptor goes, everything open is cut) ---> Releasing (SVID, ports and route go) ---> Over: DRAINED
+//!  Closing --> Releasing --> Terminated (DRAINED)
 //! ```
-//! Closing follows on every other state, Draining on Following alone: before that, nobody has anything to finish. The route goes last:
-//! without it, open connections would hang instead of ending.
+//!
+//! An unhealthy app keeps its listeners unless the other instance can serve its clients (see
+//! `failover`). `Draining` is entered only from `Running`, since no earlier state has connections.
+//! `Closing` closes the acceptor and aborts all connections, and `Releasing` gives up the SVID,
+//! ports and route. The route is removed last, because without it open connections would hang
+//! instead of closing.
 
 mod app;
 mod callers;
@@ -35,30 +45,29 @@ use tokio::time::Instant;
 
 use self::app::AppMonitor;
 use self::callers::FailoverState;
-pub use self::events::{StopMode, Event, OpenError, DesiredState, Conditions, CheckFailure, Action, SvidStatus};
+pub use self::events::{Action, CheckFailure, Conditions, DesiredState, Event, OpenError, StopMode, SvidStatus};
 use self::route::RouteState;
 use super::plane::Timing;
 use super::why::{Phase, PhaseReason};
 use crate::endpoint::EndpointStage;
 
-/// First and longest pause between looks at the number of open connections, doubled each time: nothing tells when it changes, and
-/// thousands of endpoints may drain together for minutes.
+/// Initial and maximum interval for polling the connection count, which has no change notification.
+/// The interval doubles each time, because thousands of endpoints may drain at once for minutes.
 const DRAIN_POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(160));
 
-/// Shortest time that a lost guest stays suspended: one that comes and goes all the time pays for it with this pause.
+/// Minimum time that a lost guest stays suspended, which rate-limits a flapping guest.
 const MIN_SUSPEND_TIME: Duration = Duration::from_secs(1);
 
-/// How far the endpoint is.
 #[derive(Debug)]
 enum LifecycleState {
     New,
     Opening(Retry),
-    /// Until it is late.
+    /// Holds the deadline for the first SVID, or `None` once it has passed.
     AwaitingSvid(Option<Instant>),
     AddingRoute(Retry),
     FetchingCredentials,
     Running(AppMonitor),
-    /// Until it may be back.
+    /// Holds the earliest time to resume, or `None` once it has passed.
     Suspended(Option<Instant>),
     Gone,
     Draining {
@@ -80,11 +89,11 @@ enum LifecycleState {
     Terminated,
 }
 
-/// Something that is tried again, after a longer pause each time.
+/// Exponential backoff state for a retried action.
 #[derive(Debug)]
 struct Retry {
     delay: Duration,
-    /// `None` while it is being tried.
+    /// Time of the next attempt, or `None` while one is in progress.
     next_attempt: Option<Instant>,
 }
 
@@ -99,24 +108,23 @@ impl Retry {
     }
 }
 
-/// The life of one endpoint.
+/// The lifecycle state machine of one endpoint.
 #[derive(Debug)]
 pub struct EndpointStateMachine {
     timing: Timing,
     desired: DesiredState,
-    /// The guest that the acceptor is for.
+    /// The backend for which the guest acceptor was opened.
     backend: Backend,
     svid: SvidStatus,
     route: RouteState,
     failover: FailoverState,
     state: LifecycleState,
-    /// The last report.
     last_report: Option<(Phase, PhaseReason, String)>,
     actions: Vec<Action>,
 }
 
 impl EndpointStateMachine {
-    /// Begins a life, and says what to do first.
+    /// Creates the state machine and returns it with its initial actions.
     #[must_use]
     pub fn new(desired: DesiredState, timing: Timing, now: &Conditions) -> (Self, Vec<Action>) {
         let (backend, svid) = (desired.spec.guest.backend.clone(), SvidStatus::Missing(String::new()));
@@ -135,7 +143,7 @@ impl EndpointStateMachine {
         (machine, actions)
     }
 
-    /// Takes an event, and says what to do, in this order.
+    /// Handles an event and returns the actions to execute, in order.
     #[must_use]
     pub fn handle(&mut self, event: Event, now: &Conditions) -> Vec<Action> {
         match event {
@@ -157,7 +165,7 @@ impl EndpointStateMachine {
         self.take_actions()
     }
 
-    /// When [`Event::Time`] is due, if nothing else happens before.
+    /// Returns when the next timer event is due, if any.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Instant> {
         match &self.state {
@@ -165,11 +173,15 @@ impl EndpointStateMachine {
             LifecycleState::AwaitingSvid(deadline) | LifecycleState::Suspended(deadline) => *deadline,
             LifecycleState::Running(app) => app.next_timeout(),
             LifecycleState::Draining { next_poll, .. } | LifecycleState::Closing { next_poll, .. } => Some(*next_poll),
-            LifecycleState::New | LifecycleState::FetchingCredentials | LifecycleState::Gone | LifecycleState::Releasing { .. } | LifecycleState::Terminated => None,
+            LifecycleState::New
+            | LifecycleState::FetchingCredentials
+            | LifecycleState::Gone
+            | LifecycleState::Releasing { .. }
+            | LifecycleState::Terminated => None,
         }
     }
 
-    /// Whether nothing is held any more.
+    /// Returns whether the endpoint has released all of its resources.
     #[must_use]
     pub fn is_terminated(&self) -> bool {
         matches!(self.state, LifecycleState::Terminated)
@@ -182,7 +194,13 @@ impl EndpointStateMachine {
                 let reason = *reason;
                 self.close(reason, now);
             }
-            (LifecycleState::Draining { .. } | LifecycleState::Closing { .. } | LifecycleState::Releasing { .. } | LifecycleState::Terminated, _) => {}
+            (
+                LifecycleState::Draining { .. }
+                | LifecycleState::Closing { .. }
+                | LifecycleState::Releasing { .. }
+                | LifecycleState::Terminated,
+                _,
+            ) => {}
             (_, Some(end)) => self.termination(end, now),
             (LifecycleState::Gone, None) => {}
             (LifecycleState::Suspended(deadline), None) => {
@@ -193,7 +211,7 @@ impl EndpointStateMachine {
             (_, None) if self.desired.suspended => self.on_guest_lost(now),
             (LifecycleState::New, None) => self.open(),
             (_, None) if self.backend != self.desired.spec.guest.backend => {
-                // Another guest is ordered, which is only allowed before anything was served.
+                // The backend has changed, which is allowed only before the endpoint first serves.
                 self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
                 self.open();
             }
@@ -207,7 +225,7 @@ impl EndpointStateMachine {
             self.backend = self.desired.spec.guest.backend.clone();
             self.actions.push(Action::CloseGuest);
         }
-        self.report(Phase::Waiting, PhaseReason::WaitingForSvid, "ports and guest socket are being opened");
+        self.report(Phase::Waiting, PhaseReason::WaitingForSvid, "opening ports and guest socket");
         self.state = LifecycleState::Opening(Retry::new(&self.timing));
         self.actions.push(Action::Open { spec: Arc::clone(&self.desired.spec), listen: false });
     }
@@ -232,15 +250,17 @@ impl EndpointStateMachine {
         }
     }
 
-    /// An SVID is in force as soon as the source has it. An old one serves until it expires; then handshakes fail until there is
-    /// another.
+    /// Handles an update from the identity source. A new SVID takes effect immediately. Otherwise
+    /// the old one is used until it expires, after which handshakes fail.
     fn on_svid(&mut self, svid: SvidStatus, now: &Conditions) {
         self.svid = svid;
         let is_revoked = matches!(self.svid, SvidStatus::Revoked(_));
         match &self.state {
             LifecycleState::AwaitingSvid(_) => self.check_svid(now),
-            LifecycleState::AddingRoute(_) | LifecycleState::FetchingCredentials | LifecycleState::Running(_) if is_revoked => {
-                // Whoever took the SVID back wants the workload to reach nobody, and to be reached by nobody.
+            LifecycleState::AddingRoute(_) | LifecycleState::FetchingCredentials | LifecycleState::Running(_)
+                if is_revoked =>
+            {
+                // Revocation must cut the workload off in both directions.
                 self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
                 self.state = LifecycleState::AwaitingSvid(Some(now.time + self.timing.svid_timeout));
                 self.check_svid(now);
@@ -271,7 +291,7 @@ impl EndpointStateMachine {
             return;
         }
         self.actions.push(Action::Stage(EndpointStage::EgressOnly));
-        self.report(Phase::SvidReady, PhaseReason::Normal, "the app may call out");
+        self.report(Phase::SvidReady, PhaseReason::Normal, "the app can make outbound calls");
         let (app, check) = AppMonitor::new(&self.desired.spec, &self.timing);
         self.state = LifecycleState::Running(app);
         self.actions.push(check);
@@ -283,19 +303,22 @@ impl EndpointStateMachine {
         }
     }
 
-    /// Suspends the endpoint of a lost guest. Another guest may soon have its CID, so only a newer generation serves
-    /// again. A hybrid socket lies in the folder of its pod: what comes over it with the boot token is the same guest.
+    /// Suspends the endpoint after its guest is lost.
+    ///
+    /// A CID may soon be reused by another guest, so only a newer generation can serve again. A
+    /// hybrid socket is in the pod's own directory, so a connection on it that presents the boot
+    /// token is from the same guest.
     fn on_guest_lost(&mut self, now: &Conditions) {
         self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
         if matches!(self.backend, Backend::Hybrid { .. }) {
             self.state = LifecycleState::Suspended(Some(now.time + MIN_SUSPEND_TIME));
             self.actions.push(Action::AwaitGuest(true));
-            let message = "the guest is lost; it serves again when its relay is back, or in a newer generation";
+            let message = "guest lost; waiting for its relay to reconnect or for a newer generation";
             self.report(Phase::Waiting, PhaseReason::PresenceLost, message);
         } else {
             self.state = LifecycleState::Gone;
             self.actions.push(Action::CloseGuest);
-            self.report(Phase::Waiting, PhaseReason::PresenceLost, "the guest is lost; a newer generation is needed");
+            self.report(Phase::Waiting, PhaseReason::PresenceLost, "guest lost; a newer generation is required");
         }
     }
 
@@ -339,7 +362,11 @@ impl EndpointStateMachine {
                     self.release();
                 }
             }
-            LifecycleState::New | LifecycleState::FetchingCredentials | LifecycleState::Gone | LifecycleState::Releasing { .. } | LifecycleState::Terminated => {}
+            LifecycleState::New
+            | LifecycleState::FetchingCredentials
+            | LifecycleState::Gone
+            | LifecycleState::Releasing { .. }
+            | LifecycleState::Terminated => {}
         }
     }
 

@@ -1,27 +1,27 @@
-//! The route to the endpoint's addresses: who has it, and when it is asked for.
+//! Acquires the route to the endpoint's addresses.
 
-use super::events::{Conditions, Action};
-use super::{LifecycleState, EndpointStateMachine, Retry};
+use super::events::{Action, Conditions};
+use super::{EndpointStateMachine, LifecycleState, Retry};
 use crate::control::why::{Phase, PhaseReason};
 
-/// Whose the route is.
+/// Whether this endpoint holds its route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RouteState {
     None,
-    /// Asked for, and not answered.
+    /// A request is in flight.
     Requested,
     Held,
 }
 
 impl EndpointStateMachine {
-    /// Adds the route to the endpoint's addresses, or waits until somebody else has.
+    /// Adds the route to the endpoint's addresses or, with external routes, waits for it to appear.
     pub(super) fn add_route(&mut self) {
         self.state = LifecycleState::AddingRoute(Retry::new(&self.timing));
         self.request_route();
     }
 
     pub(super) fn request_route(&mut self) {
-        // The answer to an earlier question is as good.
+        // A request that is already in flight will do.
         if self.route != RouteState::Requested {
             self.route = RouteState::Requested;
             self.actions.push(Action::AddRoute);
@@ -38,7 +38,8 @@ impl EndpointStateMachine {
                 }
                 Err(message) => {
                     retry.schedule(&self.timing, now);
-                    // Whoever adds external routes does so for an SVID that is there, and must hear of it before.
+                    // Report SVID_READY, because an external route manager waits for it before
+                    // adding the route.
                     self.report(Phase::SvidReady, PhaseReason::RouteMissing, message);
                 }
             },

@@ -1,4 +1,5 @@
-//! What the table knows of each pod, and who owns what only one endpoint can own: found without a search, however many there are.
+//! Per-pod table entries, with indexes for constant-time lookup of the owner of an IP, CID or
+//! workload ID.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -14,20 +15,20 @@ use crate::endpoint::EndpointSpec;
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     spec: EndpointSpec,
-    /// The newer generation that takes its place when its life has ended.
+    /// The newer generation to start once this one has terminated.
     next: Option<EndpointSpec>,
     pub(super) state: EntryState,
-    /// The guest is lost.
+    /// Whether the guest is lost.
     pub(super) suspended: bool,
-    /// Another generation that was removed before it began: told as drained when this one has ended, because only then
-    /// nothing is held.
+    /// Another generation that was removed before it started. It is reported as drained only after
+    /// this one terminates, because until then the pod still holds resources.
     pub(super) removed_successor: Option<EndpointKey>,
-    /// The newest one that the source has named, also if it was removed before it began.
+    /// The newest version that the source has mentioned, even if it was removed before it started.
     pub(super) latest: Version,
 }
 
-/// The epoch in which a source has named a generation, and the generation. One of a later epoch is newer, whatever its number: the source
-/// may count anew.
+/// Epoch and generation. A later epoch is always newer, because the source may restart its
+/// generation numbers.
 pub(super) type Version = (u64, u64);
 
 impl Entry {
@@ -48,15 +49,17 @@ impl Entry {
     }
 }
 
-/// The entries by pod. No two pods own the same thing: whoever puts an order here has asked [`Entries::rival`].
+/// Entries by pod. No two pods hold the same resource, provided that callers check
+/// [`Entries::find_conflicting`] before inserting a spec.
 #[derive(Default)]
 pub(super) struct Entries {
     by_pod: HashMap<PodUid, Entry>,
     ips: HashMap<IpAddr, PodUid>,
     cids: HashMap<u32, PodUid>,
-    /// All of one tenant, unless a single pod has the workload in two generations.
+    /// Pods by workload ID. They share one tenant, unless a single pod has the ID in two
+    /// generations.
     workloads: HashMap<WorkloadId, BTreeSet<PodUid>>,
-    /// Pods that may own less than before.
+    /// Pods that may have released resources.
     changed: Vec<PodUid>,
 }
 
@@ -73,37 +76,38 @@ impl Entries {
         self.by_pod.iter()
     }
 
-    /// Another pod's order that owns something that `order` asks for.
+    /// Returns another pod's spec that holds a resource `spec` needs.
     pub(super) fn find_conflicting(&self, spec: &EndpointSpec) -> Option<&EndpointSpec> {
         let is_other = |pod: &&PodUid| **pod != spec.pod_uid;
         let cid = match &spec.guest.backend {
             Backend::Vsock { cid } => self.cids.get(cid),
             Backend::Hybrid { .. } | Backend::Uds { .. } => None,
         };
-        // One is as good as all: they have the same tenant.
+        // All replicas have the same tenant, so checking one is enough.
         let replica = self.workloads.get(&spec.workload.id).and_then(|pods| pods.iter().find(is_other));
         let owners = spec.ips().filter_map(|ip| self.ips.get(&ip)).chain(replica).chain(cid);
         let entries = owners.filter(is_other).filter_map(|pod| self.by_pod.get(pod));
         entries.flat_map(Entry::specs).find(|other| conflict(spec, other).is_some())
     }
 
-    /// Begins with an order of this epoch; what the table knew of its pod is gone.
+    /// Inserts a live entry for `spec`, replacing any existing entry for its pod.
     pub(super) fn insert(&mut self, spec: EndpointSpec, epoch: u64) {
         let pod = spec.pod_uid.clone();
         self.remove(&pod);
         let latest = (epoch, spec.generation);
-        let entry = Entry { spec, next: None, state: EntryState::Live, suspended: false, removed_successor: None, latest };
+        let entry =
+            Entry { spec, next: None, state: EntryState::Live, suspended: false, removed_successor: None, latest };
         self.index(&entry);
         self.by_pod.insert(pod, entry);
     }
 
-    /// Changes the order of an entry in place.
+    /// Replaces an entry's spec in place.
     pub(super) fn update(&mut self, spec: EndpointSpec) {
         let pod = spec.pod_uid.clone();
         self.modify(&pod, |entry| entry.spec = spec);
     }
 
-    /// Sets which generation follows on a pod's present one.
+    /// Sets the generation that succeeds the pod's current one.
     pub(super) fn set_next(&mut self, pod: &PodUid, next: Option<EndpointSpec>) {
         self.modify(pod, |entry| entry.next = next);
     }
@@ -114,13 +118,13 @@ impl Entries {
         Some(entry)
     }
 
-    /// Whether nobody is here and nobody owns anything.
+    /// Returns whether the entries and all indexes are empty.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.by_pod.is_empty() && self.ips.is_empty() && self.cids.is_empty() && self.workloads.is_empty()
     }
 
-    /// A pod that may own less than when this was last asked.
+    /// Pops a pod that may have released resources.
     pub(super) fn take_changed(&mut self) -> Option<PodUid> {
         self.changed.pop()
     }

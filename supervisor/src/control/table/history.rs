@@ -1,4 +1,4 @@
-//! Which generation each pod that is gone had, so that a late message cannot bring it back.
+//! Tombstones for removed pods, so that a delayed message cannot resurrect an old generation.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -9,7 +9,7 @@ use crate::control::order::{EndpointKey, Rejection};
 use crate::control::why::PhaseReason;
 use crate::endpoint::EndpointSpec;
 
-/// Pods that are remembered; pod uids do not come back, so this only has to outlast messages in flight.
+/// Pod UIDs are never reused, so a tombstone only has to outlive messages in flight.
 const MAX_TOMBSTONES: usize = 10_000;
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ struct Tombstone {
 }
 
 impl History {
-    /// `lost`: its guest was lost, so this generation must never serve again.
+    /// Records a removed generation. If `guest_lost` is set, that generation can never serve again.
     pub(super) fn insert(&mut self, key: EndpointKey, guest_lost: bool) {
         let EndpointKey { pod, generation } = key;
         if self.tombstones.insert(pod.clone(), Tombstone { generation, guest_lost }).is_none() {
@@ -37,7 +37,7 @@ impl History {
         }
     }
 
-    /// Refuses an order that may not follow on the generation that the pod had.
+    /// Rejects a spec whose generation is older than the pod's tombstone, or whose guest was lost.
     pub(super) fn check(&self, spec: &EndpointSpec) -> Result<(), Rejection> {
         let Some(tombstone) = self.tombstones.get(&spec.pod_uid) else { return Ok(()) };
         if spec.generation < tombstone.generation {

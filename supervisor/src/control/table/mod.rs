@@ -1,4 +1,5 @@
-//! The rules of the control protocol: updates and events in, actions out. No input, no output, no clock.
+//! Sans-io implementation of the control protocol: consumes updates and events, and returns
+//! actions.
 //!
 //! ```text
 //!             upsert        DRAINING            task ended            remove
@@ -7,10 +8,13 @@
 //!                      '------------------'--> Closing --task ended--> (nothing), or Live in the newer generation
 //!                        remove, missing in a snapshot, newer generation
 //! ```
-//! Draining waits for open connections, closing cuts them.
-//! A refused update changes nothing, unless it says that the endpoint is another instance's now: then it ends here. What is
-//! refused because another endpoint owns its IP, CID or workload id is tried again when that endpoint is gone. Sockets cannot clash: each
-//! lies in the folder of its pod.
+//!
+//! Draining waits for open connections, while closing aborts them.
+//!
+//! A rejected update changes nothing, unless it assigns the endpoint to another instance, which
+//! terminates it here. An update rejected because another endpoint holds its IP, CID or workload ID
+//! is retried once that endpoint is gone. Sockets cannot conflict, since each is in its own pod's
+//! directory.
 
 mod conflict;
 mod entries;
@@ -29,45 +33,44 @@ use self::entries::Entries;
 use self::history::History;
 use self::rules::{check_in_place, drained, is_different_generation, older_generation, reject};
 use self::waiting::ParkedSpecs;
-use super::order::{EndpointKey, Rejection, EndpointResult, Update};
+use super::order::{EndpointKey, EndpointResult, Rejection, Update};
 use super::why::{Phase, PhaseReason};
 use crate::endpoint::EndpointSpec;
 
-/// What the service shall do.
+/// An effect for the control service to execute.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Begin the life of an endpoint.
+    /// Starts the task for a new endpoint.
     Start(EndpointSpec),
-    /// Change an endpoint in place.
+    /// Updates an endpoint in place.
     Update(EndpointSpec),
-    /// Let its connections finish, then end its life.
+    /// Terminates the endpoint after its connections finish.
     Drain(EndpointKey, PhaseReason),
-    /// Cut its connections, then end its life.
+    /// Aborts the endpoint's connections and terminates it.
     Close(EndpointKey, PhaseReason),
-    /// Serve nothing until the guest is back, or a newer generation comes.
+    /// Stops serving until the guest returns or a newer generation arrives.
     Suspend(EndpointKey),
-    /// The guest is back.
+    /// Resumes serving after the guest has returned.
     Resume(EndpointKey),
-    /// Tell its last status once more.
+    /// Resends the endpoint's last status.
     Resend(EndpointKey),
-    /// The endpoint is gone: remove it from all tables.
+    /// Removes the endpoint from all tables.
     Forget(PodUid),
-    /// Tell the source this status.
+    /// Sends a status to the source.
     Report(PodStatus),
 }
 
-/// A status of a pod that has no lifecycle task to tell it.
+/// A status for a pod that has no task to report it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodStatus {
-    /// The pod uid as sent.
+    /// The pod UID as sent.
     pub pod: String,
     /// The generation as sent.
     pub generation: u64,
     /// `Rejected`, `Waiting` or `Drained`.
     pub phase: Phase,
-    /// Why it is in this phase.
     pub reason: PhaseReason,
-    /// The reason in words.
+    /// Human-readable description of `reason`.
     pub message: String,
 }
 
@@ -76,11 +79,11 @@ enum EntryState {
     Live,
     Draining,
     Drained,
-    /// The entry goes when the endpoint's life ends.
+    /// The entry is removed when the endpoint's task exits.
     Closing,
 }
 
-/// All endpoints a source told of.
+/// The set of endpoints assigned by the source.
 #[derive(Default)]
 pub struct AssignmentTable {
     epoch: u64,
@@ -90,7 +93,6 @@ pub struct AssignmentTable {
 }
 
 impl AssignmentTable {
-    /// Applies an update.
     pub fn apply(&mut self, update: Update) -> Vec<Action> {
         let mut actions = Vec::new();
         match update {
@@ -102,13 +104,14 @@ impl AssignmentTable {
         actions
     }
 
-    /// The life of an endpoint has ended: nothing of it is held any more.
+    /// Handles the exit of an endpoint's task, which has released all of its resources.
     pub fn on_task_exit(&mut self, key: &EndpointKey) -> Vec<Action> {
         let mut actions = Vec::new();
-        let Some(entry) = self.entries.get_mut(&key.pod).filter(|entry| EndpointKey::from_spec(entry.spec()) == *key) else {
+        let Some(entry) = self.entries.get_mut(&key.pod).filter(|entry| EndpointKey::from_spec(entry.spec()) == *key)
+        else {
             return actions;
         };
-        // What was to follow in an earlier epoch, and was not named since, does not.
+        // Drop a successor from an earlier epoch that the source has not mentioned since.
         let next = entry.next().filter(|_| entry.latest.0 == self.epoch).cloned();
         match (next, entry.state) {
             (Some(next), _) => {
@@ -126,10 +129,14 @@ impl AssignmentTable {
         actions
     }
 
-    /// The guest of an endpoint is lost.
+    /// Suspends a live endpoint whose guest is lost.
     pub fn presence_lost(&mut self, key: &EndpointKey) -> Vec<Action> {
         match self.entries.get_mut(&key.pod) {
-            Some(entry) if EndpointKey::from_spec(entry.spec()) == *key && entry.state == EntryState::Live && !entry.suspended => {
+            Some(entry)
+                if EndpointKey::from_spec(entry.spec()) == *key
+                    && entry.state == EntryState::Live
+                    && !entry.suspended =>
+            {
                 entry.suspended = true;
                 vec![Action::Suspend(key.clone())]
             }
@@ -137,10 +144,14 @@ impl AssignmentTable {
         }
     }
 
-    /// The guest of an endpoint is back, and was proven to be the same boot.
+    /// Resumes an endpoint whose guest has reconnected with the same boot token.
     pub fn presence_restored(&mut self, key: &EndpointKey) -> Vec<Action> {
         match self.entries.get_mut(&key.pod) {
-            Some(entry) if EndpointKey::from_spec(entry.spec()) == *key && entry.state == EntryState::Live && entry.suspended => {
+            Some(entry)
+                if EndpointKey::from_spec(entry.spec()) == *key
+                    && entry.state == EntryState::Live
+                    && entry.suspended =>
+            {
                 entry.suspended = false;
                 vec![Action::Resume(key.clone())]
             }
@@ -148,7 +159,7 @@ impl AssignmentTable {
         }
     }
 
-    /// Ends every life: the supervisor shuts down.
+    /// Drains every endpoint for supervisor shutdown.
     pub fn drain_all(&mut self) -> Vec<Action> {
         self.parked.clear();
         let mut actions = Vec::new();
@@ -167,7 +178,8 @@ impl AssignmentTable {
         match self.try_upsert(&spec, actions) {
             Ok(()) => drop(self.parked.remove(&spec.pod_uid)),
             Err(rejection) => {
-                if matches!(rejection.reason, PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse) {
+                if matches!(rejection.reason, PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse)
+                {
                     self.park(spec);
                 }
                 actions.push(Action::Report(rejection.into()));
@@ -179,7 +191,8 @@ impl AssignmentTable {
         let version = (self.epoch, spec.generation);
         match self.entries.get(&spec.pod_uid) {
             Some(entry) if version < entry.latest => return Err(older_generation(spec, entry.latest.1)),
-            // In a later epoch, the same number can be another generation than that of a life which is about to end, or of another boot.
+            // In a later epoch, a generation number may be reused for a different boot, or for the
+            // successor of a terminating endpoint.
             Some(entry)
                 if [entry.latest.1, entry.newest().generation] == [spec.generation; 2]
                     && !(entry.latest.0 < self.epoch && is_different_generation(entry, spec)) =>
@@ -218,7 +231,7 @@ impl AssignmentTable {
         let (is_live, is_changed) = (entry.state == EntryState::Live, entry.spec() != spec);
         self.check_conflict(spec)?;
         if !has_started {
-            // Nothing was begun with it, so anything may change.
+            // This generation has not started, so any field may change.
             self.entries.set_next(&spec.pod_uid, Some(spec.clone()));
         } else if !is_live {
             actions.push(Action::Resend(EndpointKey::from_spec(spec)));
@@ -249,11 +262,11 @@ impl AssignmentTable {
     fn start(&mut self, spec: EndpointSpec, actions: &mut Vec<Action>) {
         let key = EndpointKey::from_spec(&spec);
         if spec.state == State::Draining {
-            // It was never served here, so there is nothing to drain and nothing to hold.
+            // It was never served here, so there is nothing to drain or release.
             self.entries.remove(&key.pod);
             actions.push(Action::Forget(key.pod.clone()));
             actions.push(drained(&key));
-            // An older one that comes late must not serve either.
+            // Also block older generations that arrive late.
             self.history.insert(key, false);
             return;
         }
@@ -264,13 +277,14 @@ impl AssignmentTable {
     fn remove(&mut self, key: &EndpointKey, actions: &mut Vec<Action>) {
         self.parked.remove_up_to(key);
         let Some(entry) = self.entries.get_mut(&key.pod) else {
-            // Asked twice, or refused before: novalet must hear that nothing is held.
+            // Already removed or rejected. The node agent still needs confirmation that nothing is
+            // held.
             actions.push(drained(key));
             return;
         };
         let version = (self.epoch, key.generation);
         if version < (entry.latest.0, entry.newest().generation) {
-            // The key names an old generation, which has ended or is about to.
+            // The key names an old generation that has terminated or is terminating.
             return;
         }
         if entry.spec().generation != key.generation {
@@ -305,18 +319,18 @@ impl AssignmentTable {
         }
     }
 
-    /// The order waits behind the pod that owns what it asks for.
+    /// Parks `spec` behind the pod that holds a resource it needs.
     fn park(&mut self, spec: EndpointSpec) {
         if let Some(owner) = self.entries.find_conflicting(&spec).map(|holder| holder.pod_uid.clone()) {
             self.parked.insert(spec, owner);
         }
     }
 
-    /// Tries the orders again that wait behind pods which own less now.
+    /// Retries the specs parked behind pods that may have released resources.
     fn retry_parked(&mut self, actions: &mut Vec<Action>) {
         while let Some(pod) = self.entries.take_changed() {
             for spec in self.parked.take_behind(&pod) {
-                // If the order is refused again, the source knows the reason already.
+                // A repeated rejection is not reported, since the source already knows the reason.
                 if self.try_upsert(&spec, actions).is_err() {
                     self.park(spec);
                 }
@@ -325,7 +339,7 @@ impl AssignmentTable {
     }
 }
 
-/// The pod of a row, as it was sent.
+/// Returns the pod UID of `row` as it was sent.
 pub(super) fn pod_uid(row: &EndpointResult) -> &str {
     match row {
         Ok(spec) => spec.pod_uid.as_str(),

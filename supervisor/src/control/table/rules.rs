@@ -1,4 +1,4 @@
-//! What an update may change, and the words in which it is refused.
+//! Rules for in-place updates, and the corresponding rejections.
 
 use nova_model::State;
 
@@ -8,7 +8,8 @@ use crate::control::order::{EndpointKey, Rejection};
 use crate::control::why::{Phase, PhaseReason};
 use crate::endpoint::EndpointSpec;
 
-/// Refuses changes that need a new generation: of identity or address, and of the guest once the endpoint was ready.
+/// Rejects changes that require a new generation: identity, address or image at any time, and the
+/// guest once the endpoint has been ready.
 pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), Rejection> {
     let (current, new) = (entry.spec(), spec);
     let changed = [
@@ -25,26 +26,27 @@ pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), R
         return Err(reject(spec, PhaseReason::ImmutableField, message));
     }
     if entry.state != EntryState::Live && spec.state != State::Draining {
-        let message = format!("generation {} drains already; send a newer generation", new.generation);
+        let message = format!("generation {} is already draining; send a newer generation", new.generation);
         return Err(reject(spec, PhaseReason::DrainingAlready, message));
     }
     if spec.state < current.state {
-        let message = format!("generation {} was ready already and cannot become pending", new.generation);
+        let message = format!("generation {} is already ready and cannot return to pending", new.generation);
         return Err(reject(spec, PhaseReason::InvalidTransition, message));
     }
     Ok(())
 }
 
-/// Whether an order of a later epoch means another generation than that of `entry`, although it has the same number: what cannot change in
-/// place is not the same. One that only goes back to PENDING is, and its source has forgotten how far it was.
+/// Returns whether a spec from a later epoch reuses the generation number of `entry` for a
+/// different generation, as shown by a change that is not allowed in place. Reverting to PENDING
+/// does not count, since the source may just have lost its state.
 pub(super) fn is_different_generation(entry: &Entry, spec: &EndpointSpec) -> bool {
     check_in_place(entry, spec).is_err_and(|rejection| rejection.reason != PhaseReason::InvalidTransition)
 }
 
 pub(super) fn older_generation(spec: &EndpointSpec, known: u64) -> Rejection {
     let message = format!(
-        "generation {} is older than {known}, which is known; raise it to {} or more (novalet may also send a snapshot with \
-         a newer epoch, after a restore from a backup)",
+        "generation {} is older than the known generation {known}; raise it to {} or more (after restoring \
+         from a backup, the node agent may instead send a snapshot with a newer epoch)",
         spec.generation,
         known.saturating_add(1),
     );
@@ -61,6 +63,6 @@ pub(super) fn drained(key: &EndpointKey) -> Action {
         generation: key.generation,
         phase: Phase::Drained,
         reason: PhaseReason::Requested,
-        message: String::from("nothing is held"),
+        message: String::from("no resources are held"),
     })
 }

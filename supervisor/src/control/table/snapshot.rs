@@ -1,4 +1,4 @@
-//! What a source sends, row by row: all endpoints at once, or one of them.
+//! Applies snapshots and single endpoint updates to the table.
 
 use std::collections::HashSet;
 
@@ -10,7 +10,8 @@ use crate::control::order::{EndpointKey, EndpointResult};
 impl AssignmentTable {
     pub(super) fn apply_snapshot(&mut self, epoch: u64, rows: Vec<EndpointResult>, actions: &mut Vec<Action>) {
         self.parked.clear();
-        // A refused row counts as present: it must not drain the endpoint that it failed to change.
+        // A rejected row counts as present, so that an invalid change does not remove the existing
+        // endpoint.
         let present: HashSet<&str> = rows.iter().map(pod_uid).collect();
         let mut missing: Vec<EndpointKey> = self
             .entries
@@ -43,7 +44,8 @@ impl AssignmentTable {
         }
     }
 
-    /// Ends the pod's endpoint, if there is one: another instance needs its address now, and nobody else may have its key.
+    /// Terminates the pod's endpoint, if any, after it has moved to another instance. That instance
+    /// needs the address and must be the only holder of the private key.
     fn relinquish(&mut self, pod: &str, actions: &mut Vec<Action>) {
         let Ok(pod) = PodUid::new(pod) else { return };
         self.parked.remove(&pod);

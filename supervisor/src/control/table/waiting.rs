@@ -1,4 +1,5 @@
-//! Orders that were refused because another pod owns what they ask for. Each waits behind that pod.
+//! Specs rejected because of a resource conflict, each parked behind the pod that holds the
+//! resource.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,12 +11,12 @@ use crate::endpoint::EndpointSpec;
 #[derive(Default)]
 pub(super) struct ParkedSpecs {
     specs: HashMap<PodUid, ParkedSpec>,
-    /// Who waits behind whom, in the order they came.
+    /// Parked pods, ordered by owner and then by arrival.
     by_owner: BTreeMap<QueuePosition, PodUid>,
     sequence: u64,
 }
 
-/// The owner, and a number that grows.
+/// The owning pod and a sequence number.
 type QueuePosition = (PodUid, u64);
 
 struct ParkedSpec {
@@ -24,7 +25,7 @@ struct ParkedSpec {
 }
 
 impl ParkedSpecs {
-    /// The order waits until `owner` owns less.
+    /// Parks `spec` until `owner` releases a resource.
     pub(super) fn insert(&mut self, spec: EndpointSpec, owner: PodUid) {
         let pod = spec.pod_uid.clone();
         self.remove(&pod);
@@ -40,7 +41,7 @@ impl ParkedSpecs {
         Some(parked.spec)
     }
 
-    /// Forgets the order of a pod unless it is newer than `key`.
+    /// Removes the pod's parked spec unless it is newer than `key`.
     pub(super) fn remove_up_to(&mut self, key: &EndpointKey) {
         if self.specs.get(&key.pod).is_some_and(|parked| parked.spec.generation <= key.generation) {
             self.remove(&key.pod);
@@ -52,7 +53,7 @@ impl ParkedSpecs {
         self.by_owner.clear();
     }
 
-    /// Takes all that wait behind `owner`.
+    /// Removes and returns all specs parked behind `owner`.
     pub(super) fn take_behind(&mut self, owner: &PodUid) -> Vec<EndpointSpec> {
         let range = (owner.clone(), 0)..=(owner.clone(), u64::MAX);
         let pods: Vec<_> = self.by_owner.range(range).map(|(_, pod)| pod.clone()).collect();

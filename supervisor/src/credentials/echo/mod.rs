@@ -1,10 +1,8 @@
-//! Looks for the credential of a request in the answer. A destination that repeats the request, in a header field or in
-//! its body, would show the app its credential.
+//! Detects an injected credential in the response. An upstream that echoes the request in a header
+//! or in its body would otherwise leak the credential to the app.
 //!
-//! ```text
-//! what was sent of the credential --> as it is, in base64 and in hex      looked for in the answer as it comes,
-//!                                                                         and with its escapes taken away
-//! ```
+//! The secret is searched for verbatim, in base64 and in hex, both in the raw response and after
+//! unescaping it.
 
 mod search;
 mod unescape;
@@ -20,26 +18,27 @@ pub use self::search::{EchoError, EchoScanner};
 use self::unescape::Unescaped;
 use super::Credential;
 
-/// Secrets with fewer bytes are not looked for: they stand in answers by chance.
+/// Shorter secrets are not searched for, because they would match by chance.
 const MIN_SECRET_LEN: usize = 8;
-/// What stands in the place of a password where the user name is the key: at GitHub, at Toggl.
+/// Dummy passwords that GitHub and Toggl use when the user name is the API key.
 const DUMMY_PASSWORDS: [&[u8]; 2] = [b"x-oauth-basic", b"api_token"];
 
-/// The secret that was sent, in all spellings in which an answer may repeat it.
+/// An injected secret, in every encoding in which a response might echo it.
 pub struct Secret {
     encodings: Vec<Zeroizing<Vec<u8>>>,
 }
 
 impl Credential {
-    /// The secret that a request of this form contains. `None`: it contains none, or one that is too short to look for.
+    /// Returns the secret contained in a request injected as `form`, or `None` if there is none or
+    /// it is too short to search for.
     #[must_use]
     pub fn injected_secret(&self, form: &CredentialForm) -> Option<Secret> {
         let text = || self.value.text().unwrap_or_default();
         let secret = match form {
-            // A signature names its key, but does not contain the secret.
+            // A signature identifies its key without revealing it. Only the session token is sent.
             CredentialForm::Sigv4 { .. } => self.value.keys()?.session.as_deref()?,
             CredentialForm::Basic => basic_secret(text()),
-            // `Token token="s3cr3t"`: the scheme and a name are in front.
+            // Strip the scheme and parameter name, as in `Token token="s3cr3t"`.
             CredentialForm::Header { .. } => unquote(after_delimiter(after_delimiter(text(), b' '), b'=')),
             CredentialForm::Bearer | CredentialForm::Query { .. } | CredentialForm::Placeholder(_) => text(),
         };
@@ -47,22 +46,23 @@ impl Credential {
     }
 }
 
-/// The password of `user:password`, or the user name if that must be the key; all of it if that is short.
+/// Returns the password of `user:password`, or the user name if the password is a dummy. Falls back
+/// to the whole text if that part is too short.
 fn basic_secret(text: &[u8]) -> &[u8] {
     let index = memchr::memchr(b':', text).unwrap_or(text.len());
     let (user, password) = (&text[..index], text.get(index + 1..).unwrap_or_default());
-    // Some want one letter there, any.
+    // Some APIs expect an arbitrary single character as the password.
     let secret = if password.len() < 2 || DUMMY_PASSWORDS.contains(&password) { user } else { password };
     if secret.len() < MIN_SECRET_LEN { text } else { secret }
 }
 
-/// The part behind the first `mark`, if it is long enough to be found alone.
+/// Returns the part after the first `delimiter` if it is long enough to search for, or else `text`.
 fn after_delimiter(text: &[u8], delimiter: u8) -> &[u8] {
     let index = memchr::memchr(delimiter, text);
     index.map(|index| &text[index + 1..]).filter(|part| part.len() >= MIN_SECRET_LEN).unwrap_or(text)
 }
 
-/// The text without double quotes around it, if it is long enough then.
+/// Strips enclosing double quotes if the remainder is long enough to search for.
 fn unquote(text: &[u8]) -> &[u8] {
     let inner = text.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\""));
     inner.filter(|inner| inner.len() >= MIN_SECRET_LEN).unwrap_or(text)
@@ -78,7 +78,7 @@ impl Secret {
             Zeroizing::new(hex::encode(secret).into_bytes()),
             Zeroizing::new(hex::encode_upper(secret).into_bytes()),
         ];
-        // HTML forms write a space as `+`.
+        // Form URL encoding writes a space as `+`.
         encodings.push(Zeroizing::new(secret.iter().map(|byte| if *byte == b' ' { b'+' } else { *byte }).collect()));
         for offset in 0..3 {
             encodings.extend(base64_patterns(secret, offset));
@@ -88,13 +88,13 @@ impl Secret {
         Some(Self { encodings })
     }
 
-    /// Whether a header field contains the secret.
+    /// Returns whether any header value contains the secret.
     #[must_use]
     pub fn appears_in_headers(&self, headers: &HeaderMap) -> bool {
         headers.values().any(|value| self.appears_in(value.as_bytes()))
     }
 
-    /// Whether a text contains the secret, as it is or escaped.
+    /// Returns whether `text` contains the secret, literally or escaped.
     #[must_use]
     pub fn appears_in(&self, text: &[u8]) -> bool {
         let contains = |text: &[u8]| self.encodings.iter().any(|encoding| memmem::find(text, encoding).is_some());
@@ -106,8 +106,8 @@ impl Secret {
     }
 }
 
-/// The letters that `secret` alone decides in the base64 of a text that has it behind `before` bytes, or behind 3, 6,
-/// and so on, more. In both alphabets.
+/// Returns the base64 characters that depend only on `secret` when it starts at `offset` (modulo 3)
+/// in the encoded data, in the standard and URL-safe alphabets.
 fn base64_patterns(secret: &[u8], offset: usize) -> [Zeroizing<Vec<u8>>; 2] {
     let mut text = Zeroizing::new(vec![0; offset]);
     text.reserve_exact(secret.len());

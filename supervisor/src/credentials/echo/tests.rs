@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn secret_for(file: &str, form: &CredentialForm) -> Option<Secret> {
-    Credential::parse("key", file.as_bytes()).expect("a value").injected_secret(form)
+    Credential::parse("key", file.as_bytes()).unwrap().injected_secret(form)
 }
 
 fn query() -> CredentialForm {
@@ -22,14 +22,19 @@ fn header() -> CredentialForm {
 fn is_detected(file: &str, form: &CredentialForm, text: &str) -> bool {
     let headers = HeaderMap::from_iter([
         (http::header::CONTENT_TYPE, HeaderValue::from_static("text/plain")),
-        (http::header::LOCATION, HeaderValue::from_str(text).expect("a field")),
+        (http::header::LOCATION, HeaderValue::from_str(text).unwrap()),
     ]);
     let found = secret_for(file, form).is_some_and(|secret| secret.appears_in_headers(&headers));
-    assert_eq!(found, scan_chunked(file, form, text.as_bytes(), 1).is_err(), "{text}: byte by byte");
+    assert_eq!(
+        found,
+        scan_chunked(file, form, text.as_bytes(), 1).is_err(),
+        "{text}: bytewise body scan disagrees with header scan"
+    );
     found
 }
 
-/// What passes of a body that comes in pieces of this length.
+/// Scans `body` in chunks of `length` bytes. Returns the forwarded bytes, as `Err` if the secret
+/// was found.
 fn scan_chunked(file: &str, form: &CredentialForm, body: &[u8], length: usize) -> Result<Vec<u8>, Vec<u8>> {
     let Some(secret) = secret_for(file, form) else { return Ok(body.to_vec()) };
     let (mut scanner, mut output) = (EchoScanner::new(Arc::new(secret)), Vec::new());
@@ -49,19 +54,19 @@ fn detects_every_encoding() {
     for text in [
         "s3cr3t & \"m/re\"",
         "Bearer s3cr3t & \"m/re\"",
-        // Queries: all that must be escaped, all that may be, lower case, a form.
+        // URL encoding: minimal, complete with lower-case hex, and form encoding.
         "/v1?key=s3cr3t%20%26%20%22m%2Fre%22&a=b",
         "/v1?key=%73%33%63%72%33%74%20%26%20%22%6d%2f%72%65%22",
         "key=s3cr3t+%26+%22m%2Fre%22",
-        // JSON as Python, PHP and Go write it, and JSON within JSON.
+        // JSON as written by Python, PHP and Go, and JSON nested in a JSON string.
         r#"{"key": "s3cr3t & \"m/re\""}"#,
         r#"{"key": "s3cr3t & \"m\/re\""}"#,
         r#"{"key": "s3cr3t \u0026 \"m/re\""}"#,
         r#"{"data": "{\"key\": \"s3cr3t & \\\"m\\/re\\\"\"}"}"#,
-        // Pages.
+        // HTML entities.
         "<td>s3cr3t &amp; &quot;m/re&quot;</td>",
         "<td>s3cr3t &#38; &#x22;m/re&#34;</td>",
-        // Base64 of the value behind 0, 1, 2 and 3 other bytes, and in the alphabet of URLs.
+        // Base64 at offsets 0 to 3, then hex in both cases.
         "czNjcjN0ICYgIm0vcmUi",
         "eHMzY3IzdCAmICJtL3JlIng=",
         "eHhzM2NyM3QgJiAibS9yZSJ4eA==",
@@ -87,8 +92,14 @@ fn detects_basic_password() {
     ] {
         assert!(is_detected("user:password>?", &CredentialForm::Basic, text), "{text}");
     }
-    assert!(is_detected("user:short", &CredentialForm::Basic, "Basic dXNlcjpzaG9ydA=="), "with the name it is long enough");
-    assert!(!is_detected("user:password>?", &CredentialForm::Basic, r#"{"user": "user"}"#), "who calls is no secret");
+    assert!(
+        is_detected("user:short", &CredentialForm::Basic, "Basic dXNlcjpzaG9ydA=="),
+        "user and password together are long enough"
+    );
+    assert!(
+        !is_detected("user:password>?", &CredentialForm::Basic, r#"{"user": "user"}"#),
+        "the user name is not secret"
+    );
     assert!(is_detected("token s3cr3t-of-mine", &header(), r#"{"token": "s3cr3t-of-mine"}"#));
 }
 
@@ -104,7 +115,10 @@ fn detects_key_without_fixed_parts() {
         ("key=a1b2c3d4e5f6", header()),
     ] {
         assert!(is_detected(value, &form, "the key a1b2c3d4e5f6 is known"), "{value}");
-        assert!(!is_detected(value, &form, "api_token, x-oauth-basic, Token token="), "{value}: what everybody sends");
+        assert!(
+            !is_detected(value, &form, "api_token, x-oauth-basic, Token token="),
+            "{value}: fixed parts are not secret"
+        );
     }
 }
 
@@ -118,22 +132,27 @@ fn ignores_unsent_and_short_values() {
         r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtn/FEMI", "session_token": "sess-99ab17"}"#;
     let signed = CredentialForm::Sigv4 { region: "r".to_owned(), service: "s".to_owned() };
     assert!(is_detected(keys, &signed, "token sess-99ab17"));
-    assert!(!is_detected(keys, &signed, "Credential=AKIDEXAMPLE/20150830"), "which key it is, is no secret");
+    assert!(!is_detected(keys, &signed, "Credential=AKIDEXAMPLE/20150830"), "the access key ID is not secret");
     let long_term = r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtn/FEMI"}"#;
-    assert!(secret_for(long_term, &signed).is_none(), "a signature says nothing of its key");
+    assert!(secret_for(long_term, &signed).is_none(), "a signature does not contain the secret key");
 }
 
 #[test]
 fn releases_only_short_prefix() {
     let body = br#"{"headers": {"Authorization": "Bearer sk_live_0123456789"}}"#;
     for length in 1..body.len() {
-        let output = scan_chunked("sk_live_0123456789", &CredentialForm::Bearer, body, length).expect_err("it is said");
-        let output = String::from_utf8(output).expect("text");
+        let output = scan_chunked("sk_live_0123456789", &CredentialForm::Bearer, body, length)
+            .expect_err("the secret should be detected");
+        let output = String::from_utf8(output).unwrap();
         assert!(!output.contains("sk_li"), "{length}: {output}");
     }
-    let mut scanner = EchoScanner::new(Arc::new(secret_for("sk_live_0123456789", &CredentialForm::Bearer).expect("long")));
-    for chunk in ["event: s\n\n", "ends in s", "sk_l", " and goes on"] {
-        assert_eq!(scanner.scan(&Bytes::from(chunk), false), Ok(Bytes::from(chunk)), "nobody waits for it");
+    let mut scanner = EchoScanner::new(Arc::new(secret_for("sk_live_0123456789", &CredentialForm::Bearer).unwrap()));
+    for chunk in ["event: s\n\n", "ends in s", "sk_l", " and more text"] {
+        assert_eq!(
+            scanner.scan(&Bytes::from(chunk), false),
+            Ok(Bytes::from(chunk)),
+            "a short prefix must not be withheld"
+        );
     }
     assert_eq!(scanner.scan(&Bytes::from("a sk_live_01"), false), Ok(Bytes::from("a ")));
     assert!(scanner.is_withholding());
@@ -141,7 +160,8 @@ fn releases_only_short_prefix() {
     assert_eq!(scanner.finish(), Bytes::new());
 }
 
-/// Every letter escaped in one of the ways of JSON, URLs and pages, or not at all.
+/// Escapes each character in the URL, JSON, HTML or `\x` style selected by `styles`, or leaves it
+/// as is.
 fn escape(value: &str, styles: &[u8]) -> String {
     let chars = value.chars().zip(styles.iter().cycle());
     chars

@@ -1,41 +1,43 @@
-//! Text without the escapes that JSON, URLs, HTML and programs put into it.
+//! Removes JSON, URL, HTML and C-style escapes from text.
 
 use zeroize::Zeroizing;
 
-/// Most layers of escapes that are removed. JSON in a string of JSON has two.
+/// Maximum number of escape layers to remove. JSON nested in a JSON string has two.
 const MAX_DEPTH: usize = 3;
-/// Longest escape: `&#x00000041;`.
+/// Length of the longest escape, `&#x00000041;`.
 pub(super) const MAX_ESCAPE_LEN: usize = 12;
 
-/// A text with one layer of escapes less.
+/// Text with one layer of escapes removed.
 pub(super) struct Unescaped {
     bytes: Zeroizing<Vec<u8>>,
-    /// Where each byte began in the original text, if that is wanted.
+    /// The offset of each byte in the original text, if tracked.
     offsets: Option<Vec<usize>>,
 }
 
 impl Unescaped {
-    /// The text with one layer less, with two, and so on, as long as there are any.
+    /// Iterates over `text` with successive layers of escapes removed, until none remain.
     pub(super) fn layers(text: &[u8]) -> impl Iterator<Item = Self> {
         std::iter::successors(Self::decode(text, None), |outer| Self::decode(&outer.bytes, None)).take(MAX_DEPTH)
     }
 
-    /// As [`Unescaped::of`], but each text knows where its bytes began in the original.
+    /// Like [`Unescaped::layers`], but tracks offsets into the original text.
     pub(super) fn layers_with_offsets(text: &[u8]) -> impl Iterator<Item = Self> {
         let first = Self::decode(text, Some(&|pos| pos));
-        std::iter::successors(first, |outer| Self::decode(&outer.bytes, Some(&|pos| outer.source_offset(pos)))).take(MAX_DEPTH)
+        std::iter::successors(first, |outer| Self::decode(&outer.bytes, Some(&|pos| outer.source_offset(pos))))
+            .take(MAX_DEPTH)
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Where the byte at `at` began in the original text.
+    /// Returns the offset in the original text of the byte at `pos`.
     pub(super) fn source_offset(&self, pos: usize) -> usize {
         self.offsets.as_ref().and_then(|offsets| offsets.get(pos)).copied().unwrap_or_default()
     }
 
-    /// `None`: the text has no escapes. An escape that is not whole at the end of the text is left out.
+    /// Removes one layer, or returns `None` if `text` has no escapes. A truncated escape at the end
+    /// is omitted.
     fn decode(text: &[u8], source_offset: Option<&dyn Fn(usize) -> usize>) -> Option<Self> {
         memchr::memchr3(b'%', b'\\', b'&', text)?;
         let mut bytes = Zeroizing::new(Vec::with_capacity(text.len()));
@@ -74,10 +76,10 @@ impl Unescaped {
 }
 
 enum Escape {
-    /// An escape of this many bytes, for this character.
+    /// A complete escape: the decoded character and the escape's length in bytes.
     Complete(char, usize),
     Literal,
-    /// More bytes may make it an escape.
+    /// More input could complete an escape.
     Incomplete,
 }
 
@@ -102,8 +104,9 @@ fn parse_hex(rest: &[u8], digits: usize, prefix_len: usize) -> Escape {
 }
 
 fn parse_code_point(digits: &[u8], radix: u32) -> Option<char> {
-    let digits = std::str::from_utf8(digits).ok().filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
-    // Half of a surrogate pair becomes a character that no secret is searched by.
+    let digits =
+        std::str::from_utf8(digits).ok().filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+    // A lone surrogate decodes to U+FFFD, which is not expected in a secret.
     u32::from_str_radix(digits, radix).ok().map(|code| char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER))
 }
 

@@ -1,8 +1,9 @@
-//! How a credential gets into a request. Everything here works on the head alone and does no I/O; where the body matters too,
-//! [`Body`] says what is to be done with it.
+//! Injects a credential into a request head, without I/O. [`BodyAction`] tells the caller whether
+//! the body also needs processing.
 //!
-//! The order matters: what the app wrote in the credential's place goes first, then the rest is searched for placeholders,
-//! then the value is put in. So no value is ever taken for a placeholder, and none is sent beside a placeholder.
+//! The order matters: first remove the app's own value at the injection point, then check the rest
+//! for placeholders, then insert the credential. A value is thus never mistaken for a placeholder,
+//! nor sent alongside one.
 
 mod places;
 
@@ -24,37 +25,35 @@ use crate::protocol::headers::remove_all_spellings;
 
 /// Bytes that replacing placeholders may add to a body. That memory is allocated at once, without the client sending it.
 const MAX_BODY_GROWTH: usize = 1024 * 1024;
-/// Longest head, in bytes, after its placeholders were replaced.
+/// Maximum head size in bytes after placeholder substitution.
 const MAX_HEAD_LEN: usize = 72 * 1024;
-/// Longest target that `http` can hold.
+/// The longest request target that the `http` crate can represent.
 const MAX_TARGET_LEN: usize = 65_534;
 
-/// One credential, its form, and the moment of its use.
+/// The injection of one credential into one request.
 #[derive(Clone, Copy)]
 pub struct Injection<'a> {
-    /// The credential.
     pub credential: &'a Credential,
-    /// How it is injected.
     pub form: &'a CredentialForm,
-    /// The time of a signature.
+    /// The signing time for SigV4.
     pub now: SystemTime,
 }
 
-/// What is to be done with the body before the request can go.
+/// The processing that the body needs before the request is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyAction {
-    /// Nothing.
+    /// Forward it unchanged.
     Pass,
     /// Stream it through [`Injection::chunk_signer`].
     SignChunks,
-    /// Read it whole, then [`Injection::fill`] it.
+    /// Buffer it, then call [`Injection::substitute_body`].
     Substitute(BodyKind),
-    /// Read it whole, then [`Injection::sign`] it.
+    /// Buffer it, then call [`Injection::sign`].
     Sign,
 }
 
 impl BodyAction {
-    /// Whether the request is sent only after its whole body was read.
+    /// Returns whether the entire body must be read before the request is sent.
     #[must_use]
     pub fn requires_buffering(self) -> bool {
         matches!(self, Self::Substitute(_) | Self::Sign)
@@ -62,13 +61,14 @@ impl BodyAction {
 }
 
 impl Injection<'_> {
-    /// Whether the value is what the form needs, and the form is one that a policy may declare.
+    /// Returns whether `form` is one that a policy may declare and the credential's value is valid
+    /// for it.
     #[must_use]
     pub fn is_compatible(credential: &Credential, form: &CredentialForm) -> bool {
         let is_header =
             |name: &String| CredentialForm::is_allowed_header(name) && HeaderName::from_bytes(name.as_bytes()).is_ok();
         let text = credential.value.text();
-        // Servers read other bytes in a header field in more than one way.
+        // Servers disagree on how to interpret header bytes outside printable ASCII.
         let is_printable = text.is_some_and(|text| text.iter().all(|byte| (b' '..=b'~').contains(byte)));
         match form {
             CredentialForm::Header { header } => is_header(header) && is_printable,
@@ -82,10 +82,11 @@ impl Injection<'_> {
         }
     }
 
-    /// Puts the credential into the head.
+    /// Injects the credential into `head` and returns the processing that the body needs.
     ///
     /// # Errors
-    /// Why the request must not go.
+    /// Fails if the value does not fit its form, the request has a stray placeholder or an
+    /// unsupported body, or the head would become too large.
     pub fn apply(&self, head: &mut Parts) -> Result<BodyAction, InjectionError> {
         if !Self::is_compatible(self.credential, self.form) {
             return Err(InjectionError::Form);
@@ -108,23 +109,31 @@ impl Injection<'_> {
         }
     }
 
-    /// The body with its placeholders replaced.
+    /// Replaces the placeholders in a buffered body and updates `Content-Length`.
     ///
     /// # Errors
-    /// Fails if the result would be longer than `limit` bytes, or more than 1 MiB longer than `body`.
-    pub fn substitute_body(&self, head: &mut Parts, kind: BodyKind, body: Vec<u8>, limit: usize) -> Result<Bytes, InjectionError> {
+    /// Fails if the result would be longer than `limit` bytes, or more than 1 MiB longer than
+    /// `body`.
+    pub fn substitute_body(
+        &self,
+        head: &mut Parts,
+        kind: BodyKind,
+        body: Vec<u8>,
+        limit: usize,
+    ) -> Result<Bytes, InjectionError> {
         let value = fill::for_body(kind, self.credential.value.text().ok_or(InjectionError::Form)?);
         let limit = limit.min(body.len() + MAX_BODY_GROWTH);
-        let substituted = placeholder::substitute(&body, self.credential.name(), &value, limit).map_err(|_| InjectionError::BodySize)?;
+        let substituted = placeholder::substitute(&body, self.credential.name(), &value, limit)
+            .map_err(|_| InjectionError::BodySize)?;
         let substituted = substituted.map_or_else(|| Bytes::from(body), Bytes::from_owner);
         set_length(head, substituted.len());
         Ok(substituted)
     }
 
-    /// Signs the head with a body that was read whole.
+    /// Signs a request whose body has been buffered.
     ///
     /// # Errors
-    /// When there is nothing to sign with.
+    /// Fails if the credential is not of the `sigv4` form.
     pub fn sign(&self, head: &mut Parts, body: &[u8]) -> Result<(), InjectionError> {
         set_length(head, body.len());
         self.sign_payload(head, &PayloadHash::from_body(body))
@@ -164,7 +173,7 @@ impl Injection<'_> {
     }
 }
 
-/// Refuses a head with a placeholder that nothing will replace.
+/// Rejects a head that still contains a placeholder.
 pub(super) fn reject_placeholders(head: &Parts) -> Result<(), InjectionError> {
     if placeholder::find_in_head(head).is_some() { Err(InjectionError::Placeholder) } else { Ok(()) }
 }
@@ -180,7 +189,8 @@ fn replace_header(
     Ok(BodyAction::Pass)
 }
 
-/// A body that was read whole has a length, and no trailers. A request without one, such as a GET, needs none.
+/// Sets `Content-Length` for a buffered body and removes `Trailer`. A request without a body, such
+/// as a GET, gets no length.
 fn set_length(head: &mut Parts, length: usize) {
     head.headers.remove(header::TRAILER);
     if length > 0 || head.headers.contains_key(header::CONTENT_LENGTH) {
@@ -194,7 +204,10 @@ fn replace_parameter(head: &mut Parts, parameter: &str, text: &[u8]) -> Result<B
     let other_params: Vec<&str> =
         query.split('&').filter(|pair| !pair.is_empty() && !is_parameter(pair, parameter)).collect();
     let rest = other_params.join("&");
-    if placeholder::find_in_headers(&head.headers).is_some() || contains_placeholder(path) || contains_placeholder(&rest) {
+    if placeholder::find_in_headers(&head.headers).is_some()
+        || contains_placeholder(path)
+        || contains_placeholder(&rest)
+    {
         return Err(InjectionError::Placeholder);
     }
     let escaped = fill::for_query(text);
@@ -214,7 +227,7 @@ fn contains_placeholder(text: &str) -> bool {
         || (text.contains('%') && placeholder::first_name(&placeholder::percent_decode(text.as_bytes())).is_some())
 }
 
-/// Sets the target. It is wiped from memory when the request is dropped, as secret header values are.
+/// Sets the request target. Like secret header values, it is zeroized when the request is dropped.
 fn set_target(head: &mut Parts, parts: &[&str]) -> Result<(), InjectionError> {
     let length = parts.iter().map(|part| part.len()).sum();
     if length > MAX_TARGET_LEN {
@@ -225,7 +238,8 @@ fn set_target(head: &mut Parts, parts: &[&str]) -> Result<(), InjectionError> {
         target.extend_from_slice(part.as_bytes());
     }
     let mut uri = std::mem::take(&mut head.uri).into_parts();
-    uri.path_and_query = Some(PathAndQuery::from_maybe_shared(Bytes::from_owner(target)).map_err(|_| InjectionError::Form)?);
+    uri.path_and_query =
+        Some(PathAndQuery::from_maybe_shared(Bytes::from_owner(target)).map_err(|_| InjectionError::Form)?);
     head.uri = Uri::from_parts(uri).map_err(|_| InjectionError::Form)?;
     Ok(())
 }

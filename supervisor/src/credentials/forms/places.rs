@@ -1,4 +1,5 @@
-//! Placeholders in a head: filled in the places of the declaration, refused in all others.
+//! Substitutes placeholders in a request head at the declared injection points, and rejects them
+//! anywhere else.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,10 +12,17 @@ use super::{BodyAction, MAX_HEAD_LEN, contains_placeholder, is_parameter, set_ta
 use crate::credentials::fault::InjectionError;
 use crate::credentials::{fill as write, placeholder};
 
-/// Replaces the placeholders of `name` by `text`, and says what is to be done with the body.
-pub(super) fn substitute_head(head: &mut Parts, points: &InjectionPoints, name: &str, text: &[u8]) -> Result<BodyAction, InjectionError> {
+/// Replaces the placeholders for credential `name` with `text`, and returns the processing that the
+/// body needs.
+pub(super) fn substitute_head(
+    head: &mut Parts,
+    points: &InjectionPoints,
+    name: &str,
+    text: &[u8],
+) -> Result<BodyAction, InjectionError> {
     let mut budget = GrowthBudget::for_head(head);
-    let header_name = points.header.as_ref().and_then(|header_name| HeaderName::from_bytes(header_name.as_bytes()).ok());
+    let header_name =
+        points.header.as_ref().and_then(|header_name| HeaderName::from_bytes(header_name.as_bytes()).ok());
     let header_values = header_name.map(|header_name| (take_header(&mut head.headers, &header_name), header_name));
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
     let (path, query) = target.split_once('?').map_or((&*target, None), |(path, query)| (path, Some(query)));
@@ -58,7 +66,7 @@ fn substitute_header(
     if let Some(decoded) = placeholder::decode_basic(header_name, &value)
         && let Some(substituted) = budget.substitute(&decoded, secret)?
     {
-        // Base64 is a third longer than what it encodes.
+        // Account for base64 expanding the data by a third.
         budget.charge(substituted.len().saturating_sub(decoded.len()).div_ceil(3))?;
         return write::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(&*substituted)).as_bytes());
     }
@@ -66,7 +74,7 @@ fn substitute_header(
     substituted.map_or(Ok(value), |substituted| write::secret_header(b"", &substituted))
 }
 
-/// How much longer a head may become.
+/// The number of bytes by which a head may still grow.
 struct GrowthBudget(usize);
 
 impl GrowthBudget {
@@ -82,27 +90,37 @@ impl GrowthBudget {
         Ok(())
     }
 
-    /// As [`placeholder::replaced`], within the room that is left.
-    fn substitute(&mut self, text: &[u8], (name, value): (&str, &[u8])) -> Result<Option<Zeroizing<Vec<u8>>>, InjectionError> {
+    /// Replaces placeholders in `text`, charging the growth to this budget.
+    fn substitute(
+        &mut self,
+        text: &[u8],
+        (name, value): (&str, &[u8]),
+    ) -> Result<Option<Zeroizing<Vec<u8>>>, InjectionError> {
         if placeholder::has_foreign(text, name) {
             return Err(InjectionError::Placeholder);
         }
-        let substituted = placeholder::substitute(text, name, value, text.len() + self.0).map_err(|_| InjectionError::HeadSize)?;
+        let substituted =
+            placeholder::substitute(text, name, value, text.len() + self.0).map_err(|_| InjectionError::HeadSize)?;
         self.charge(substituted.as_ref().map_or(0, |substituted| substituted.len().saturating_sub(text.len())))?;
         Ok(substituted)
     }
 }
 
-/// The parameters of a query without a filled placeholder, and the whole query with the value in it, if there was one.
+/// The untouched parameters of a query, and the rewritten query if any placeholder was replaced.
 struct SubstitutedQuery {
     untouched: Vec<String>,
     substituted: Option<Zeroizing<String>>,
 }
 
-fn substitute_query(query: &str, parameter: &str, (name, text): (&str, &[u8]), budget: &mut GrowthBudget) -> Result<SubstitutedQuery, InjectionError> {
+fn substitute_query(
+    query: &str,
+    parameter: &str,
+    (name, text): (&str, &[u8]),
+    budget: &mut GrowthBudget,
+) -> Result<SubstitutedQuery, InjectionError> {
     let escaped = write::for_query(text);
     let (mut untouched, mut has_any) = (Vec::new(), false);
-    // Room for all that it can become, so that it never grows.
+    // Allocate the final size up front, so that no reallocation leaves a copy of the secret.
     let growth = query.matches(placeholder::PREFIX).count() * escaped.len();
     let mut output = Zeroizing::new(String::with_capacity(query.len() + growth.min(budget.0)));
     for (index, pair) in query.split('&').enumerate() {
@@ -128,7 +146,8 @@ fn substitute_query(query: &str, parameter: &str, (name, text): (&str, &[u8]), b
     Ok(SubstitutedQuery { untouched, substituted: has_any.then_some(output) })
 }
 
-/// What is to be done with the body. It passes unchanged unless the credential declares its media type.
+/// Selects the body action. The body passes unchanged unless the credential declares its media
+/// type.
 fn body_action(headers: &HeaderMap, points: &InjectionPoints) -> Result<BodyAction, InjectionError> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| body_kind(value.to_str().ok()?));
     match kind.filter(|kind| points.body.contains(kind)) {

@@ -1,4 +1,4 @@
-//! Every form, and every place where an app may have written something else.
+//! Tests every credential form against every location in which an app may put its own value.
 
 use http::{Method, Request};
 use nova_engine::data::{BodyKind, InjectionPoints};
@@ -8,14 +8,14 @@ use super::*;
 const SECRET: &str = "hunter2/\"x\" & y";
 
 fn credential() -> Credential {
-    Credential::parse("key", SECRET.as_bytes()).expect("a value")
+    Credential::parse("key", SECRET.as_bytes()).unwrap()
 }
 
 fn head(target: &str, headers: &[(&str, &str)]) -> Parts {
     let request = headers.iter().fold(Request::builder().method(Method::POST).uri(target), |request, (name, value)| {
         request.header(*name, *value)
     });
-    request.body(()).expect("a request").into_parts().0
+    request.body(()).unwrap().into_parts().0
 }
 
 fn inject(form: &CredentialForm, head: &mut Parts) -> Result<BodyAction, InjectionError> {
@@ -57,7 +57,7 @@ fn replaces_app_supplied_value() {
         (CredentialForm::Basic, "user:pass", "authorization", basic.as_str()),
         (header_form(), "token", "x-api-key", "token"),
     ] {
-        let credential = Credential::parse("key", value.as_bytes()).expect("a value");
+        let credential = Credential::parse("key", value.as_bytes()).unwrap();
         let mut head = head("/a?b", &app_headers);
         let result = Injection { credential: &credential, form: &form, now: SystemTime::UNIX_EPOCH }.apply(&mut head);
         assert_eq!(result, Ok(BodyAction::Pass));
@@ -65,9 +65,9 @@ fn replaces_app_supplied_value() {
         let is_replaced = |other: &str| !head.headers.contains_key(other);
         assert!(
             name != "x-api-key" || (is_replaced("x_api_key") && is_replaced("x.api.key")),
-            "some servers merge them"
+            "alternate spellings must be removed, since some servers merge them"
         );
-        assert!(head.headers[name].is_sensitive(), "{form:?}: HPACK would remember it");
+        assert!(head.headers[name].is_sensitive(), "{form:?}: HPACK must not index the value");
         assert!(!format!("{head:?}").contains(expected), "{form:?}");
     }
     for (target, expected) in [
@@ -91,16 +91,22 @@ fn substitutes_at_declared_points() {
     let basic = format!("Basic {}", STANDARD.encode("user:nova_credential_key"));
     let mut in_basic = head("/a", &[("authorization", &basic)]);
     assert_eq!(inject(&placeholder_form(Some("authorization"), None, &[]), &mut in_basic), Ok(BodyAction::Pass));
-    assert_eq!(header_values(&in_basic, "authorization"), [format!("Basic {}", STANDARD.encode(format!("user:{SECRET}")))]);
+    assert_eq!(
+        header_values(&in_basic, "authorization"),
+        [format!("Basic {}", STANDARD.encode(format!("user:{SECRET}")))]
+    );
 
     let mut in_query = head("/a?x=1&k%65y=a.nova_credential_key&y", &[]);
     assert_eq!(inject(&placeholder_form(None, Some("key"), &[]), &mut in_query), Ok(BodyAction::Pass));
     assert_eq!(in_query.uri, "/a?x=1&k%65y=a.hunter2%2F%22x%22%20%26%20y&y");
 
-    // Nothing is there to be filled: the app's own affair.
+    // Without a placeholder, the app's own values are left alone.
     let mut unchanged = head("/a?key=own", &[("x-api-key", "own")]);
     assert_eq!(inject(&placeholder_form(Some("x-api-key"), Some("key"), &[]), &mut unchanged), Ok(BodyAction::Pass));
-    assert_eq!((header_values(&unchanged, "x-api-key"), unchanged.uri.to_string()), (vec!["own".to_owned()], "/a?key=own".to_owned()));
+    assert_eq!(
+        (header_values(&unchanged, "x-api-key"), unchanged.uri.to_string()),
+        (vec!["own".to_owned()], "/a?key=own".to_owned())
+    );
 }
 
 #[test]
@@ -125,7 +131,13 @@ fn rejects_misplaced_placeholder() {
     for form in &forms {
         for case in &misplaced {
             let mut head = case.clone();
-            assert_eq!(inject(form, &mut head), Err(InjectionError::Placeholder), "{form:?} {} {:?}", head.uri, head.headers);
+            assert_eq!(
+                inject(form, &mut head),
+                Err(InjectionError::Placeholder),
+                "{form:?} {} {:?}",
+                head.uri,
+                head.headers
+            );
             assert!(!format!("{:?} {}", header_values(&head, "x-api-key"), head.uri).contains("hunter2"));
         }
     }
@@ -133,12 +145,16 @@ fn rejects_misplaced_placeholder() {
     for form in [header_form(), placeholder_form(Some("x-api-key"), None, &[])] {
         assert_eq!(inject(&form, &mut in_basic.clone()), Err(InjectionError::Placeholder), "{form:?}");
     }
-    // In its own place, but of another credential.
+    // At the declared injection point, but naming another credential.
     for other in ["nova_credential_other", "nova_credential_key nova_credential_other", "nova_credential_key2"] {
         let mut head = head("/a", &[("x-api-key", other)]);
-        assert_eq!(inject(&placeholder_form(Some("x-api-key"), None, &[]), &mut head), Err(InjectionError::Placeholder), "{other}");
+        assert_eq!(
+            inject(&placeholder_form(Some("x-api-key"), None, &[]), &mut head),
+            Err(InjectionError::Placeholder),
+            "{other}"
+        );
     }
-    // An app that must write some value there may write a placeholder: its own value is replaced anyway.
+    // An app that must supply a value may use a placeholder, since that value is replaced anyway.
     let mut own = head("/a?key=nova_credential_key", &[("x-api-key", "nova_credential_key")]);
     own.uri = Uri::from_static("/a");
     assert_eq!(inject(&header_form(), &mut own), Ok(BodyAction::Pass));
@@ -146,16 +162,22 @@ fn rejects_misplaced_placeholder() {
 
 #[test]
 fn rejects_growth_beyond_limits() {
-    let credential = Credential::parse("key", "s".repeat(4096).as_bytes()).expect("a value");
+    let credential = Credential::parse("key", "s".repeat(4096).as_bytes()).unwrap();
     let form = placeholder_form(Some("authorization"), Some("key"), &[BodyKind::Json, BodyKind::Form, BodyKind::Text]);
     let injection = Injection { credential: &credential, form: &form, now: SystemTime::UNIX_EPOCH };
     let many = |count: usize| "nova_credential_key ".repeat(count);
     for kind in [BodyKind::Json, BodyKind::Form, BodyKind::Text] {
         let mut head = head("/", &[]);
-        let result = injection.substitute_body(&mut head, kind, many(255).into_bytes(), 1 << 20).expect("less than a mebibyte");
+        let result = injection.substitute_body(&mut head, kind, many(255).into_bytes(), 1 << 20).unwrap();
         assert_eq!(result.len(), 255 * 4097);
-        assert_eq!(injection.substitute_body(&mut head, kind, many(300).into_bytes(), 1 << 30).err(), Some(InjectionError::BodySize));
-        assert_eq!(injection.substitute_body(&mut head, kind, many(256).into_bytes(), 1 << 20).err(), Some(InjectionError::BodySize));
+        assert_eq!(
+            injection.substitute_body(&mut head, kind, many(300).into_bytes(), 1 << 30).err(),
+            Some(InjectionError::BodySize)
+        );
+        assert_eq!(
+            injection.substitute_body(&mut head, kind, many(256).into_bytes(), 1 << 20).err(),
+            Some(InjectionError::BodySize)
+        );
     }
     let basic = |count| format!("Basic {}", STANDARD.encode(format!("u:{}", many(count))));
     let (few, too_many, four) = (many(17), many(18), many(4));
@@ -166,18 +188,23 @@ fn rejects_growth_beyond_limits() {
         ("/".to_owned(), vec![too_many.as_str()], false),
         ("/".to_owned(), vec![basic_few.as_str()], true),
         ("/".to_owned(), vec![basic_too_many.as_str()], false),
-        // Each would fit.
+        // Each header would fit on its own.
         ("/".to_owned(), vec![few.as_str(), "nova_credential_key"], false),
         (format!("/?{}", "key=nova_credential_key&".repeat(15)), vec![], true),
         (format!("/?{}", "key=nova_credential_key&".repeat(16)), vec![], false),
         (format!("/?{}", "key=nova_credential_key&".repeat(2500)), vec![], false),
-        // What the app wrote beside it counts as well.
+        // The rest of the head counts towards the limit.
         (format!("/{}", "a".repeat(60_000)), vec![four.as_str()], false),
     ] {
         let headers: Vec<_> = headers.into_iter().map(|value| ("authorization", value)).collect();
         let mut head = head(&target, &headers);
         let result = injection.apply(&mut head);
-        assert_eq!(result, if fits { Ok(BodyAction::Pass) } else { Err(InjectionError::HeadSize) }, "{:.40} {headers:.40?}", target);
+        assert_eq!(
+            result,
+            if fits { Ok(BodyAction::Pass) } else { Err(InjectionError::HeadSize) },
+            "{:.40} {headers:.40?}",
+            target
+        );
     }
 }
 
@@ -200,7 +227,7 @@ fn substitutes_in_declared_body_kinds() {
         assert_eq!(inject(&form, &mut head), Ok(BodyAction::Substitute(kind)), "{content_type}");
         let (credential, now) = (credential(), SystemTime::UNIX_EPOCH);
         let injection = Injection { credential: &credential, form: &form, now };
-        let result = injection.substitute_body(&mut head, kind, body.as_bytes().to_vec(), 1024).expect("filled");
+        let result = injection.substitute_body(&mut head, kind, body.as_bytes().to_vec(), 1024).unwrap();
         assert_eq!(&*result, expected.as_bytes());
         assert_eq!(header_values(&head, "content-length"), [expected.len().to_string()]);
         assert!(!head.headers.contains_key("trailer"));
@@ -217,7 +244,7 @@ fn substitutes_in_declared_body_kinds() {
 
 #[test]
 fn rejects_incompatible_value() {
-    let keys = Credential::parse("k", b"{\n\"access_key_id\": \"a\", \"secret_access_key\": \"b\"}").expect("keys");
+    let keys = Credential::parse("k", b"{\n\"access_key_id\": \"a\", \"secret_access_key\": \"b\"}").unwrap();
     let sigv4 = CredentialForm::Sigv4 { region: "r".to_owned(), service: "s".to_owned() };
     for (form, fits_text, fits_keys) in [
         (CredentialForm::Bearer, true, false),
@@ -242,7 +269,7 @@ fn rejects_incompatible_value() {
 
 #[test]
 fn rejects_non_ascii_header_value() {
-    let credential = Credential::parse("key", "caf\u{e9}".as_bytes()).expect("a value");
+    let credential = Credential::parse("key", "caf\u{e9}".as_bytes()).unwrap();
     let header = placeholder_form(Some("x-api-key"), None, &[]);
     for form in [CredentialForm::Bearer, header_form(), header] {
         assert!(!Injection::is_compatible(&credential, &form), "{form:?}");

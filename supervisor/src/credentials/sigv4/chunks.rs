@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, header};
 use zeroize::Zeroizing;
 
-use super::{DATE, AwsKeys, hmac_sha256, is_hash, sha256_hex, signing_key};
+use super::{AwsKeys, DATE, hmac_sha256, is_hash, sha256_hex, signing_key};
 
 /// A chunk is buffered because its signature comes first. SDKs use 64 KiB to 1 MiB.
 const MAX_CHUNK: usize = 16 << 20;
@@ -95,13 +95,13 @@ mod tests {
     /// Creates the signer of the examples in the S3 API reference.
     fn signer(seed: &str) -> ChunkSigner {
         let keys = br#"{"access_key_id": "AK", "secret_access_key": "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"}"#;
-        let credential = Credential::parse("aws", keys).expect("keys");
+        let credential = Credential::parse("aws", keys).unwrap();
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential=AK/20130524/us-east-1/s3/aws4_request, SignedHeaders=host, Signature={seed}"
         );
         let headers = [(header::AUTHORIZATION, authorization.as_str()), (DATE, "20130524T000000Z")];
-        let headers = headers.into_iter().map(|(name, value)| (name, value.parse().expect("a value"))).collect();
-        ChunkSigner::new(&headers, credential.value.keys().expect("keys")).expect("a signer")
+        let headers = headers.into_iter().map(|(name, value)| (name, value.parse().unwrap())).collect();
+        ChunkSigner::new(&headers, credential.value.keys().unwrap()).unwrap()
     }
 
     fn body(signatures: &[&str]) -> String {
@@ -132,7 +132,7 @@ mod tests {
         for (chain, read_size) in [(&plain[..], 7), (&plain, 1 << 20), (&with_trailer, 7), (&with_trailer, 1 << 20)] {
             let (mut signer, input) = (signer(chain[0]), body(&vec![dummy.as_str(); chain.len() - 1]));
             let reads = input.as_bytes().chunks(read_size);
-            let output: Vec<u8> = reads.flat_map(|read| signer.push(read).expect("valid framing")).collect();
+            let output: Vec<u8> = reads.flat_map(|read| signer.push(read).unwrap()).collect();
             assert!(output == body(&chain[1..]).as_bytes(), "{} signatures", chain.len());
         }
     }

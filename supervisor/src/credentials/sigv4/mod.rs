@@ -1,9 +1,11 @@
-//! Signature Version 4 of AWS, in the `Authorization` field.
+//! AWS Signature Version 4, in the `Authorization` header.
 //!
-//! `host`, `content-type`, `content-md5` and every `x-amz-*` field are signed; other fields may change on the way. The path of S3 is escaped
-//! once, that of all other services twice. Over TLS nobody but AWS needs the hash of a body: S3 takes `UNSIGNED-PAYLOAD`, so that
-//! uploads pass as they come; other services want the hash, so their bodies are read first. A hash that the app sent is kept,
-//! since it says nothing about who signs.
+//! `host`, `content-type`, `content-md5` and all `x-amz-*` headers are signed. Other headers may
+//! change in transit. The path is percent-encoded once for S3 and twice for all other services.
+//!
+//! TLS already protects the body, so it is hashed only where AWS requires it. S3 accepts
+//! `UNSIGNED-PAYLOAD`, which lets uploads stream, while bodies for other services are buffered and
+//! hashed. A hash supplied by the app is kept, since it does not depend on the signer.
 
 mod chunks;
 
@@ -27,9 +29,9 @@ use crate::protocol::framing::unescape_target;
 const DATE: HeaderName = HeaderName::from_static("x-amz-date");
 const TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-amz-content-sha256");
-/// Fields of the app's own signature.
+/// Headers of the app's own signature, which are removed before signing.
 pub(super) static REPLACED_HEADERS: [HeaderName; 3] = [header::AUTHORIZATION, DATE, TOKEN];
-/// Payloads that are not hashed, and not signed piece by piece either.
+/// Payload markers for bodies that are neither hashed nor signed per chunk.
 const UNSIGNED: [&str; 2] = ["UNSIGNED-PAYLOAD", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"];
 
 /// Payloads in `aws-chunked` framing with a signature on each chunk.
@@ -49,11 +51,12 @@ const PRESIGNATURES: [&[&str]; 2] = [
     &["AWSAccessKeyId", "Expires", "Signature", "X-Amz-Security-Token"],
 ];
 
-/// What a signature says of the body: a hash in hex, or a word of AWS.
+/// The payload hash of a canonical request: a hex SHA-256 digest or a marker such as
+/// `UNSIGNED-PAYLOAD`.
 pub struct PayloadHash(String);
 
 impl PayloadHash {
-    /// The hash of a whole body.
+    /// Hashes a complete body.
     pub(super) fn from_body(body: &[u8]) -> Self {
         Self(sha256_hex(body))
     }
@@ -74,7 +77,8 @@ pub(super) fn without_presignature(query: &str) -> Option<String> {
     Some(query.split('&').filter(|pair| !is_one_of(pair, names)).collect::<Vec<_>>().join("&"))
 }
 
-/// What the signature can say of the body before any of it has come; `None`: the body must be read first.
+/// Returns the payload hash if it is known without the body, or `None` if the body must be
+/// buffered.
 pub(super) fn payload_hash(headers: &HeaderMap, service: &str) -> Result<Option<PayloadHash>, InjectionError> {
     let declared = headers.get(&CONTENT_HASH).map(HeaderValue::as_bytes).map(String::from_utf8_lossy);
     match declared.as_deref() {
@@ -88,7 +92,7 @@ pub(super) fn payload_hash(headers: &HeaderMap, service: &str) -> Result<Option<
     }
 }
 
-/// Signs a head that is ready to go otherwise. `None`: it has no form that can be signed.
+/// Signs an otherwise final head. Returns `None` if a signature header cannot be built.
 pub(super) fn sign(
     head: &mut Parts,
     payload: &PayloadHash,
@@ -130,7 +134,8 @@ fn hmac_sha256(key: &[u8], text: &str) -> Zeroizing<Vec<u8>> {
     Zeroizing::new(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec())
 }
 
-/// The canonical request, which both sides hash, and the names of the signed fields. It may contain a session token.
+/// Returns the canonical request, which may contain a session token, and the list of signed
+/// headers.
 fn canonical_request(
     head: &Parts,
     payload: &PayloadHash,
@@ -139,17 +144,20 @@ fn canonical_request(
 ) -> (Zeroizing<String>, String) {
     let mut names: BTreeSet<&str> =
         head.headers.keys().filter(|name| is_signed(name)).map(HeaderName::as_str).collect();
-    // HTTP/2 names the host in the target instead.
+    // HTTP/2 carries the host in `:authority` instead.
     let authority = head.uri.authority().filter(|_| !names.contains(header::HOST.as_str()));
     names.extend(authority.map(|_| header::HOST.as_str()));
-    // As they are sent: a URI spells some characters otherwise.
+    // Sign the wire form, since some characters are escaped only to fit into a `Uri`.
     let [path, query] = [head.uri.path(), head.uri.query().unwrap_or_default()].map(unescape_target);
     let (path, query) = (canonical_path(&path, encode_once), canonical_query(&query));
     let signed_headers = names.iter().copied().collect::<Vec<_>>().join(";");
-    // One allocation: a buffer that grows would leave copies of the token behind. A byte that is no text becomes three.
+    // Allocate once, because a reallocation would leave copies of the token behind. An invalid
+    // UTF-8 byte expands to three.
     let headers_len: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + 3 * value.len() + 2).sum();
-    let others = [head.method.as_str(), &path, &query, &signed_headers, &payload.0, authority.map_or("", Authority::as_str)];
-    let capacity = headers_len + others.iter().map(|text| text.len() + 1).sum::<usize>() + header::HOST.as_str().len() + 8;
+    let others =
+        [head.method.as_str(), &path, &query, &signed_headers, &payload.0, authority.map_or("", Authority::as_str)];
+    let capacity =
+        headers_len + others.iter().map(|text| text.len() + 1).sum::<usize>() + header::HOST.as_str().len() + 8;
     let mut text = Zeroizing::new(String::with_capacity(capacity));
     for part in [head.method.as_str(), "\n", &path, "\n", &query, "\n"] {
         text.push_str(part);
@@ -166,11 +174,11 @@ fn canonical_request(
     for part in ["\n", &signed_headers, "\n", &payload.0] {
         text.push_str(part);
     }
-    debug_assert!(text.len() <= capacity, "it has grown");
+    debug_assert!(text.len() <= capacity, "canonical request outgrew its buffer");
     (text, signed_headers)
 }
 
-/// All values of a field, each without spaces at its ends and with one for many.
+/// Appends a header's values separated by commas, with whitespace trimmed and collapsed.
 fn push_values(values: GetAll<'_, HeaderValue>, text: &mut String) {
     for (index, value) in values.iter().enumerate() {
         if index > 0 {

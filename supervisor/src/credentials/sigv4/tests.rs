@@ -1,4 +1,4 @@
-//! Requests of AWS's own test suite for signers, and what their documentation signs for S3.
+//! Test vectors from the AWS SigV4 test suite and the S3 documentation.
 
 use std::time::Duration;
 
@@ -16,23 +16,23 @@ const SIGNING_TIME: Duration = Duration::from_secs(1_440_938_160);
 
 fn credential(session: &str) -> Credential {
     let session = if session.is_empty() { String::new() } else { format!(r#", "session_token": "{session}""#) };
-    Credential::parse("aws", KEYS.replace("SESSION", &session).as_bytes()).expect("keys")
+    Credential::parse("aws", KEYS.replace("SESSION", &session).as_bytes()).unwrap()
 }
 
 fn head(method: &str, target: &str, headers: &[(&str, &str)]) -> Parts {
     let request = headers
         .iter()
         .fold(Request::builder().method(method).uri(target), |request, (name, value)| request.header(*name, *value));
-    request.header("host", "example.amazonaws.com").body(()).expect("a request").into_parts().0
+    request.header("host", "example.amazonaws.com").body(()).unwrap().into_parts().0
 }
 
-/// Signs every field, as the suite does, and gives the signature.
+/// Returns the signature over all headers, as the test suite expects.
 fn sign_all_headers(mut head: Parts, session: &str, body: &[u8]) -> String {
     let credential = credential(session);
-    let keys = credential.value.keys().expect("keys");
+    let keys = credential.value.keys().unwrap();
     head.headers.insert(DATE, HeaderValue::from_static("20150830T123600Z"));
     if let Some(session) = &keys.session {
-        head.headers.insert(TOKEN, HeaderValue::from_bytes(session).expect("plain"));
+        head.headers.insert(TOKEN, HeaderValue::from_bytes(session).unwrap());
     }
     let (request, _) = canonical_request(&head, &PayloadHash::from_body(body), true, |_| true);
     let scope = "20150830/us-east-1/service/aws4_request";
@@ -101,11 +101,11 @@ fn matches_aws_test_suite() {
 fn replaces_signature_and_hides_secrets() {
     let credential = credential("SESSION-TOKEN");
     let mut head = head("GET", "/a%20b", &[("x-amz-date", "19700101T000000Z")]);
-    let payload = payload_hash(&head.headers, "s3").expect("unsigned").expect("known");
-    let keys = credential.value.keys().expect("keys");
-    sign(&mut head, &payload, keys, "eu-west-1", "s3", SystemTime::UNIX_EPOCH + SIGNING_TIME).expect("signed");
+    let payload = payload_hash(&head.headers, "s3").unwrap().unwrap();
+    let keys = credential.value.keys().unwrap();
+    sign(&mut head, &payload, keys, "eu-west-1", "s3", SystemTime::UNIX_EPOCH + SIGNING_TIME).unwrap();
     let header_value =
-        |name: &str| head.headers.get(name).map(|value| value.to_str().expect("text").to_owned()).unwrap_or_default();
+        |name: &str| head.headers.get(name).map(|value| value.to_str().unwrap().to_owned()).unwrap_or_default();
     let prefix = "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/eu-west-1/s3/aws4_request, \
                  SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-security-token, Signature=";
     assert!(header_value("authorization").starts_with(prefix), "{}", header_value("authorization"));

@@ -1,27 +1,31 @@
-//! A store for tests, which answers each path as it is told.
+//! A fake Vault server with scripted responses.
 
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::config::{ServiceUrl, ServiceTransport, VaultConfig, VaultLogin};
+use crate::config::{ServiceTransport, ServiceUrl, VaultConfig, VaultLogin};
 
-/// Status and body for a path; `None`: no answer at all.
+/// Maps a path to a status and body, or to `None` to never respond.
 pub(super) type Handler = fn(&str) -> Option<(u16, &'static str)>;
 
-/// Serves until the test ends, on a socket in the folder.
+/// Serves on a Unix socket in a temporary directory until the test ends.
 pub(super) fn serve(handler: Handler) -> (tempfile::TempDir, VaultConfig) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("store.sock");
-    let listener = UnixListener::bind(&socket).expect("listens");
+    let listener = UnixListener::bind(&socket).unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve_connection(stream, handler));
         }
     });
     let config = VaultConfig {
-        url: ServiceUrl { transport: ServiceTransport::Unix(socket), authority: "localhost".to_owned(), path: "/".to_owned() },
+        url: ServiceUrl {
+            transport: ServiceTransport::Unix(socket),
+            authority: "localhost".to_owned(),
+            path: "/".to_owned(),
+        },
         uid: None,
         ca: None,
         path: "secret/data/{tenant}/{workload}/{name}".to_owned(),
@@ -44,6 +48,6 @@ async fn serve_connection(mut stream: UnixStream, handler: Handler) {
         return std::future::pending().await;
     };
     let response = format!("HTTP/1.1 {status} -\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    // The supervisor may have gone.
+    // The client may have disconnected.
     let _sent = stream.write_all(response.as_bytes()).await;
 }

@@ -1,12 +1,13 @@
-//! HashiCorp's Vault or OpenBao: each credential of each workload has a path of its own, in a store of kind KV version 2.
+//! Credential source for HashiCorp Vault and OpenBao. Each credential of each workload has its own
+//! path in a KV version 2 engine.
 //!
-//! ```text
-//! endpoints list names --> one question for each (tenant, workload, name), every `refresh` --> the next request
-//!                          no such path, or not for us: no value
-//!                          the store is away: the last value, for `max_stale`
-//! ```
-//! What no endpoint lists is never asked for, and wiped when the last one that listed it has gone. All of this runs on a thread
-//! whose memory is wiped as it is freed: what HTTP and TLS leave in their buffers has the values in it.
+//! Every `(tenant, workload, name)` listed by an endpoint is fetched once per `refresh`. If the
+//! path is missing or access is denied, the credential has no value. If the store is unreachable,
+//! the last value is used for up to `max_stale`.
+//!
+//! A credential that no endpoint lists is never fetched, and is zeroized once its last endpoint is
+//! gone. All requests run on a thread whose allocations are wiped when freed, because HTTP and TLS
+//! buffers contain the values.
 
 #[cfg(test)]
 mod fake;
@@ -29,7 +30,7 @@ use nova_model::Workload;
 use nova_proto::ids::{TenantId, WorkloadId};
 use tokio::sync::Notify;
 
-use super::{UnavailableReason, Credential, CredentialSource};
+use super::{Credential, CredentialSource, UnavailableReason};
 use crate::config::{VaultConfig, VaultLogin};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
@@ -37,21 +38,21 @@ use crate::identity::IdentitySource;
 pub(super) struct VaultSource {
     config: VaultConfig,
     cache: ArcSwap<Cache>,
-    /// The file of the token has changed.
+    /// Notified when the token file changes.
     token_changed: Notify,
-    /// There is a new state.
+    /// Notified when a new cache is published.
     updated: Notify,
 }
 
-/// What the store has said.
+/// The results of the latest fetches.
 #[derive(Clone, Default)]
 struct Cache {
     entries: BTreeMap<CacheKey, CacheEntry>,
-    /// Why it says nothing now.
+    /// The reason the store is currently unavailable.
     store_error: Option<String>,
 }
 
-/// One credential of one workload.
+/// Identifies one credential of one workload.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct CacheKey {
     tenant: TenantId,
@@ -59,25 +60,25 @@ struct CacheKey {
     name: String,
 }
 
-/// What the store has said of one credential.
+/// The cached result for one credential.
 #[derive(Clone)]
 struct CacheEntry {
     value: Option<Arc<Credential>>,
-    /// When the store last gave the value, or said that there is none.
+    /// When the store last returned the value or confirmed its absence.
     fetched_at: Instant,
-    /// The store said that there is none that can be used.
+    /// Whether the store confirmed that there is no usable value.
     is_missing: bool,
-    /// Why there is no value, or not the newest.
+    /// The reason the value is missing or out of date.
     error: Option<String>,
 }
 
 impl VaultSource {
-    /// Nothing is asked before [`Source::follow`].
+    /// Creates the source. Nothing is fetched until `run_refresh` is polled.
     pub(super) fn new(config: VaultConfig) -> Self {
         Self { config, cache: ArcSwap::default(), token_changed: Notify::new(), updated: Notify::new() }
     }
 
-    /// Puts a new state in force, and tells the log what is new about it.
+    /// Publishes a new cache and logs any warnings that are new.
     fn publish(&self, cache: &Cache) {
         let previous = self.describe_errors(&self.cache.swap(Arc::new(cache.clone())));
         self.updated.notify_waiters();
@@ -89,7 +90,10 @@ impl VaultSource {
     fn describe_errors(&self, cache: &Cache) -> Vec<String> {
         let max_stale = humantime::format_duration(self.config.max_stale);
         let store_error = cache.store_error.iter().map(|store_error| {
-            format!("[credentials]: no answer of the store: {store_error}; calls whose credential it has never given or has not confirmed for {max_stale} are refused")
+            format!(
+                "[credentials]: the store is unavailable: {store_error}; requests are denied if their \
+                 credential was never fetched or has not been refreshed for {max_stale}"
+            )
         });
         let describe_entry = |(key, entry): (&CacheKey, &CacheEntry)| {
             let CacheKey { tenant, workload, name } = key;
@@ -100,7 +104,7 @@ impl VaultSource {
 }
 
 impl Cache {
-    /// Drops what nobody lists any more and values that are too old, and says whether there was any of that.
+    /// Evicts unlisted credentials and expired values. Returns whether anything changed.
     fn evict(&mut self, wanted: &BTreeSet<CacheKey>, max_stale: Duration) -> bool {
         let previous = self.entries.len();
         self.entries.retain(|key, _| wanted.contains(key));
@@ -117,7 +121,7 @@ impl CacheKey {
         Self { tenant: workload.tenant.clone(), workload: workload.id.clone(), name: name.to_owned() }
     }
 
-    /// Its path: none of the three can hold a slash or a brace.
+    /// Expands the path template. None of the three parts can contain a slash or a brace.
     fn path(&self, pattern: &str) -> String {
         let Self { tenant, workload, name } = self;
         let parts = [("{tenant}", tenant.as_str()), ("{workload}", workload.as_str()), ("{name}", name)];
@@ -140,7 +144,7 @@ impl CredentialSource for VaultSource {
         let keys: Vec<CacheKey> = names.iter().map(|name| CacheKey::new(workload, name)).collect();
         let fetched = async move {
             loop {
-                // Made before the look, so that it misses no news.
+                // Register before checking the cache, so that no update is missed.
                 let updated = self.updated.notified();
                 let cache = self.cache.load_full();
                 if cache.store_error.is_some() || keys.iter().all(|key| cache.entries.contains_key(key)) {
@@ -166,7 +170,7 @@ impl CredentialSource for VaultSource {
                 let (vault, endpoints, identity) = (Arc::clone(&self), Arc::clone(&endpoints), Arc::clone(&identity));
                 let work = move || async move { round::run(&vault, &endpoints, identity).await };
                 let Err(error) = secrets::run("credentials", work).await else { return };
-                // Told as any other trouble; the next thread goes on with the values of this one.
+                // Report it like a store outage. The next thread continues with the cached values.
                 self.publish(&Cache { store_error: Some(error.to_string()), ..Cache::clone(&self.cache.load()) });
                 tokio::time::sleep(plan::MIN_RETRY_DELAY.min(self.config.refresh)).await;
             }
@@ -190,7 +194,7 @@ impl Component for VaultSource {
     }
 
     fn reload(&self) -> Result<(), String> {
-        // The file is read where it is used, which also tells what is wrong with it.
+        // The refresh task reads the token file and reports any error in it.
         self.token_changed.notify_one();
         Ok(())
     }
@@ -208,9 +212,9 @@ mod tests {
         let (_dir, config) = fake::serve(|_| None);
         let vault = VaultSource::new(config);
         let workload = Workload {
-            id: WorkloadId::new("x").expect("an id"),
-            tenant: TenantId::new("t").expect("an id"),
-            spiffe_id: SpiffeId::new("spiffe://nova.test/t/t/w/x").expect("an id"),
+            id: WorkloadId::new("x").unwrap(),
+            tenant: TenantId::new("t").unwrap(),
+            spiffe_id: SpiffeId::new("spiffe://nova.test/t/t/w/x").unwrap(),
             labels: Default::default(),
             ports: Vec::new(),
         };
@@ -218,11 +222,15 @@ mod tests {
         let names = BTreeSet::from(["db".to_owned()]);
         let mut fetched = vault.wait_for_fetch(&workload, &names);
         assert!(poll!(&mut fetched).is_pending());
-        let no_value =
-            CacheEntry { value: None, fetched_at: Instant::now(), is_missing: true, error: Some("there is none".to_owned()) };
+        let no_value = CacheEntry {
+            value: None,
+            fetched_at: Instant::now(),
+            is_missing: true,
+            error: Some("not found".to_owned()),
+        };
         vault.publish(&Cache { entries: [(CacheKey::new(&workload, "db"), no_value)].into(), store_error: None });
         fetched.await;
-        vault.publish(&Cache { entries: BTreeMap::new(), store_error: Some("away".to_owned()) });
+        vault.publish(&Cache { entries: BTreeMap::new(), store_error: Some("unreachable".to_owned()) });
         vault.wait_for_fetch(&workload, &names).await;
     }
 }

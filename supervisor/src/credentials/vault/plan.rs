@@ -1,38 +1,43 @@
-//! When which credentials are asked for: all of them every `refresh`, new ones at once, and those without an answer after a pause that
-//! doubles. Who was asked for in vain comes behind everybody else, so that paths in trouble keep no other workload from its values.
+//! Schedules credential fetches: all keys every `refresh`, new keys immediately, and failed keys
+//! with exponential backoff. Failed keys go last, so that a broken path does not delay other
+//! workloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::{CacheKey, Cache};
+use super::{Cache, CacheKey};
 
-/// First pause after a question without an answer, unless `refresh` is shorter.
+/// Initial retry delay, capped at `refresh`.
 pub(super) const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct RefreshSchedule {
     refresh: Duration,
-    /// When all are asked for.
     next_refresh: Instant,
-    /// When those without an answer are asked for.
     next_retry: Instant,
     retry_delay: Duration,
-    /// How often each was asked for in vain since its last answer.
+    /// Consecutive failures per key.
     failures: BTreeMap<CacheKey, u32>,
 }
 
-/// What is asked for now.
+/// The keys to fetch in one pass.
 pub(super) struct RefreshRound {
     pub(super) keys: Vec<CacheKey>,
-    /// All that endpoints list, not only some of it.
+    /// Whether this round covers every listed key.
     pub(super) is_full: bool,
 }
 
 impl RefreshSchedule {
     pub(super) fn new(refresh: Duration, now: Instant) -> Self {
-        Self { refresh, next_refresh: now, next_retry: now, retry_delay: MIN_RETRY_DELAY.min(refresh), failures: BTreeMap::new() }
+        Self {
+            refresh,
+            next_refresh: now,
+            next_retry: now,
+            retry_delay: MIN_RETRY_DELAY.min(refresh),
+            failures: BTreeMap::new(),
+        }
     }
 
-    /// What of `wanted` is to be asked for.
+    /// Returns the keys in `wanted` that are due, if any.
     pub(super) fn next(&mut self, wanted: BTreeSet<CacheKey>, cache: &Cache, now: Instant) -> Option<RefreshRound> {
         self.failures.retain(|key, _| wanted.contains(key));
         let (is_full, is_retry_due) = (self.next_refresh <= now, self.next_retry <= now);
@@ -44,7 +49,7 @@ impl RefreshSchedule {
         (is_full || !keys.is_empty()).then_some(RefreshRound { keys, is_full })
     }
 
-    /// A round has ended, in which the store said nothing of `missed`.
+    /// Records a completed round in which fetching `failed` gave no result.
     pub(super) fn finish_round(&mut self, round: &RefreshRound, failed: &BTreeSet<CacheKey>, now: Instant) {
         for key in &round.keys {
             if failed.contains(key) {
@@ -64,7 +69,7 @@ impl RefreshSchedule {
         }
     }
 
-    /// Asks for all at `at`, if that is earlier.
+    /// Moves the next full refresh forward to `at`, if that is earlier.
     pub(super) fn refresh_by(&mut self, at: Instant) {
         self.next_refresh = self.next_refresh.min(at);
     }
@@ -80,8 +85,8 @@ mod tests {
 
     fn key(tenant: &str) -> CacheKey {
         CacheKey {
-            tenant: TenantId::new(tenant).expect("an id"),
-            workload: WorkloadId::new("x").expect("an id"),
+            tenant: TenantId::new(tenant).unwrap(),
+            workload: WorkloadId::new("x").unwrap(),
             name: "db".to_owned(),
         }
     }

@@ -1,4 +1,4 @@
-//! One question to the store, and what its answer means.
+//! Vault HTTP client, and classification of its responses.
 
 use std::time::Duration;
 
@@ -7,33 +7,36 @@ use http::{HeaderValue, Method, Request, StatusCode};
 use serde::Deserialize;
 
 use crate::config::VaultConfig;
-use crate::credentials::value::{StoredSecret, CredentialValue, InvalidCredentialError};
+use crate::credentials::value::{CredentialValue, InvalidCredentialError, StoredSecret};
 use crate::net::http_client;
-use crate::net::http_client::{FetchResponse, FetchLimits, RemoteService};
+use crate::net::http_client::{FetchLimits, FetchResponse, RemoteService};
 
-/// The longest value with all that a store may say of it.
-const FETCH_LIMITS: FetchLimits = FetchLimits { connect_timeout: Duration::from_secs(5), response_timeout: Duration::from_secs(5), max_body_bytes: 256 * 1024 };
-/// Where a token may ask about itself, if it has the policy `default`.
+/// The body limit fits the largest value plus its metadata.
+const FETCH_LIMITS: FetchLimits = FetchLimits {
+    connect_timeout: Duration::from_secs(5),
+    response_timeout: Duration::from_secs(5),
+    max_body_bytes: 256 * 1024,
+};
+/// Token self-lookup, which Vault's `default` policy allows.
 const LOOKUP_SELF_PATH: &str = "auth/token/lookup-self";
-/// Longest text that is repeated of a refusal, in characters.
+/// Maximum number of characters quoted from an error response.
 const MAX_ERROR_CHARS: usize = 200;
 
-/// Why there is no value.
+/// An error from reading a secret.
 pub(super) enum VaultError {
-    /// The store answers nobody now, so what it said before may hold.
+    /// The store is unavailable. Cached values remain usable.
     Unavailable(String),
-    /// Our token does not count any more, so what it said before may hold.
+    /// The supervisor's token is no longer valid. Cached values remain usable.
     InvalidToken,
-    /// There is no such value, or not for us.
+    /// The secret does not exist, or access to it is denied.
     Rejected(String),
-    /// There is one that cannot be used.
+    /// The secret exists but its value is invalid.
     InvalidValue(InvalidCredentialError),
 }
 
-/// The store.
 pub(super) struct VaultClient(RemoteService);
 
-/// The part of an answer that is read.
+/// The relevant part of a KV version 2 read response.
 #[derive(Deserialize)]
 struct ReadResponse {
     data: SecretVersion,
@@ -44,27 +47,27 @@ struct SecretVersion {
     data: StoredSecret,
 }
 
-/// What a store says when it does not do as it is asked.
+/// The body of a Vault error response.
 #[derive(Deserialize)]
 pub(super) struct ErrorResponse {
     errors: Option<Vec<String>>,
-    /// Comes in its place with a secret that was deleted.
+    /// Present instead of `errors` in the 404 response for a deleted secret.
     lease_id: Option<String>,
 }
 
 impl VaultClient {
     pub(super) fn new(config: &VaultConfig) -> Self {
-        // Whoever serves its socket gets our token.
+        // Always verify the UID of a Unix socket's server, since it receives our token.
         let uid = config.uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
         Self(RemoteService { url: config.url.clone(), ca: config.ca.clone(), guard: None, uid: Some(uid) })
     }
 
-    /// Its address, which is also the audience of JWT-SVIDs for it.
+    /// Returns the store's origin, which is also the audience of JWT-SVIDs presented to it.
     pub(super) fn address(&self) -> String {
         self.0.origin()
     }
 
-    /// The value at `path`.
+    /// Reads the secret at `path`.
     pub(super) async fn read(&self, path: &str, token: Option<&HeaderValue>) -> Result<CredentialValue, VaultError> {
         let response = self.send(Method::GET, path, token, Bytes::new()).await?;
         if response.status == StatusCode::OK {
@@ -79,21 +82,22 @@ impl VaultClient {
         match response.status {
             StatusCode::NOT_FOUND => {
                 let remedy = "write the value there, or correct [credentials] path";
-                Err(VaultError::Rejected(format!("there is no {path} in the store: {remedy}")))
+                Err(VaultError::Rejected(format!("{path} does not exist in the store: {remedy}")))
             }
             StatusCode::FORBIDDEN if self.is_token_invalid(token, &response).await => Err(VaultError::InvalidToken),
             StatusCode::FORBIDDEN => {
-                let remedy = "give the policy of the supervisor's token the capability read";
-                Err(VaultError::Rejected(format!("{path} may not be read: {remedy}")))
+                let remedy = "grant the read capability in the policy of the supervisor's token";
+                Err(VaultError::Rejected(format!("permission denied for {path}: {remedy}")))
             }
             status => {
-                let remedy = "see that it is a path of KV version 2";
-                Err(VaultError::Rejected(format!("{path} was answered {status}: {remedy}")))
+                let remedy = "check that it is a KV version 2 path";
+                Err(VaultError::Rejected(format!("reading {path} returned {status}: {remedy}")))
             }
         }
     }
 
-    /// Sends one request; any answer is one, unless it is longer than a value can be.
+    /// Sends one request and returns the response, whatever its status, unless it exceeds the size
+    /// limit.
     pub(super) async fn send(
         &self,
         method: Method,
@@ -104,29 +108,31 @@ impl VaultClient {
         let unavailable = |message: String| VaultError::Unavailable(format!("{}: {message}", self.address()));
         let request = Request::builder().method(method).uri(format!("/v1/{path}")).body(body);
         let mut request = request.map_err(|error| unavailable(error.to_string()))?;
-        // Agents that stand in front of a store may ask for it, since no browser can be made to send it.
+        // Vault Agent and Vault Proxy can require this header as protection against request
+        // forgery.
         request.headers_mut().insert("x-vault-request", HeaderValue::from_static("true"));
         if let Some(token) = token {
             request.headers_mut().insert("x-vault-token", token.clone());
         }
         self.0.send(request, FETCH_LIMITS).await.map_err(|error| match error {
-            // The store is there: whoever may write one secret must not keep others from theirs.
+            // Not an outage: the writer of one oversized secret must not be able to block other
+            // secrets.
             http_client::FetchError::TooLarge(_) => VaultError::InvalidValue(InvalidCredentialError::TooLong),
             error => unavailable(error.to_string()),
         })
     }
 
-    /// What an answer means that is none to the question.
+    /// Builds the error for a response that says nothing about the requested secret.
     pub(super) fn unavailable(&self, status: StatusCode) -> VaultError {
         let remedy = match status {
             StatusCode::SERVICE_UNAVAILABLE => ": unseal it, or wait until it has started",
             StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
-                ", but not as a store does: look at what stands in front of it"
+                ", but not in Vault's format: check any proxy in front of it"
             }
-            _ if status.is_redirection() => ": redirects are not followed, so write the last address",
+            _ if status.is_redirection() => ": redirects are not followed, so configure the final address",
             _ => "",
         };
-        VaultError::Unavailable(format!("{} answered {status}{remedy}", self.address()))
+        VaultError::Unavailable(format!("{} returned {status}{remedy}", self.address()))
     }
 
     /// Returns whether a 403 is due to an expired token. If a follow-up request fails, the 403 counts as a revocation.
@@ -136,16 +142,19 @@ impl VaultClient {
         }
         let denial = async |token| {
             let response = self.send(Method::GET, LOOKUP_SELF_PATH, token, Bytes::new()).await.ok()?;
-            (response.status == StatusCode::FORBIDDEN && ErrorResponse::parse(&response.body).is_some()).then_some(response)
+            (response.status == StatusCode::FORBIDDEN && ErrorResponse::parse(&response.body).is_some())
+                .then_some(response)
         };
-        // Vault tells a dead token from one that may not do this, OpenBao does not. A token that never lived shows which of them this is.
+        // Vault distinguishes an invalid token from one that lacks permission, but OpenBao does
+        // not. Probing with a bogus token reveals which behavior applies.
         let bogus = HeaderValue::from_static("none");
-        denial(token).await.is_some() && denial(Some(&bogus)).await.is_some_and(|response| !ErrorResponse::is_invalid_token(&response))
+        denial(token).await.is_some()
+            && denial(Some(&bogus)).await.is_some_and(|response| !ErrorResponse::is_invalid_token(&response))
     }
 }
 
 impl ErrorResponse {
-    /// `None`: the body is not what a store writes.
+    /// Parses an error body. Returns `None` if it did not come from Vault.
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
         let parsed: Self = serde_json::from_slice(body).ok()?;
         (parsed.errors.is_some() || parsed.lease_id.is_some()).then_some(parsed)
@@ -160,7 +169,8 @@ impl ErrorResponse {
         self.errors.as_deref().unwrap_or_default()
     }
 
-    /// What it says, as one short line; nothing if a part of `jwt` is in it.
+    /// Returns the errors as one truncated line, or `None` if they are empty or quote any part of
+    /// `jwt`.
     pub(super) fn redacted_message(&self, jwt: &str) -> Option<String> {
         let message = self.errors().join("; ");
         let words = message.split(|c: char| c.is_whitespace() || c.is_control());
@@ -170,7 +180,7 @@ impl ErrorResponse {
     }
 }
 
-/// Whether a status says something of the store, and nothing of what was asked.
+/// Returns whether `status` reflects the state of the store rather than the requested secret.
 fn is_unavailable(status: StatusCode) -> bool {
     let is_transient =
         [StatusCode::REQUEST_TIMEOUT, StatusCode::PRECONDITION_FAILED, StatusCode::TOO_MANY_REQUESTS].contains(&status);
@@ -178,8 +188,9 @@ fn is_unavailable(status: StatusCode) -> bool {
 }
 
 fn parse_secret(body: &[u8]) -> Result<CredentialValue, VaultError> {
-    // The parser's error would quote what it found.
-    let secret: ReadResponse = serde_json::from_slice(body).map_err(|_| VaultError::InvalidValue(InvalidCredentialError::MissingField))?;
+    // Discard the parse error, which may quote the input.
+    let secret: ReadResponse =
+        serde_json::from_slice(body).map_err(|_| VaultError::InvalidValue(InvalidCredentialError::MissingField))?;
     CredentialValue::from_stored(secret.data.data).map_err(VaultError::InvalidValue)
 }
 
@@ -193,22 +204,22 @@ mod tests {
             format!("{{\"lease_id\": \"\", \"data\": {{\"data\": {fields}, \"metadata\": {{\"version\": 2}}}}}}");
         parse_secret(response.as_bytes()).map_err(|error| match error {
             VaultError::InvalidValue(error) => error.to_string(),
-            _ => "another fault".to_owned(),
+            _ => "unexpected error".to_owned(),
         })
     }
 
     #[test]
     fn parses_secret_without_quoting_it() {
-        let text = parse_fields(r#"{"value": "s3\"cr3t", "owner": "team"}"#).expect("a text");
+        let text = parse_fields(r#"{"value": "s3\"cr3t", "owner": "team"}"#).unwrap();
         assert_eq!(text.text(), Some(&b"s3\"cr3t"[..]));
-        let keys = parse_fields(r#"{"access_key_id": "a", "secret_access_key": "b", "session_token": "c"}"#).expect("keys");
+        let keys = parse_fields(r#"{"access_key_id": "a", "secret_access_key": "b", "session_token": "c"}"#).unwrap();
         assert!(keys.text().is_none() && keys.keys().is_some_and(|keys| keys.id == "a" && keys.session.is_some()));
         for (fields, expected) in [
-            ("null", "no text in the field"),
-            (r#"{"password": "hunter2"}"#, "no text in the field"),
-            (r#"{"value": 12345}"#, "no text in the field"),
-            (r#"{"value": {"a": "hunter2"}}"#, "no text in the field"),
-            (r#"{"access_key_id": "hunter2"}"#, "no text in the field"),
+            ("null", "no string field"),
+            (r#"{"password": "hunter2"}"#, "no string field"),
+            (r#"{"value": 12345}"#, "no string field"),
+            (r#"{"value": {"a": "hunter2"}}"#, "no string field"),
+            (r#"{"access_key_id": "hunter2"}"#, "no string field"),
             (r#"{"value": ""}"#, "empty"),
             (r#"{"value": "hunter2\r\nX-Evil: 1"}"#, "control character"),
             (r#"{"access_key_id": "a", "secret_access_key": "hunter2\n"}"#, "control character"),
@@ -261,7 +272,11 @@ mod tests {
     async fn denial_counts_when_token_lookup_fails() {
         let (_dir, config) = fake::serve(|path| {
             // No HTTP status has five digits, so the request fails.
-            Some(if path.ends_with(LOOKUP_SELF_PATH) { (10_000, "") } else { (403, r#"{"errors":["permission denied"]}"#) })
+            Some(if path.ends_with(LOOKUP_SELF_PATH) {
+                (10_000, "")
+            } else {
+                (403, r#"{"errors":["permission denied"]}"#)
+            })
         });
         let outcome = VaultClient::new(&config).read("secret", Some(&HeaderValue::from_static("token"))).await;
         assert!(matches!(outcome, Err(VaultError::Rejected(_))));
@@ -271,7 +286,7 @@ mod tests {
     fn redacts_and_truncates_error_message() {
         let message = |errors: &[&str]| {
             let body = serde_json::json!({"errors": errors}).to_string();
-            ErrorResponse::parse(body.as_bytes()).expect("a refusal").redacted_message("aGVhZA.Y2xhaW1z.c2lnbmVk")
+            ErrorResponse::parse(body.as_bytes()).unwrap().redacted_message("aGVhZA.Y2xhaW1z.c2lnbmVk")
         };
         let nbf_error = "error validating token: invalid not before (nbf) claim";
         assert_eq!(message(&[nbf_error]).as_deref(), Some(nbf_error));
@@ -289,7 +304,7 @@ mod tests {
         for (status, expected) in
             [(307, true), (408, true), (412, true), (429, true), (500, true), (503, true), (400, false), (405, false)]
         {
-            assert_eq!(is_unavailable(StatusCode::from_u16(status).expect("a status")), expected, "{status}");
+            assert_eq!(is_unavailable(StatusCode::from_u16(status).unwrap()), expected, "{status}");
         }
     }
 }

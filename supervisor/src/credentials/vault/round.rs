@@ -1,4 +1,4 @@
-//! When the store is asked, and for what.
+//! The loop that refreshes credentials from Vault.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,20 +7,21 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use nova_daemon::file_watch::POLL_INTERVAL;
 
-use super::plan::{RefreshSchedule, RefreshRound};
-use super::question::{VaultError, VaultClient};
+use super::plan::{RefreshRound, RefreshSchedule};
+use super::question::{VaultClient, VaultError};
 use super::session::VaultSession;
-use super::{CacheKey, CacheEntry, Cache, VaultSource};
+use super::{Cache, CacheEntry, CacheKey, VaultSource};
 use crate::credentials::{Credential, CredentialValue};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
 
-/// Questions that are on their way at a time: a far store answers a full node within a second or two.
+/// Enough to refresh a full node from a distant store within a second or two.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
-/// A round that takes longer tells what is wrong before its end: with a store that hangs, that is minutes away.
+/// A round that runs longer than this reports errors early, since a hung store can delay its end by
+/// minutes.
 const SLOW_ROUND_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// Asks for what `endpoints` list, for ever.
+/// Keeps the credentials listed by `endpoints` up to date. Never returns.
 pub(super) async fn run(vault: &VaultSource, endpoints: &EndpointTable, identity: Arc<dyn IdentitySource>) {
     let client = VaultClient::new(&vault.config);
     let mut session = VaultSession::new(vault.config.login.clone(), identity);
@@ -47,7 +48,7 @@ pub(super) async fn run(vault: &VaultSource, endpoints: &EndpointTable, identity
     }
 }
 
-/// The credentials that endpoints of this node list.
+/// Returns the keys of all credentials listed by this node's endpoints.
 fn listed_keys(endpoints: &EndpointTable) -> BTreeSet<CacheKey> {
     let mut keys = BTreeSet::new();
     for endpoint in endpoints.load().iter() {
@@ -57,10 +58,16 @@ fn listed_keys(endpoints: &EndpointTable) -> BTreeSet<CacheKey> {
     keys
 }
 
-/// Asks for the credentials of a round, and puts answers in force before the next questions. Returns those of which the store said
-/// nothing: what was known of them stays.
-async fn fetch_round(vault: &VaultSource, client: &VaultClient, session: &mut VaultSession, round: &RefreshRound, cache: &mut Cache) -> BTreeSet<CacheKey> {
-    // A token that cannot be renewed is a trouble too, but used for as long as it counts.
+/// Fetches the keys of `round`, publishing the results after each batch. Returns the keys without a
+/// result, whose cached values are kept.
+async fn fetch_round(
+    vault: &VaultSource,
+    client: &VaultClient,
+    session: &mut VaultSession,
+    round: &RefreshRound,
+    cache: &mut Cache,
+) -> BTreeSet<CacheKey> {
+    // A failed renewal is reported, but the token is used for as long as it is valid.
     let token_error = session.refresh(client).await.map_err(describe).err();
     if token_error.is_some() && session.token().is_none() {
         cache.store_error = token_error;
@@ -93,7 +100,7 @@ async fn fetch_round(vault: &VaultSource, client: &VaultClient, session: &mut Va
         }
         vault.publish(cache);
         if token_invalid && !is_available {
-            // Nobody else would get an answer either.
+            // The remaining requests would fail with this token too.
             session.clear_token();
             break;
         }
@@ -110,19 +117,19 @@ async fn fetch_round(vault: &VaultSource, client: &VaultClient, session: &mut Va
     failed
 }
 
-/// Why there was no answer, for the operator.
+/// Formats an error for the operator.
 fn describe(error: VaultError) -> String {
     match error {
         VaultError::Unavailable(message) | VaultError::Rejected(message) => message,
         VaultError::InvalidToken => {
-            "it does not know the supervisor's token any more; write a new one if it is in token_file".to_owned()
+            "the supervisor's token is no longer valid; if it comes from token_file, replace it".to_owned()
         }
         VaultError::InvalidValue(error) => error.to_string(),
     }
 }
 
 impl Cache {
-    /// Takes what the store says of one credential. An error says nothing of it.
+    /// Stores the result of one fetch. Returns errors that say nothing about the secret itself.
     fn update(&mut self, key: &CacheKey, result: Result<CredentialValue, VaultError>) -> Result<(), VaultError> {
         let (previous, fetched_at) = match self.entries.get(key) {
             Some(entry) => (entry.value.clone(), entry.fetched_at),
@@ -137,8 +144,8 @@ impl Cache {
                 CacheEntry { value: None, fetched_at: Instant::now(), is_missing: true, error: Some(message) }
             }
             Err(VaultError::InvalidValue(error)) => {
-                let outcome = if previous.is_some() { "the old value is used for max_stale" } else { "it cannot be used" };
-                // This confirms no old value, so that one grows old as if the store were away.
+                let outcome = if previous.is_some() { "using the previous value until max_stale" } else { "unusable" };
+                // This does not confirm the previous value, so it keeps aging as during an outage.
                 CacheEntry { value: previous, fetched_at, is_missing: true, error: Some(format!("{outcome}: {error}")) }
             }
             Err(error) => return Err(error),
@@ -147,10 +154,10 @@ impl Cache {
         Ok(())
     }
 
-    /// The store answers others, but not about this one.
+    /// Records a failed fetch of one key while the store is otherwise available.
     pub(super) fn record_failure(&mut self, key: &CacheKey, message: String) {
         let empty = || CacheEntry { value: None, fetched_at: Instant::now(), is_missing: false, error: None };
-        self.entries.entry(key.clone()).or_insert_with(empty).error = Some(format!("no answer: {message}"));
+        self.entries.entry(key.clone()).or_insert_with(empty).error = Some(format!("fetch failed: {message}"));
     }
 }
 
@@ -163,11 +170,7 @@ mod tests {
     use crate::identity::{DevCa, DevSource};
 
     fn key(name: &str) -> CacheKey {
-        CacheKey {
-            tenant: TenantId::new("t").expect("an id"),
-            workload: WorkloadId::new("x").expect("an id"),
-            name: name.to_owned(),
-        }
+        CacheKey { tenant: TenantId::new("t").unwrap(), workload: WorkloadId::new("x").unwrap(), name: name.to_owned() }
     }
 
     #[tokio::test]
@@ -177,9 +180,10 @@ mod tests {
             (!path.ends_with("/slow")).then_some((200, body))
         });
         let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
-        let identity = DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab");
+        let identity = DevSource::new(true, DevCa::generate().unwrap()).unwrap();
         let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
-        let mut keys: Vec<CacheKey> = (0..MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("quick-{number}"))).collect();
+        let mut keys: Vec<CacheKey> =
+            (0..MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("quick-{number}"))).collect();
         keys.push(key("slow"));
         let round = RefreshRound { keys: keys, is_full: true };
         let mut cache = Cache::default();
@@ -191,7 +195,7 @@ mod tests {
         tokio::select! {
             biased;
             () = first_values => {}
-            _ = fetch_round(&vault, &client, &mut session, &round, &mut cache) => unreachable!("no value before the end"),
+            _ = fetch_round(&vault, &client, &mut session, &round, &mut cache) => unreachable!("the round should still be waiting for the slow key"),
         }
     }
 
@@ -202,10 +206,11 @@ mod tests {
             Some(if path.contains("/bad-") { (429, "") } else { (200, body) })
         });
         let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
-        let identity = DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab");
+        let identity = DevSource::new(true, DevCa::generate().unwrap()).unwrap();
         let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
-        // More than are asked for at a time, and before the good one.
-        let mut keys: Vec<CacheKey> = (0..2 * MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("bad-{number:02}"))).collect();
+        // More than one batch of failing keys, ahead of the good one.
+        let mut keys: Vec<CacheKey> =
+            (0..2 * MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("bad-{number:02}"))).collect();
         keys.push(key("good"));
         let (round, mut cache) = (RefreshRound { keys, is_full: true }, Cache::default());
         let failed = fetch_round(&vault, &client, &mut session, &round, &mut cache).await;
@@ -218,7 +223,7 @@ mod tests {
     async fn reports_hung_store_early() {
         let (_dir, config) = fake::serve(|_| None);
         let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
-        let identity = DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab");
+        let identity = DevSource::new(true, DevCa::generate().unwrap()).unwrap();
         let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
         let keys = (0..2 * MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("slow-{number}"))).collect();
         let (round, mut cache) = (RefreshRound { keys, is_full: true }, Cache::default());
@@ -230,7 +235,7 @@ mod tests {
         tokio::select! {
             biased;
             () = reported => {}
-            _ = fetch_round(&vault, &client, &mut session, &round, &mut cache) => unreachable!("nobody was told before the end"),
+            _ = fetch_round(&vault, &client, &mut session, &round, &mut cache) => unreachable!("the outage should be reported before the round ends"),
         }
     }
 

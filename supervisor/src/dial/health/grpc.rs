@@ -1,4 +1,5 @@
-//! Asks an app of gRPC about the whole server: `Check` of `grpc.health.v1.Health`, with the empty service name.
+//! gRPC health check: calls `grpc.health.v1.Health/Check` with the empty service name, which covers
+//! the whole server.
 
 use std::future::pending;
 
@@ -15,12 +16,11 @@ use crate::reason::Reason;
 const PATH: &str = "/grpc.health.v1.Health/Check";
 /// A request with no service name is empty: an uncompressed message of length 0.
 const REQUEST: Bytes = Bytes::from_static(&[0; 5]);
-/// Flow-control window for an answer, which has a few bytes.
+/// Flow-control window. The response is only a few bytes.
 const WINDOW_SIZE: u32 = 16 * 1024;
-/// Longest message that is looked at.
 const MAX_MESSAGE_LEN: usize = 1024;
 
-/// Whether the app says `SERVING`. The caller of this sets the deadline, which also bounds a flood of frames.
+/// Succeeds if the app reports `SERVING`. The caller's timeout also bounds a flood of frames.
 pub(super) async fn check(stream: GuestStream, authority: &str) -> Result<(), Reason> {
     let mut builder = Builder::new();
     builder
@@ -30,7 +30,7 @@ pub(super) async fn check(stream: GuestStream, authority: &str) -> Result<(), Re
         .max_header_list_size(u32::try_from(MessageLimits::default().head_bytes).unwrap_or(u32::MAX));
     let (sender, connection) = builder.handshake::<_, Bytes>(stream).await.map_err(|_| Reason::GuestRefused)?;
     let drive_connection = async {
-        // When the connection ends, `ask` ends as well and says why.
+        // If the connection ends, `call_check` fails too and reports the error.
         let _ = connection.await;
         pending::<()>().await;
     };
@@ -41,13 +41,13 @@ pub(super) async fn check(stream: GuestStream, authority: &str) -> Result<(), Re
     }
 }
 
-/// `Err`: the connection or the stream broke off.
+/// Performs the RPC. The outer error is a connection or stream failure.
 async fn call_check(sender: SendRequest<Bytes>, authority: &str) -> Result<Result<(), Reason>, h2::Error> {
     let request = Request::post(format!("http://{authority}{PATH}"))
         .version(Version::HTTP_2)
         .header("content-type", "application/grpc")
         .header("te", "trailers");
-    // The name of a workload is a valid host name.
+    // Workload IDs are valid host names, so this should not fail.
     let Ok(request) = request.body(()) else { return Ok(Err(Reason::GuestRefused)) };
     let (response, mut body): (_, SendStream<Bytes>) = sender.ready().await?.send_request(request, false)?;
     body.send_data(REQUEST, true)?;
@@ -62,12 +62,12 @@ async fn call_check(sender: SendRequest<Bytes>, authority: &str) -> Result<Resul
     Ok(if is_serving { Ok(()) } else { Err(Reason::GuestRefused) })
 }
 
-/// Whether the status of the call is 0; `None` when the headers have none.
+/// Returns whether `grpc-status` is 0, or `None` if it is absent.
 fn is_status_ok(headers: &HeaderMap) -> Option<bool> {
     headers.get("grpc-status").map(|status| status.as_bytes() == b"0")
 }
 
-/// All of a body; `None` when it is too long.
+/// Reads the whole body. Returns `None` if it is too long.
 async fn read_body(body: &mut RecvStream) -> Result<Option<Vec<u8>>, h2::Error> {
     let mut message = Vec::new();
     while let Some(data) = body.data().await {
@@ -76,13 +76,13 @@ async fn read_body(body: &mut RecvStream) -> Result<Option<Vec<u8>>, h2::Error> 
             return Ok(None);
         }
         message.extend_from_slice(&data);
-        // Fails only on a stream that is over, which has no window any more.
+        // Fails only if the stream is closed, in which case the window no longer matters.
         let _ = body.flow_control().release_capacity(data.len());
     }
     Ok(Some(message))
 }
 
-/// The one message of a body, which is not compressed since nobody said that it may be.
+/// Returns the body's only message. It must be uncompressed, since no compression was offered.
 fn single_message(body: &[u8]) -> Option<&[u8]> {
     let ([0, length @ ..], message) = body.split_first_chunk::<5>()? else { return None };
     (u32::from_be_bytes(*length) as usize == message.len()).then_some(message)

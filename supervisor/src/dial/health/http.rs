@@ -1,4 +1,4 @@
-//! Asks an app with GET. The status of the answer says whether the app is well; nothing behind the status is read.
+//! HTTP health check. Sends a GET and reads only as far as the final status code.
 
 use nova_daemon::guest::GuestStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -7,10 +7,10 @@ use crate::reason::Reason;
 
 /// Length of `HTTP/1.1 200`.
 const STATUS_PREFIX_LEN: usize = 12;
-/// Most bytes of interim answers (100, 103) in front of the status.
+/// Maximum size of the interim responses (100, 103) before the final status.
 const MAX_RESPONSE_LEN: usize = 16 * 1024;
 
-/// Whether `path` is answered with 2xx. The caller sets the deadline.
+/// Succeeds if `path` returns 2xx. The caller applies the timeout.
 pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Result<(), Reason> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.map_err(|_| Reason::GuestRefused)?;
@@ -21,7 +21,9 @@ pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Re
         match parse_status(&response, eof) {
             ParsedStatus::Final(200..=299) => return Ok(()),
             ParsedStatus::Incomplete if !eof => {}
-            ParsedStatus::Final(_) | ParsedStatus::Incomplete | ParsedStatus::Invalid => return Err(Reason::GuestRefused),
+            ParsedStatus::Final(_) | ParsedStatus::Incomplete | ParsedStatus::Invalid => {
+                return Err(Reason::GuestRefused);
+            }
         }
     }
     Err(Reason::GuestRefused)
@@ -30,13 +32,14 @@ pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Re
 #[derive(Debug, PartialEq, Eq)]
 enum ParsedStatus {
     Final(u16),
-    /// More must come.
+    /// More input is needed.
     Incomplete,
-    /// This is no HTTP/1.
+    /// The response is not HTTP/1.
     Invalid,
 }
 
-/// The status that these first bytes of an answer say. `ended`: there are no more.
+/// Parses the final status code from the start of a response. `eof` means that no more input
+/// follows.
 fn parse_status(mut response: &[u8], eof: bool) -> ParsedStatus {
     loop {
         let Some((line, rest)) = response.split_at_checked(STATUS_PREFIX_LEN) else {
@@ -55,7 +58,7 @@ fn parse_status(mut response: &[u8], eof: bool) -> ParsedStatus {
             None => return ParsedStatus::Incomplete,
             Some(_) => return ParsedStatus::Invalid,
         }
-        // An interim answer has a head and no body; the real one follows. 101 is the last one in HTTP.
+        // Skip interim responses, which have no body. A 101 is final, since no HTTP follows it.
         if !matches!(code, 100 | 102..=199) {
             return ParsedStatus::Final(code);
         }
@@ -65,7 +68,9 @@ fn parse_status(mut response: &[u8], eof: bool) -> ParsedStatus {
 }
 
 fn skip_head(bytes: &[u8]) -> Option<&[u8]> {
-    let end = |terminator: &[u8]| bytes.windows(terminator.len()).position(|window| window == terminator).map(|pos| pos + terminator.len());
+    let end = |terminator: &[u8]| {
+        bytes.windows(terminator.len()).position(|window| window == terminator).map(|pos| pos + terminator.len())
+    };
     let end = [end(b"\r\n\r\n"), end(b"\n\n")].into_iter().flatten().min()?;
     bytes.get(end..)
 }
@@ -95,6 +100,10 @@ mod tests {
         ] {
             assert_eq!(parse_status(response.as_bytes(), false), expected, "{response:?}");
         }
-        assert_eq!(parse_status(b"HTTP/1.1 200", true), ParsedStatus::Final(200), "nothing more comes");
+        assert_eq!(
+            parse_status(b"HTTP/1.1 200", true),
+            ParsedStatus::Final(200),
+            "EOF should complete the status line"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The one dial without a permit: asks an endpoint's own app whether it answers. Nothing that a caller sent goes this way.
+//! Health checks of an endpoint's own app. This is the only dial that needs no permit, and it
+//! carries no client data.
 
 mod grpc;
 mod http;
@@ -13,23 +14,29 @@ use crate::net::guest::{AppConnector, HealthFailure};
 use crate::protocol::proxy_v2;
 use crate::reason::Reason;
 
-/// Checks one port: the app must accept, and say that it is well if the port has a way to ask.
+/// Checks one port. The app must accept a connection and pass the port's HTTP or gRPC check, if it
+/// has one.
 ///
 /// # Errors
-/// Why the app is not healthy.
-pub async fn check_health(links: &AppConnector, spec: &EndpointSpec, port: &Port, timeout: Duration) -> Result<(), HealthFailure> {
+/// Fails if the app is unreachable, reports that it is unhealthy, or exceeds `timeout`.
+pub async fn check_health(
+    links: &AppConnector,
+    spec: &EndpointSpec,
+    port: &Port,
+    timeout: Duration,
+) -> Result<(), HealthFailure> {
     tokio::time::timeout(timeout, check(links, spec, port)).await.unwrap_or(Err(Reason::UpstreamTimeout.into()))
 }
 
 async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result<(), HealthFailure> {
     let mut stream = links.probe(spec, &port.target).await?;
     if port.proxy_v2 {
-        // An app that expects the header takes no connection without one.
+        // An app that expects the PROXY protocol rejects connections without the header.
         stream.write_all(&proxy_v2::LOCAL).await.map_err(|_| Reason::GuestRefused)?;
         stream.flush().await.map_err(|_| Reason::GuestRefused)?;
     }
     let host = match spec.guest.backend {
-        // What clients of Unix sockets call their server.
+        // The conventional host name for HTTP over a Unix socket.
         Backend::Uds { .. } => "localhost",
         Backend::Vsock { .. } | Backend::Hybrid { .. } => spec.workload.id.as_str(),
     };

@@ -1,5 +1,5 @@
-//! HTTP to an upstream or a guest's app: one exchange at a time on a connection of HTTP/1.1 behind the gate, or many on one
-//! of HTTP/2.
+//! HTTP client connections to an upstream or a guest's app: HTTP/1.1 behind the gate, one exchange
+//! at a time, or multiplexed HTTP/2.
 
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
@@ -10,13 +10,13 @@ use http::{Request, Response};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
-use super::ask::{InterimHandler, Http2SendError};
+use super::ask::{Http2SendError, InterimHandler};
 use super::form;
 use super::outgoing::SendMarker;
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
-use super::shared::{StreamReservation, ZERO_STREAMS_TIMEOUT, Http2Connection};
-use crate::conn::body::{UpstreamBody, RequestBodyMeter, RequestBody, is_out_of_memory};
-use crate::endpoint::quota::{Lease, UpstreamQuota, SharedLease};
+use super::shared::{Http2Connection, StreamReservation, ZERO_STREAMS_TIMEOUT};
+use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
+use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
 use crate::limits::memory;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::io::GatedIo;
@@ -24,13 +24,14 @@ use crate::protocol::framing::{GateHandle, MessageLimits, RejectReason};
 use crate::reason::Reason;
 use crate::tls::{Callee, until_distrusted};
 
-/// How long a pooled connection may take to finish its last exchange: after that it is stuck behind its peer.
+/// How long a pooled connection may take to finish its previous exchange before it is considered
+/// blocked on its peer.
 const READY_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A connection that can carry one exchange, or a place on one that carries many.
+/// An HTTP/1.1 connection, or a stream reservation on a shared HTTP/2 connection.
 pub struct HttpUpstream {
     kind: UpstreamKind,
-    /// Set when the connection serves only one connection of a caller from now on.
+    /// Set once the connection is restricted to a single client connection.
     pinned_to: Option<Weak<UpstreamQuota>>,
     addr: Option<SocketAddr>,
     expires_at: Instant,
@@ -42,22 +43,26 @@ enum UpstreamKind {
 }
 
 impl HttpUpstream {
-    /// Starts HTTP/1.1 on a fresh connection. Answers must keep to `limits`, and no exchange starts after `until`.
-    ///
-    /// # Errors
-    /// The reason for the record.
-    pub(super) async fn new_http1(stream: Stream, limits: MessageLimits, lease: Lease, expires_at: Instant) -> Result<Self, Reason> {
+    /// Starts HTTP/1.1 on a new connection. Responses are subject to `limits`, and no exchange
+    /// starts after `expires_at`.
+    pub(super) async fn new_http1(
+        stream: Stream,
+        limits: MessageLimits,
+        lease: Lease,
+        expires_at: Instant,
+    ) -> Result<Self, Reason> {
         let (addr, callee) = (stream.peer_addr(), stream.callee().cloned());
         let lease = SharedLease::new(lease);
         let io = GatedIo::client(PrefixedStream::from(stream), limits);
         let gate = io.handle();
         let mut builder = http1::Builder::new();
-        // Names from HTTP/1 keep their case. Ours and those from HTTP/2 get Title-Case, which some servers require.
+        // Header names from HTTP/1 keep their case. Our own and those from HTTP/2 get Title-Case,
+        // which some servers require.
         builder.max_buf_size(limits.buffer_bytes()).preserve_header_case(true).title_case_headers(true);
         let handshake = builder.handshake(TokioIo::new(io));
         let (sender, connection) = handshake.await.map_err(|_| Reason::UpstreamClosed)?;
-        // Ends when the sender is dropped, the other side closes, the protocol changes, or nobody vouches for the other side any more; its
-        // error is that of the exchange in progress.
+        // The task ends when the sender is dropped, the upstream closes or upgrades, or its
+        // certificate is no longer trusted. Errors surface through the exchange in progress.
         let (task_lease, watched_callee) = (lease.clone(), callee.clone());
         tokio::task::spawn_local(memory::with_new_account(async move {
             tokio::select! {
@@ -73,52 +78,60 @@ impl HttpUpstream {
     pub(super) fn reserve_http2(connection: &Http2Connection) -> Option<Self> {
         let reservation = connection.try_reserve()?;
         let (addr, expires_at) = (connection.addr(), connection.expires_at());
-        Some(Self { kind: UpstreamKind::Http2 { connection: connection.clone(), _reservation: reservation }, pinned_to: None, addr, expires_at })
+        Some(Self {
+            kind: UpstreamKind::Http2 { connection: connection.clone(), _reservation: reservation },
+            pinned_to: None,
+            addr,
+            expires_at,
+        })
     }
 
-    /// The address that the connection leads to, if there is one.
+    /// Returns the peer's socket address, if it has one.
     #[must_use]
     pub fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
 
-    /// To be called before a request is sent. The result tells afterwards whether the request has left.
+    /// Returns a marker that later shows whether the request was sent. Call this before sending.
     #[must_use]
     pub fn send_marker(&self) -> SendMarker {
         match &self.kind {
             UpstreamKind::Http1 { gate, .. } => SendMarker::Http1 { gate: gate.clone(), writes: gate.write_count() },
-            UpstreamKind::Http2 { connection, .. } => SendMarker::Http2 { streams: connection.streams(), last_id: connection.last_stream_id() },
+            UpstreamKind::Http2 { connection, .. } => {
+                SendMarker::Http2 { streams: connection.streams(), last_id: connection.last_stream_id() }
+            }
         }
     }
 
-    /// When the connection stops taking exchanges.
+    /// Returns the time after which no exchange may start.
     pub(super) fn expires_at(&self) -> Instant {
         self.expires_at
     }
 
-    /// Whether the connection is kept for one connection of a caller.
+    /// Returns whether the connection is pinned to one client connection.
     pub(super) fn is_pinned(&self) -> bool {
         self.pinned_to.is_some()
     }
 
-    /// Keeps it for one connection of a caller: bytes that may still come on it belong to an exchange of that one.
+    /// Pins an HTTP/1.1 connection to one client connection, because any late bytes on it belong to
+    /// that client's exchange.
     pub fn pin_to(&mut self, quota: &Rc<UpstreamQuota>) {
         if matches!(self.kind, UpstreamKind::Http1 { .. }) {
             self.pinned_to = Some(Rc::downgrade(quota));
         }
     }
 
-    /// Whether the connection may carry exchanges of this caller's connection.
+    /// Returns whether the client connection that owns `quota` may use this connection.
     pub(super) fn can_serve(&self, quota: &Rc<UpstreamQuota>) -> bool {
         self.pinned_to.as_ref().is_none_or(|owner| owner.as_ptr() == Rc::as_ptr(quota))
     }
 
-    /// Whether a caller is left that the connection may serve.
+    /// Returns `false` if the connection is pinned to a client connection that has closed.
     pub(super) fn has_live_client(&self) -> bool {
         self.pinned_to.as_ref().is_none_or(|owner| owner.strong_count() > 0)
     }
 
-    /// Whether another exchange may start on the connection, now or as soon as hyper has seen the end of the last one.
+    /// Returns whether another exchange can start, now or once hyper has finished the previous one.
     #[must_use]
     pub fn is_usable(&self) -> bool {
         match &self.kind {
@@ -127,7 +140,8 @@ impl HttpUpstream {
         }
     }
 
-    /// Whether the connection has ended, or is about to, because nobody vouches for the workload at its other end any more.
+    /// Returns whether the connection is closed or closing because the callee's certificate is no
+    /// longer trusted.
     fn is_distrusted(&self) -> bool {
         let callee = match &self.kind {
             UpstreamKind::Http1 { callee, .. } => callee.as_deref(),
@@ -136,7 +150,7 @@ impl HttpUpstream {
         callee.is_some_and(Callee::is_distrusted)
     }
 
-    /// Why the answer of its last exchange broke off.
+    /// Returns the audit reason and detail for a response that was cut short.
     pub(super) fn failure_reason(&self) -> (Reason, &'static str) {
         if self.is_distrusted() {
             return (Reason::UpstreamIdentity, "");
@@ -148,33 +162,38 @@ impl HttpUpstream {
         rejection.map_or((Reason::UpstreamClosed, ""), self::rejection_reason)
     }
 
-    /// Makes the connection ready for a pool; `None` when there is no room for it. A place on a shared connection is
-    /// given back by dropping it, not by keeping it. `is_own`: the pool ends with the caller's connection.
+    /// Prepares the connection for pooling. Returns `None` if no idle capacity is left, and always
+    /// for HTTP/2, whose reservation is released by dropping it. `is_private` means that the pool
+    /// ends with the client's connection.
     pub(super) fn into_idle(self, is_private: bool) -> Option<Self> {
         let UpstreamKind::Http1 { lease, .. } = &self.kind else { return None };
         (is_private && lease.is_charged_to_client() || lease.mark_idle()).then_some(self)
     }
 }
 
-/// How sending went wrong.
+/// An error from sending a request upstream.
 pub enum SendFailure {
-    /// Nothing of the request was sent: it may be tried on another connection.
+    /// None of the request was sent, so it can be retried on another connection.
     Unsent(Box<Request<RequestBody>>),
-    /// The other side has not processed the request, and said so (RFC 9113, section 8.7): it may be tried once more.
+    /// The upstream reported that it did not process the request (RFC 9113 section 8.7). It can be
+    /// retried once.
     Unprocessed(Box<Request<RequestBody>>),
-    /// The connection was idle and ended before any answer. The request only reads, so it may be tried once more all the same.
+    /// A previously idle connection closed before any response. The method is safe, so the request
+    /// can be retried once.
     IdleClosed(Box<Request<RequestBody>>),
-    /// HTTP/2 does not work with the other side. Has the request, if it may be tried once more.
+    /// HTTP/2 does not work with this upstream. Holds the request if it can be retried.
     Http2Unusable(Option<Box<Request<RequestBody>>>),
-    /// The exchange failed: the reason, and which rule the answer breaks.
+    /// The exchange failed, with this audit reason and detail.
     Failed(Reason, &'static str),
 }
 
-/// Sends a request and waits for the head of the answer. `timeout` counts from the last body byte that `meter`
-/// saw. `was_idle`: the other side may have closed the connection meanwhile.
+/// Sends a request and waits for the response head.
+///
+/// `timeout` runs from the last body byte seen by `meter`. `was_idle` means that the connection
+/// came from a pool, so the upstream may already have closed it.
 ///
 /// # Errors
-/// [`SendFailure`]
+/// Returns a [`SendFailure`], which holds the request if it can be retried.
 pub async fn send(
     upstream: &mut HttpUpstream,
     request: Request<RequestBody>,
@@ -184,8 +203,12 @@ pub async fn send(
 ) -> Result<Response<UpstreamBody>, SendFailure> {
     meter.touch();
     let sent = match &mut upstream.kind {
-        UpstreamKind::Http1 { sender, gate, .. } => send_http1(sender, gate, request, on_interim, (meter, timeout), was_idle).await,
-        UpstreamKind::Http2 { connection, .. } => send_http2(connection, request, on_interim, (meter, timeout), was_idle).await,
+        UpstreamKind::Http1 { sender, gate, .. } => {
+            send_http1(sender, gate, request, on_interim, (meter, timeout), was_idle).await
+        }
+        UpstreamKind::Http2 { connection, .. } => {
+            send_http2(connection, request, on_interim, (meter, timeout), was_idle).await
+        }
     };
     sent.map_err(|failure| match failure {
         SendFailure::Failed(Reason::UpstreamClosed, _) if upstream.is_distrusted() => {
@@ -241,7 +264,7 @@ async fn send_http2(
     form::to_http2(&mut request, connection.scheme()).map_err(|reason| SendFailure::Failed(reason, ""))?;
     let (last_stream_id, retry_copy) = (connection.last_stream_id(), RetryCopy::from_request(&request));
     let mut response = std::pin::pin!(connection.send_request(request, on_interim));
-    // Most answers come within this time: only later ones need the other timers.
+    // Most responses arrive within this time, which avoids creating the other timers.
     let response = match tokio::time::timeout(ZERO_STREAMS_TIMEOUT.min(timeout), response.as_mut()).await {
         Ok(response) => Some(response),
         Err(_) => tokio::select! {
@@ -256,8 +279,12 @@ async fn send_http2(
     match response {
         Some(Ok(response)) => Ok(response),
         Some(Err(Http2SendError::Unsent(request))) => Err(SendFailure::Unsent(request)),
-        Some(Err(Http2SendError::Failed(error))) if is_out_of_memory(&error) => Err(SendFailure::Failed(Reason::LimitMemory, "")),
-        Some(Err(Http2SendError::Failed(error))) => Err(ExchangeFailureKind::from_h2(&error).into_send_failure(retry_copy, was_idle)),
+        Some(Err(Http2SendError::Failed(error))) if is_out_of_memory(&error) => {
+            Err(SendFailure::Failed(Reason::LimitMemory, ""))
+        }
+        Some(Err(Http2SendError::Failed(error))) => {
+            Err(ExchangeFailureKind::from_h2(&error).into_send_failure(retry_copy, was_idle))
+        }
         Some(Err(Http2SendError::UnexpectedUpgrade)) => {
             let (reason, detail) = rejection_reason(RejectReason::UnsolicitedUpgrade);
             Err(SendFailure::Failed(reason, detail))
@@ -267,7 +294,7 @@ async fn send_http2(
 }
 
 impl ExchangeFailureKind {
-    /// Says whether the request may be sent again. `spare` is a copy of it, if it has no body.
+    /// Classifies the failure for retry. `retry_copy` is a copy of the request if it has no body.
     fn into_send_failure(self, retry_copy: Option<RetryCopy>, was_idle: bool) -> SendFailure {
         let retry_copy = retry_copy.filter(|retry_copy| self == Self::Unprocessed || retry_copy.is_safe());
         match (self, retry_copy.map(|retry_copy| Box::new(retry_copy.into_request()))) {
@@ -280,7 +307,7 @@ impl ExchangeFailureKind {
     }
 }
 
-/// The reason and detail for bytes of the other side that the gate refused.
+/// Maps the gate's rejection of a response to an audit reason and detail.
 fn rejection_reason(rejection: RejectReason) -> (Reason, &'static str) {
     let reason = match rejection {
         RejectReason::HeadTimeout => Reason::UpstreamTimeout,
@@ -289,7 +316,11 @@ fn rejection_reason(rejection: RejectReason) -> (Reason, &'static str) {
     (reason, rejection.as_str())
 }
 
-async fn with_progress_timeout<T>(response: impl Future<Output = T>, meter: &RequestBodyMeter, timeout: Duration) -> Option<T> {
+async fn with_progress_timeout<T>(
+    response: impl Future<Output = T>,
+    meter: &RequestBodyMeter,
+    timeout: Duration,
+) -> Option<T> {
     let mut response = std::pin::pin!(response);
     loop {
         let remaining = timeout.checked_sub(meter.idle_time())?;

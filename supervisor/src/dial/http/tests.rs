@@ -12,25 +12,24 @@ use crate::endpoint::table::tests::endpoint;
 const HEADERS: u8 = 1;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 const NO_MORE_STREAMS: [u8; 15] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0];
-/// `:status: 200` and the end of stream 1.
+/// A HEADERS frame with `:status: 200` that ends stream 1.
 const RESPONSE: [u8; 10] = [0, 0, 1, HEADERS, 5, 0, 0, 0, 1, 0x88];
 
 fn grpc_request() -> (Request<RequestBody>, Rc<RequestBodyMeter>) {
     let (body, meter) = RequestBody::new(InboundBody::Empty);
     let request = Request::post("/a.b/C").header("host", "a").header("content-type", "application/grpc");
-    (request.body(body).expect("a request"), meter)
+    (request.body(body).unwrap(), meter)
 }
 
-/// Hears nothing.
 fn ignore_interim(_: http::StatusCode, _: &http::HeaderMap) {}
 
 /// Reads frames up to the next HEADERS.
 async fn read_until_headers(app: &mut TcpStream) {
     loop {
         let mut head = [0; 9];
-        app.read_exact(&mut head).await.expect("a frame");
+        app.read_exact(&mut head).await.unwrap();
         let length = usize::from(head[1]) << 8 | usize::from(head[2]);
-        app.read_exact(&mut vec![0; length]).await.expect("its payload");
+        app.read_exact(&mut vec![0; length]).await.unwrap();
         if head[3] == HEADERS {
             return;
         }
@@ -41,27 +40,31 @@ async fn read_until_headers(app: &mut TcpStream) {
 async fn times_out_early_at_zero_stream_limit() {
     let local = tokio::task::LocalSet::new();
     let scenario = async {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
-        let addr = listener.local_addr().expect("bound");
-        let pool =
-            Pools::default().new_private((&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1), UpstreamProtocol::Http2, MessageLimits::default());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let pool = Pools::default().new_private(
+            (&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1),
+            UpstreamProtocol::Http2,
+            MessageLimits::default(),
+        );
         let quota = UpstreamQuota::new(&endpoint("a", "10.0.0.1", 3));
         let needs = ConnectionRequirements { quota: &quota, non_retryable: false, newer_than: None };
         let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
-        let mut first = pool.open(needs, dial).await.expect("open");
-        let (mut app, _) = listener.accept().await.expect("a caller");
-        app.write_all(&SETTINGS).await.expect("sent");
+        let mut first = pool.open(needs, dial).await.unwrap();
+        let (mut app, _) = listener.accept().await.unwrap();
+        app.write_all(&SETTINGS).await.unwrap();
         let (request, meter) = grpc_request();
         let sending = send(&mut first, request, &ignore_interim, (&meter, Duration::from_hours(1)), false);
         let responding = async {
-            app.read_exact(&mut [0; 24]).await.expect("the preface");
+            app.read_exact(&mut [0; 24]).await.unwrap();
             read_until_headers(&mut app).await;
-            app.write_all(&RESPONSE).await.expect("sent");
+            app.write_all(&RESPONSE).await.unwrap();
         };
         assert!(tokio::join!(sending, responding).0.is_ok());
-        // The second call has its place; before it is sent, the app allows no more streams.
-        let mut second = pool.checkout(needs).expect("a place");
-        app.write_all(&NO_MORE_STREAMS).await.expect("sent");
+        // The second request reserves a stream, but the app lowers its stream limit to zero before
+        // the request is sent.
+        let mut second = pool.checkout(needs).unwrap();
+        app.write_all(&NO_MORE_STREAMS).await.unwrap();
         while pool.checkout(needs).is_some() {
             tokio::task::yield_now().await;
         }
@@ -69,8 +72,8 @@ async fn times_out_early_at_zero_stream_limit() {
         let started = Instant::now();
         let sent = send(&mut second, request, &ignore_interim, (&meter, Duration::from_hours(1)), true).await;
         assert!(matches!(sent, Err(SendFailure::Failed(Reason::UpstreamTimeout, ""))));
-        // The call's own deadline is far beyond the timeout of this test.
+        // The request's own timeout is far longer than this test's.
         assert!(started.elapsed() >= ZERO_STREAMS_TIMEOUT, "{:?}", started.elapsed());
     };
-    local.run_until(tokio::time::timeout(Duration::from_secs(60), scenario)).await.expect("in time");
+    local.run_until(tokio::time::timeout(Duration::from_secs(60), scenario)).await.unwrap();
 }

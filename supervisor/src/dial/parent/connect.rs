@@ -1,4 +1,4 @@
-//! CONNECT through a proxy: one request, one head, and then the stream is the destination's.
+//! Opens a tunnel through a parent proxy with HTTP CONNECT.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,23 +10,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use super::{ProxyFiles, ParentProxy};
+use super::{ParentProxy, ProxyFiles};
 use crate::dial::DialFailure;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 use crate::tls::HandshakeError;
 
-/// For TLS to the proxy, its own dial, and its answer: proxies wait for the destination before they answer.
+/// Covers the TLS handshake with the proxy and the CONNECT exchange. Proxies dial the destination
+/// before they respond.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest head of an answer.
 const MAX_HEAD_LEN: usize = 16 * 1024;
-/// Most header fields in that head.
 const MAX_HEADERS: usize = 64;
 
-/// Asks `parent`, to which `stream` leads, for a tunnel to `host`:`port`.
-///
-/// # Errors
-/// [`DialFailure`] with the reason for the record.
+/// Requests a tunnel to `host`:`port` on `stream`, which is connected to `parent`.
 pub(in crate::dial) async fn open_tunnel(
     parent: &ParentProxy,
     stream: Stream,
@@ -42,25 +38,26 @@ pub(in crate::dial) async fn open_tunnel(
     };
     let result = tokio::time::timeout(TUNNEL_TIMEOUT, handshake).await.unwrap_or(Err(TunnelError::Timeout));
     result.map_err(|error| {
-        tracing::debug!(proxy = parent.name(), %addr, why = error.detail(), "no tunnel through the proxy");
+        tracing::debug!(proxy = parent.name(), %addr, why = error.detail(), "failed to open a tunnel through the proxy");
         DialFailure::for_addr(error.reason(), addr).with_detail(error.detail())
     })
 }
 
-/// Why there is no tunnel.
+/// An error from establishing a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TunnelError {
-    /// 407: it wants a login, or another one.
+    /// 407: credentials are missing or wrong.
     Login,
     /// 403.
     Forbidden,
-    /// Any other answer that is not 2xx.
+    /// Any other non-2xx status.
     Status,
-    /// The answer is no HTTP, or its head is too long.
+    /// The response is not HTTP, or its head is too long.
     Malformed,
     /// The proxy closed the connection.
     Closed,
-    /// The proxy's certificate is not the right one, or it speaks no TLS.
+    /// The TLS handshake failed, because of a bad certificate or because the proxy does not speak
+    /// TLS.
     Identity,
     Timeout,
 }
@@ -120,7 +117,7 @@ fn connect_request(files: &ProxyFiles, host: &str, port: u16) -> Zeroizing<Vec<u
         format!("{host}:{port}")
     };
     let login = files.login.as_ref().map_or(&[][..], |login| login.encoded());
-    // One allocation: a growing buffer would leave copies of the login behind.
+    // Allocate once, because a reallocation would leave copies of the login behind.
     let mut request = Zeroizing::new(Vec::with_capacity(2 * authority.len() + login.len() + 128));
     request.extend_from_slice(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n").as_bytes());
     if !login.is_empty() {
@@ -132,7 +129,8 @@ fn connect_request(files: &ProxyFiles, host: &str, port: u16) -> Zeroizing<Vec<u
     request
 }
 
-/// Reads byte by byte, once per tunnel: bytes behind the head are the destination's, and could not be put back.
+/// Reads the response head one byte at a time. Any bytes after it belong to the tunnel and could
+/// not be pushed back.
 async fn read_head(stream: &mut Stream) -> Result<Vec<u8>, TunnelError> {
     let mut head = Vec::with_capacity(256);
     while !head.ends_with(b"\r\n\r\n") {
@@ -144,7 +142,7 @@ async fn read_head(stream: &mut Stream) -> Result<Vec<u8>, TunnelError> {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(TunnelError::Malformed),
             Err(_) => return Err(TunnelError::Closed),
         }
-        // Anything else is no answer of HTTP, and may never end.
+        // Fail early on a non-HTTP response, which might never end.
         if !head.starts_with(b"HTTP/1.".get(..head.len().min(7)).unwrap_or_default()) {
             return Err(TunnelError::Malformed);
         }
@@ -152,7 +150,7 @@ async fn read_head(stream: &mut Stream) -> Result<Vec<u8>, TunnelError> {
     Ok(head)
 }
 
-/// The status code of a whole head; `None` if it is not one.
+/// Returns the status code, or `None` if `head` is not a complete, valid response head.
 fn parse_status(head: &[u8]) -> Option<u16> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);
@@ -178,7 +176,7 @@ mod tests {
     #[test]
     fn brackets_ipv6_literals() {
         let files = ProxyFiles { tls: None, login: None };
-        let text = |host| String::from_utf8(connect_request(&files, host, 443).to_vec()).expect("text");
+        let text = |host| String::from_utf8(connect_request(&files, host, 443).to_vec()).unwrap();
         assert!(text("2001:db8::1").starts_with("CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\n"));
         assert!(text("a.test").ends_with("Host: a.test:443\r\n\r\n"));
     }

@@ -1,17 +1,17 @@
-//! User and password towards a proxy (RFC 7617).
+//! Basic authentication for a parent proxy (RFC 7617).
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
-/// Longest line in bytes; a file with a longer one is no login.
+/// Maximum length of `user:password` in bytes.
 const MAX_LINE_LEN: usize = 512;
 
-/// `user:password` in the form in which it is sent. It has no Debug, and is overwritten when it is dropped.
+/// Base64-encoded `user:password`. It does not implement `Debug` and is zeroized on drop.
 pub(super) struct ProxyLogin(Zeroizing<Vec<u8>>);
 
 impl ProxyLogin {
-    /// Reads the one line of a file. The line break at its end may be missing.
+    /// Parses a single line with an optional trailing line break.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let line = text.strip_suffix(b"\n").unwrap_or(text);
         let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -20,7 +20,7 @@ impl ProxyLogin {
         if line.len() > MAX_LINE_LEN || !is_printable || !has_user {
             return None;
         }
-        // One allocation: a growing buffer would leave copies behind.
+        // Allocate once, because a reallocation would leave copies behind.
         let mut encoded = Zeroizing::new(vec![0; line.len().div_ceil(3) * 4]);
         let length = STANDARD.encode_slice(line, &mut encoded).ok()?;
         encoded.truncate(length);

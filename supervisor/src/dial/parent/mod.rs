@@ -1,12 +1,15 @@
-//! Parent proxies, through which the node reaches hosts outside: by rule (`via`), or for all hosts.
+//! Parent proxies for reaching external hosts, selected per rule (`via`) or for the whole node.
+//!
+//! A rule with `via` uses that proxy or fails, and never connects directly. Other rules use
+//! `[egress] proxy` unless `direct` covers the host.
 //!
 //! ```text
-//! permit --> rule says via? --> that proxy, or none at all: such a rule never goes out directly
-//!        \-> [egress] proxy, unless `direct` covers the host
-//! proxy: resolve, guard, connect, TLS if it is https:// --> CONNECT host:port --> 2xx: the stream is the host's
+//! resolve proxy --> SSRF guard --> connect --> TLS if https:// --> CONNECT host:port --> 2xx
 //! ```
-//! The proxy resolves the name, so our guard cannot check where it leads; a destination given as an address is checked
-//! as always. If a proxy refuses, the app sees a failed upstream, never a refusal that looks like ours.
+//!
+//! The proxy resolves the destination name, so the SSRF guard cannot check its addresses. IP
+//! literals are checked as usual. A rejection by the proxy appears to the app as an upstream
+//! failure, never as a denial by the supervisor.
 
 mod connect;
 mod login;
@@ -27,7 +30,7 @@ use rustls::ClientConfig;
 
 use super::resolve::SourceAddrs;
 use super::{DialFailure, Dialer};
-use crate::config::{ProxyBypass, EgressConfig, ProxyConfig, ProxyUrl};
+use crate::config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityError, RootSet};
 use crate::reason::Reason;
@@ -36,38 +39,29 @@ use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_exter
 pub(super) use self::connect::open_tunnel;
 use self::login::ProxyLogin;
 
-/// Why a proxy cannot be used as configured.
+/// An error from loading a parent proxy's configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ParentProxyError {
-    /// One of its files cannot be used.
+    /// The CA or credential file is unusable.
     #[error("proxy {name}")]
     File {
-        /// The proxy.
         name: String,
-        /// What is wrong with the file.
         #[source]
         source: IdentityError,
     },
-    /// The credential file holds no login.
-    #[error("proxy {name}: {} does not hold one line user:password of visible characters", path.display())]
-    Login {
-        /// The proxy.
-        name: String,
-        /// Its file.
-        path: PathBuf,
-    },
-    /// No CA certificate that is valid now vouches for the proxy.
-    #[error("proxy {name}: no CA certificate that is valid now vouches for it")]
+    /// The credential file does not contain a valid login.
+    #[error("proxy {name}: {} must contain one line of the form user:password, without control characters", path.display())]
+    Login { name: String, path: PathBuf },
+    /// There is no currently valid CA certificate with which to verify the proxy.
+    #[error("proxy {name}: no currently valid CA certificate to verify it with")]
     Roots {
-        /// The proxy.
         name: String,
-        /// What the library says.
         #[source]
         source: rustls::Error,
     },
 }
 
-/// All proxies of the node.
+/// The node's parent proxies.
 #[derive(Default)]
 pub struct ParentProxies {
     by_name: BTreeMap<String, Arc<ParentProxy>>,
@@ -75,25 +69,25 @@ pub struct ParentProxies {
     direct: Vec<ProxyBypass>,
 }
 
-/// One proxy. When its files change, they are read again.
+/// One parent proxy. Its files are reloaded when they change.
 pub struct ParentProxy {
     config: ProxyConfig,
     current: ArcSwap<ProxyFiles>,
-    /// Grows with every change of the files, so that older connections are not used again.
+    /// Incremented on every reload, so that older pooled connections are not reused.
     version: AtomicU64,
 }
 
-/// What a proxy's files say.
+/// The TLS configuration and login loaded from a proxy's files.
 struct ProxyFiles {
     tls: Option<Arc<ClientConfig>>,
     login: Option<ProxyLogin>,
 }
 
 impl ParentProxies {
-    /// Reads the files of all proxies.
+    /// Loads the files of all configured proxies.
     ///
     /// # Errors
-    /// That of the first proxy that cannot be used.
+    /// Returns the error of the first proxy that fails to load.
     pub fn open(config: &EgressConfig) -> Result<Self, ParentProxyError> {
         let open = |config: &ProxyConfig| Ok((config.name.clone(), Arc::new(ParentProxy::open(config)?)));
         let by_name: BTreeMap<_, _> = config.proxies.iter().map(open).collect::<Result<_, _>>()?;
@@ -101,20 +95,20 @@ impl ParentProxies {
         Ok(Self { by_name, default, direct: config.direct.clone() })
     }
 
-    /// What a supervisor with these proxies can do for rules.
+    /// Returns the rule features that these proxies enable.
     #[must_use]
     pub fn features(&self) -> Vec<Arc<str>> {
         if self.by_name.is_empty() { Vec::new() } else { vec!["via".into()] }
     }
 
-    /// All proxies.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<ParentProxy>> {
         self.by_name.values()
     }
 
-    /// The proxy on the way to a destination, if there is one.
+    /// Selects the next hop for a destination.
     pub(super) fn next_hop(&self, target: &EgressTarget, host: &str) -> NextHop<'_> {
-        let default_hop = || self.default.as_ref().filter(|_| !self.is_direct(host)).map_or(NextHop::Direct, NextHop::Proxy);
+        let default_hop =
+            || self.default.as_ref().filter(|_| !self.is_direct(host)).map_or(NextHop::Direct, NextHop::Proxy);
         match target {
             EgressTarget::Workload { .. } => NextHop::Direct,
             EgressTarget::External { via: Some(name), .. } => {
@@ -130,8 +124,8 @@ impl ParentProxies {
 }
 
 impl Dialer {
-    /// The addresses of `parent`. The destination is checked first, since the proxy would dial whatever it is told: an
-    /// address as always, but of a name only the name itself, not the addresses that it leads to.
+    /// Resolves the addresses of `parent`. The destination is checked first, since the proxy would
+    /// dial anything: an IP literal as usual, but a host name only by its name.
     pub(super) async fn resolve_proxy(
         &self,
         parent: &ParentProxy,
@@ -146,9 +140,11 @@ impl Dialer {
             Self::check_proxied_name(parent.name(), host, target, caller).await?;
         }
         let url = parent.url();
-        // A proxy of the configuration may have a private address, like one that a rule names; never an own listener.
+        // A configured proxy may have a private address, like a target named in a rule, but never
+        // that of one of our own listeners.
         let any_address = EgressTarget::Cidr { cidr: IpNet::default(), port: url.port };
-        let resolved = self.resolve_addresses(url.host.as_str(), url.port, &any_address, caller, sources, &mut None).await;
+        let resolved =
+            self.resolve_addresses(url.host.as_str(), url.port, &any_address, caller, sources, &mut None).await;
         resolved.map_err(|failure| match failure.reason {
             Reason::ResolveFailed => DialFailure::from_detail(Reason::UpstreamProxy, UNRESOLVED),
             Reason::AddressForbidden => DialFailure { reason: Reason::UpstreamProxy, detail: FORBIDDEN, ..failure },
@@ -157,16 +153,17 @@ impl Dialer {
     }
 }
 
-/// The proxy's name does not resolve.
+/// Audit detail: the proxy's name does not resolve.
 const UNRESOLVED: &str = "proxy_unresolved";
-/// The proxy is where nothing outside may be: on loopback, at an own listener.
+/// Audit detail: the SSRF guard blocks the proxy's address, such as loopback or one of our own
+/// listeners.
 const FORBIDDEN: &str = "proxy_forbidden_address";
-/// The proxy does not accept connections.
+/// Audit detail: the proxy does not accept connections.
 const UNREACHABLE: &str = "proxy_unreachable";
-/// The rule names a proxy that the node does not have.
+/// Audit detail: the rule names a proxy that is not configured.
 const UNKNOWN: &str = "proxy_unknown";
 
-/// The failure to record when a proxy could not be connected to.
+/// Attributes a connection failure to the proxy.
 pub(super) fn unreachable(failure: DialFailure) -> DialFailure {
     let reason = if failure.reason == Reason::UpstreamRefused { Reason::UpstreamProxy } else { failure.reason };
     DialFailure { reason, detail: UNREACHABLE, ..failure }
@@ -176,12 +173,12 @@ pub(super) fn unreachable(failure: DialFailure) -> DialFailure {
 pub(super) enum NextHop<'a> {
     Direct,
     Proxy(&'a Arc<ParentProxy>),
-    /// Its rule names a proxy that this node does not have.
+    /// The rule names a proxy that is not configured on this node.
     Unknown,
 }
 
 impl<'a> NextHop<'a> {
-    /// The proxy, if the way leads through one.
+    /// Returns the proxy to use, or `None` for a direct connection.
     pub(super) fn parent(self) -> Result<Option<&'a Arc<ParentProxy>>, DialFailure> {
         match self {
             Self::Direct => Ok(None),
@@ -197,7 +194,6 @@ impl ParentProxy {
         Ok(Self { config: config.clone(), current, version: AtomicU64::new(0) })
     }
 
-    /// Its name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.config.name
@@ -223,8 +219,8 @@ impl Component for ParentProxy {
 
     fn reload(&self) -> Result<(), String> {
         let result = ProxyFiles::read(&self.config);
-        let new =
-            result.map_err(|error| format!("what was read before stays in force: {}", causes::format_error_chain(&error)))?;
+        let new = result
+            .map_err(|error| format!("keeping the previous configuration: {}", causes::format_error_chain(&error)))?;
         self.current.store(Arc::new(new));
         self.version.fetch_add(1, Ordering::Release);
         Ok(())

@@ -1,4 +1,4 @@
-//! The intermediate that signs the CAs of pods, below a root that is offline.
+//! The operator's intermediate CA, which signs pod CAs under an offline root.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,23 +14,24 @@ use crate::identity::leaf::{self, parse_certificate};
 use crate::identity::signing::{EcKey, load_issuer};
 use crate::identity::{IdentityError, pem};
 
-/// Host name for the proof that an intermediate can be used, where any name may be.
+/// Host name for the self-test if the chain has no name constraints.
 const PROBE_HOST: &str = "probe.nova";
-/// Life of the certificates that the proof makes.
+/// Lifetime of the self-test certificates.
 const PROBE_LIFETIME: Duration = Duration::from_secs(60);
 
-/// An intermediate and its root, as read from files.
+/// An intermediate CA and its chain, loaded from files.
 pub(super) struct Intermediate {
     issuer: Issuer<'static, EcKey>,
-    /// The intermediate and what stands between it and the root, in the order of a handshake.
+    /// The intermediate and any CAs between it and the root, in handshake order.
     chain: Vec<CertificateDer<'static>>,
     root: CertificateDer<'static>,
-    /// The first end of all these.
+    /// The earliest expiry in the chain, including the root.
     not_after: SystemTime,
 }
 
 impl Intermediate {
-    /// `chain` holds the intermediate first and a self-signed root last, `key` is the intermediate's.
+    /// Loads and tests an intermediate. `chain` lists it first and a self-signed root last, and
+    /// `key` is its private key.
     pub(super) fn read(chain: &Path, key: &Path) -> Result<Self, IdentityError> {
         let origin = display_path(chain);
         let invalid = |reason| IdentityError::Intermediate { origin: origin.clone(), reason };
@@ -38,17 +39,19 @@ impl Intermediate {
         let secret = pem::private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
         let key = EcKey::from_pkcs8(&secret).map_err(invalid)?;
         let root = certificates.pop().filter(|_| !certificates.is_empty());
-        let root = root.ok_or_else(|| invalid("it holds one certificate only".to_owned()))?;
+        let root = root.ok_or_else(|| invalid("it contains only one certificate".to_owned()))?;
         if !is_self_issued(&root) {
             return Err(invalid("its last certificate is not a root".to_owned()));
         }
         let (issuer, issuer_expiry) = load_issuer(&certificates[0], key).map_err(invalid)?;
         let not_after = certificates.iter().chain([&root]).filter_map(leaf::not_after).fold(issuer_expiry, Ord::min);
         if not_after <= SystemTime::now() {
-            return Err(invalid("one of its certificates has ended".to_owned()));
+            return Err(invalid("one of its certificates has expired".to_owned()));
         }
         let intermediate = Self { issuer, chain: certificates, root, not_after };
-        intermediate.self_test().map_err(|error| invalid(format!("what it signs does not verify ({error})")))?;
+        intermediate
+            .self_test()
+            .map_err(|error| invalid(format!("a test certificate issued by it does not verify ({error})")))?;
         Ok(intermediate)
     }
 
@@ -68,13 +71,15 @@ impl Intermediate {
         self.not_after
     }
 
-    /// Makes a CA and a leaf once and verifies them as a client does: what is wrong with an intermediate shows here.
+    /// Issues a test CA and leaf and verifies them as a client would, to catch an unusable
+    /// intermediate at load time.
     fn self_test(&self) -> Result<(), String> {
         let message = |error: &dyn std::fmt::Display| error.to_string();
-        let host = self.chain.iter().chain([&self.root]).find_map(permitted_host).unwrap_or_else(|| PROBE_HOST.to_owned());
+        let host =
+            self.chain.iter().chain([&self.root]).find_map(permitted_host).unwrap_or_else(|| PROBE_HOST.to_owned());
         let names = BTreeSet::from([host.clone()]);
-        let ca =
-            PodCa::generate(Some(self), PROBE_LIFETIME, "probe", &names, SystemTime::now()).map_err(|error| message(&error))?;
+        let ca = PodCa::generate(Some(self), PROBE_LIFETIME, "probe", &names, SystemTime::now())
+            .map_err(|error| message(&error))?;
         let leaf = ca.issue(&host).map_err(|error| message(&error))?;
         let (leaf, intermediates) = leaf.certified_key.cert.split_first().ok_or("no certificate")?;
         let anchor = webpki::anchor_from_trusted_cert(&ca.trust_anchor).map_err(|error| message(&error))?;
@@ -87,7 +92,7 @@ impl Intermediate {
     }
 }
 
-/// A host that a CA may vouch for, if it is constrained to some names.
+/// Returns a host name within the certificate's permitted DNS subtrees, if it has any.
 fn permitted_host(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = parse_certificate(certificate).ok()?;
     let constraints = parsed.name_constraints().ok()??.value;

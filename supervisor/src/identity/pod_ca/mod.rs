@@ -1,13 +1,16 @@
-//! The CAs of one pod whose rules let the supervisor look into the TLS of its app. Their keys are in memory only and die with the
-//! endpoint; their certificates vouch for the names of those rules and for nothing else.
+//! Per-pod CAs for TLS interception.
+//!
+//! Their keys exist only in memory and are dropped with the endpoint. Name constraints limit each
+//! CA to the names in the pod's interception rules.
 //!
 //! ```text
-//! by itself    pod CA (the guest trusts it) --> leaf for one name
-//! two tiers    root, offline (the guest trusts it) --> intermediate, from files --> pod CA --> leaf for one name
+//! self-signed  pod CA (trusted by the guest) --> leaf for one name
+//! two-tier     offline root (trusted by the guest) --> intermediate, from files --> pod CA --> leaf for one name
 //! ```
-//! Most programs in the guest read their trust store once, so they know only the CAs that were in it then. So a pod
-//! gets its next CA when half of the last one's life is over, and the old one goes on signing until it ends; see
-//! [`cell`]. Only the leaves are short-lived.
+//!
+//! Most programs read their trust store only once. A pod therefore gets its next CA halfway through
+//! the current one's lifetime, while the old CA keeps signing until it expires (see [`cell`]). Only
+//! the leaves are short-lived.
 
 mod cell;
 mod intermediate;
@@ -29,67 +32,72 @@ use tokio::sync::watch;
 
 pub use self::cell::{CaExpiry, PodCaCell, TrustSnapshot};
 use self::intermediate::Intermediate;
-use self::params::{minimal_subtrees, ca_params, is_in_any_subtree, leaf_params};
+use self::params::{ca_params, is_in_any_subtree, leaf_params, minimal_subtrees};
 use super::signing::EcKey;
 use super::{IdentityError, pem};
 
-/// The clock of a guest may be behind: it must not refuse what was just made.
+/// Clock skew allowance, so that a guest with a slow clock accepts a new certificate.
 const BACKDATE: Duration = Duration::from_secs(3600);
-/// A leaf is made anew when half of it is over.
+/// Leaves are renewed halfway through this lifetime.
 const LEAF_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// How long before the end of a CA the operator is warned.
+/// How long before a CA expires to warn the operator.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
-/// How long before its end a CA leaves signing to the next one, if the guest has that: its clock may be ahead.
+/// How long before expiry a CA hands signing over to an installed successor, in case the guest's
+/// clock is ahead.
 const HANDOVER_MARGIN: Duration = Duration::from_secs(3600);
 
-/// Makes the CAs of pods.
+/// Creates pod CAs, either self-signed or under the operator's intermediate.
 pub struct PodCaIssuer {
     lifetime: Duration,
-    /// Files with chain and key of the intermediate that signs the CAs; none: they sign themselves.
+    /// The intermediate's chain and key files, or `None` for self-signed CAs.
     files: Option<[PathBuf; 2]>,
     intermediate: ArcSwapOption<Intermediate>,
-    /// Grows with every change of the files.
+    /// Incremented whenever the intermediate changes.
     version: watch::Sender<u64>,
 }
 
-/// A CA of one pod.
+/// A name-constrained CA for one pod.
 pub struct PodCa {
     issuer: Issuer<'static, EcKey>,
-    /// Certificates that a handshake sends behind the leaf. The guest has what is above them.
+    /// The certificates sent after the leaf in a handshake, up to but excluding the guest's trust
+    /// anchor.
     chain: Vec<CertificateDer<'static>>,
     trust_anchor: CertificateDer<'static>,
     names: BTreeSet<String>,
     created_at: SystemTime,
     not_after: SystemTime,
-    /// Version of the intermediate that signed it.
+    /// The version of the intermediate that signed this CA.
     version: u64,
 }
 
-/// A leaf, ready for the TLS library.
+/// A leaf certificate issued by a pod CA.
 pub struct PodLeaf {
-    /// Chain and key.
+    /// The chain and signing key used by rustls.
     pub certified_key: Arc<CertifiedKey>,
-    /// When to make another.
+    /// The time after which the leaf should be replaced.
     pub renew_after: SystemTime,
 }
 
 impl PodCaIssuer {
-    /// Each CA signs itself and is good for `life`.
+    /// Creates an issuer of self-signed CAs that are valid for `lifetime`.
     #[must_use]
     pub fn self_signed(lifetime: Duration) -> Self {
         Self { lifetime, files: None, intermediate: ArcSwapOption::empty(), version: watch::Sender::new(0) }
     }
 
-    /// An intermediate signs each: `chain` holds it first and a self-signed root last, `key` is the intermediate's.
+    /// Creates an issuer that signs CAs with an intermediate. `chain` lists the intermediate first
+    /// and a self-signed root last, and `key` is the intermediate's key.
     ///
     /// # Errors
-    /// When the files cannot be read or others may read the key, or when what they make does not verify.
+    ///
+    /// Fails if a file is unreadable, the key file is readable by others, or a test certificate
+    /// fails verification.
     pub fn signed_by(chain: &Path, key: &Path, lifetime: Duration) -> Result<Self, IdentityError> {
         let intermediate = ArcSwapOption::from_pointee(Intermediate::read(chain, key)?);
         Ok(Self { intermediate, files: Some([chain, key].map(Path::to_owned)), ..Self::self_signed(lifetime) })
     }
 
-    /// Changes whenever another intermediate signs.
+    /// Returns a receiver that is notified when the intermediate changes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
@@ -99,18 +107,21 @@ impl PodCaIssuer {
         *self.version.borrow()
     }
 
-    /// Whether there is a root that guests trust whichever CA is below it.
+    /// Returns whether guests trust an operator root, and therefore any pod CA below it.
     #[must_use]
     pub fn has_operator_root(&self) -> bool {
         self.files.is_some()
     }
 
-    /// Makes a CA of `workload` for `names`, each a host, or `*.` and a suffix; its life begins at `now`.
+    /// Creates a CA for `workload`, valid from `now` and constrained to `names`. Each name is a
+    /// host or a `*.suffix` pattern.
     ///
     /// # Errors
-    /// When the crypto library fails, or a name is none.
+    ///
+    /// Fails if a name is invalid, or if key generation or signing fails.
     pub fn create_ca(&self, workload: &str, names: &BTreeSet<String>, now: SystemTime) -> Result<PodCa, IdentityError> {
-        // In this order, so that a CA of the old intermediate never counts as one of the new.
+        // Read the version first, so that a CA signed by the old intermediate is never tagged with
+        // the new version.
         let version = self.version();
         let intermediate = self.intermediate.load();
         Ok(PodCa { version, ..PodCa::generate(intermediate.as_deref(), self.lifetime, workload, names, now)? })
@@ -124,13 +135,17 @@ impl Component for PodCaIssuer {
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
         let intermediate = self.intermediate.load();
-        let warning = intermediate.as_deref().map(Intermediate::not_after).filter(|expiry| *expiry < now + EXPIRY_WARNING_PERIOD).map(|expiry| {
-            let expiry = humantime::format_rfc3339_seconds(expiry);
-            format!(
-                "[interception] the intermediate or a CA above it ends at {expiry}: put the next pair in its place, no restart \
-                 is needed"
-            )
-        });
+        let warning = intermediate
+            .as_deref()
+            .map(Intermediate::not_after)
+            .filter(|expiry| *expiry < now + EXPIRY_WARNING_PERIOD)
+            .map(|expiry| {
+                let expiry = humantime::format_rfc3339_seconds(expiry);
+                format!(
+                    "[interception] the intermediate or a CA above it expires at {expiry}: replace the chain and \
+                 key; no restart is needed"
+                )
+            });
         warning.into_iter().collect()
     }
 
@@ -140,10 +155,12 @@ impl Component for PodCaIssuer {
 
     fn reload(&self) -> Result<(), String> {
         let Some([chain, key]) = &self.files else { return Ok(()) };
-        let reload_error = |error| format!("the old pair stays in force: {error}; put a chain and its key there that fit");
+        let reload_error =
+            |error| format!("keeping the previous intermediate: {error}; provide a valid chain and its matching key");
         let new = Intermediate::read(chain, key).map_err(reload_error)?;
-        // Guests are told of another intermediate, but not when the same files were written again.
-        if self.intermediate.load().as_deref().is_none_or(|old| old.chain() != new.chain() || old.root() != new.root()) {
+        // Notify guests only if the certificates actually changed.
+        if self.intermediate.load().as_deref().is_none_or(|old| old.chain() != new.chain() || old.root() != new.root())
+        {
             self.intermediate.store(Some(Arc::new(new)));
             self.version.send_modify(|version| *version += 1);
         }
@@ -161,7 +178,8 @@ impl PodCa {
     ) -> Result<Self, IdentityError> {
         let names = minimal_subtrees(names);
         let key = EcKey::generate()?;
-        let not_after = intermediate.map_or(created_at + lifetime, |intermediate| intermediate.not_after().min(created_at + lifetime));
+        let not_after = intermediate
+            .map_or(created_at + lifetime, |intermediate| intermediate.not_after().min(created_at + lifetime));
         let params = ca_params(workload, &names, created_at - BACKDATE, not_after)?;
         let sign_error = |_| IdentityError::Crypto { operation: "sign a certificate" };
         let (trust_anchor, chain) = match intermediate {
@@ -174,52 +192,56 @@ impl PodCa {
         Ok(Self { issuer: Issuer::new(params, key), chain, trust_anchor, names, created_at, not_after, version: 0 })
     }
 
-    /// What the guest shall trust, as PEM. Public material.
+    /// Returns the trust anchor that the guest must install, as PEM.
     fn trust_pem(&self) -> String {
         pem::encode("CERTIFICATE", &self.trust_anchor).to_string()
     }
 
-    /// Whether clients would accept a leaf for `host`: the name itself, or one below, as name constraints are read.
+    /// Returns whether the name constraints permit `host`, that is, whether it is a listed name or
+    /// a subdomain of one.
     #[must_use]
     pub fn covers(&self, host: &str) -> bool {
         is_in_any_subtree(&self.names, host)
     }
 
-    /// Whether it covers what a CA for `names` would.
+    /// Returns whether this CA covers everything that a new CA for `names` would.
     fn covers_all(&self, names: &BTreeSet<String>) -> bool {
         minimal_subtrees(names).iter().all(|name| self.covers(name))
     }
 
-    /// When it was made.
+    /// Returns the creation time.
     #[must_use]
     pub fn created_at(&self) -> SystemTime {
         self.created_at
     }
 
-    /// When clients stop to accept what it has signed.
+    /// Returns the expiry time.
     #[must_use]
     pub fn not_after(&self) -> SystemTime {
         self.not_after
     }
 
-    /// When the guest should get the next one: programs that start from then on trust that, too.
+    /// Returns when the guest should receive the next CA, so that programs started from then on
+    /// trust both.
     #[must_use]
     pub fn renew_after(&self) -> SystemTime {
         self.created_at + self.lifetime() / 2
     }
 
-    /// Whether its end is near: a week, or the last eighth of a shorter life.
+    /// Returns whether the CA expires within a week, or within the last eighth of its lifetime if
+    /// that is shorter.
     #[must_use]
     pub fn expires_soon(&self, now: SystemTime) -> bool {
         self.not_after < now + EXPIRY_WARNING_PERIOD.min(self.lifetime() / 8)
     }
 
-    /// Whether it should leave signing to the next one.
+    /// Returns whether signing should move to the next CA.
     fn should_hand_over(&self, now: SystemTime) -> bool {
         self.not_after < now + HANDOVER_MARGIN.min(self.lifetime() / 8)
     }
 
-    /// Whether clients refuse what it signs: it has ended, or it was made while the clock was ahead, and has not begun.
+    /// Returns whether the CA has expired, or is not yet valid because it was created while the
+    /// clock was ahead.
     fn is_invalid_at(&self, now: SystemTime) -> bool {
         self.not_after <= now || now + BACKDATE < self.created_at
     }
@@ -228,10 +250,12 @@ impl PodCa {
         self.not_after.duration_since(self.created_at).unwrap_or_default()
     }
 
-    /// Makes a leaf for exactly `host`, with a key of its own.
+    /// Issues a leaf for exactly `host`, with a fresh key.
     ///
     /// # Errors
-    /// When the CA is over or does not cover the name, or the crypto library fails.
+    ///
+    /// Fails if the CA is not currently valid or does not cover `host`, or if key generation or
+    /// signing fails.
     pub fn issue(&self, host: &str) -> Result<PodLeaf, IdentityError> {
         let now = SystemTime::now();
         if !self.covers(host) || self.is_invalid_at(now) {
@@ -244,7 +268,7 @@ impl PodCa {
         let leaf = params.signed_by(&key, &self.issuer).map_err(sign_error)?.into();
         let pkcs8 = key.to_pkcs8()?;
         let signing_key = any_ecdsa_type(&PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(pkcs8.as_slice())))
-            .map_err(|_| IdentityError::Crypto { operation: "use a key" })?;
+            .map_err(|_| IdentityError::Crypto { operation: "load a signing key" })?;
         let chain = [vec![leaf], self.chain.clone()].concat();
         let renew_after = now + not_after.duration_since(now).unwrap_or_default() / 2;
         Ok(PodLeaf { certified_key: Arc::new(CertifiedKey::new(chain, signing_key)), renew_after })

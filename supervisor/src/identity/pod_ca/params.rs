@@ -1,4 +1,4 @@
-//! What stands in the certificates of pods' CAs and their leaves.
+//! Certificate parameters for pod CAs and their leaves.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -11,7 +11,9 @@ use rcgen::{
 use crate::identity::IdentityError;
 use crate::identity::signing::{random_hex, set_validity};
 
-/// The least names that cover all: a suffix covers its own name too, since name constraints know no other form.
+/// Returns the smallest set of DNS subtrees that covers `names`.
+///
+/// `*.suffix` also covers `suffix` itself, because name constraints cannot express a wildcard.
 pub(super) fn minimal_subtrees(names: &BTreeSet<String>) -> BTreeSet<String> {
     let plain: BTreeSet<String> = names.iter().map(|name| name.trim_start_matches("*.").to_owned()).collect();
     let parent = |name: &str| name.split_once('.').map(|(_, parent)| parent.to_owned());
@@ -46,7 +48,7 @@ pub(super) fn ca_params(
     params.use_authority_key_identifier_extension = true;
     params.name_constraints = Some(NameConstraints {
         permitted_subtrees: names.iter().cloned().map(GeneralSubtree::DnsName).collect(),
-        // Without a subtree of their kind, addresses would not be constrained.
+        // IP addresses would be unconstrained without a subtree of their own type.
         excluded_subtrees: vec![
             GeneralSubtree::IpAddress(CidrSubnet::V4([0; 4], [0; 4])),
             GeneralSubtree::IpAddress(CidrSubnet::V6([0; 16], [0; 16])),
@@ -56,7 +58,7 @@ pub(super) fn ca_params(
     Ok(params)
 }
 
-/// A common name has room for 64 characters.
+/// Truncates the workload name so that the common name stays within its 64-character limit.
 fn truncate_name(workload: &str) -> String {
     workload.chars().take(48).collect()
 }
@@ -72,7 +74,8 @@ pub(super) fn leaf_params(
     let dns = host.try_into().map_err(|_| IdentityError::NotCovered { host: host.to_owned() })?;
     params.subject_alt_names = vec![SanType::DnsName(dns)];
     params.is_ca = IsCa::ExplicitNoCa;
-    // Strict clients (Python from 3.13 on) refuse a certificate that does not name its CA's key.
+    // Strict clients, such as Python 3.13 and later, reject certificates without an authority key
+    // identifier.
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

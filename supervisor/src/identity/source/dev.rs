@@ -1,7 +1,8 @@
-//! The dev identity source: an embedded CA that issues an SVID to whatever endpoint asks. It exists in dev mode only.
+//! The dev identity source: an embedded CA that issues an SVID to any endpoint. Available only in
+//! dev mode.
 //!
-//! Its trust domain ends in `.invalid` and every other source refuses it, so that nothing issued here is ever worth anything
-//! on a real node.
+//! Its trust domain ends in `.invalid` and is rejected by all other sources, so its certificates
+//! are useless on a production node.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -18,12 +19,12 @@ use crate::identity::{
     TrustBundles, TrustDomain,
 };
 
-/// As SPIRE's default.
+/// Matches SPIRE's default.
 const SVID_LIFETIME: Duration = Duration::from_secs(3600);
-/// Time between two looks for SVIDs whose life is half over.
+/// Interval between checks for SVIDs that are due for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// An embedded CA as identity source.
+/// An identity source backed by an embedded CA.
 pub struct DevSource {
     ca: DevCa,
     roots: Arc<RootSet>,
@@ -32,10 +33,11 @@ pub struct DevSource {
 }
 
 impl DevSource {
-    /// Starts the source, with a warning in the log.
+    /// Creates the source and logs a warning.
     ///
     /// # Errors
-    /// Outside dev mode, always.
+    ///
+    /// Always fails outside dev mode.
     pub fn new(is_dev: bool, ca: DevCa) -> Result<Self, IdentityError> {
         if !is_dev {
             return Err(IdentityError::DevOutsideDevMode);
@@ -44,18 +46,20 @@ impl DevSource {
         let bundles = TrustBundles::new(TrustDomain::new(DEV_TRUST_DOMAIN)?, Arc::clone(&roots));
         tracing::warn!(
             trust_domain = DEV_TRUST_DOMAIN,
-            "identities come from the embedded dev CA: anybody who controls this process can be any workload; \
-             never use it outside a lab"
+            "identities come from the embedded dev CA: anyone who controls this process can impersonate any \
+             workload; never use it outside a lab"
         );
         Ok(Self { ca, roots, bundles: watch::Sender::new(Arc::new(bundles)), subscribers: Subscribers::default() })
     }
 
-    /// A new SVID of one workload.
+    /// Issues a new SVID for a workload.
     ///
     /// # Errors
-    /// When it asks for any identity but the one that this source issues to it.
+    ///
+    /// Fails if the requested SPIFFE ID is not the one derived from the tenant and workload.
     pub fn issue(&self, request: &IdentityRequest) -> Result<Svid, IdentityError> {
-        let expected = spiffe_id(DEV_TRUST_DOMAIN, &request.tenant, &request.workload).map_err(IdentityError::TrustDomain)?;
+        let expected =
+            spiffe_id(DEV_TRUST_DOMAIN, &request.tenant, &request.workload).map_err(IdentityError::TrustDomain)?;
         if request.spiffe_id != expected {
             return Err(IdentityError::NotDevIdentity { requested: request.spiffe_id.clone(), issued: expected });
         }
@@ -86,7 +90,8 @@ impl IdentitySource for DevSource {
             loop {
                 tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
                 let now = SystemTime::now();
-                let needs_renewal = |state: &SvidState| matches!(state, SvidState::Ready { svid, .. } if is_due(svid, now));
+                let needs_renewal =
+                    |state: &SvidState| matches!(state, SvidState::Ready { svid, .. } if is_due(svid, now));
                 self.subscribers.update_all(|request, state| needs_renewal(state).then(|| self.issue_state(request)));
             }
         };
@@ -94,7 +99,8 @@ impl IdentitySource for DevSource {
     }
 }
 
-/// Whether half of its life is over, or it was made while the clock was ahead: such a one is not valid yet.
+/// Returns whether `svid` is past half of its lifetime, or not yet valid because it was issued
+/// while the clock was ahead.
 fn is_due(svid: &Svid, now: SystemTime) -> bool {
     svid.renew_after <= now || svid.renew_after > now + SVID_LIFETIME / 2
 }
@@ -105,14 +111,14 @@ mod tests {
 
     #[test]
     fn renews_at_half_life_or_clock_rollback() {
-        let source = DevSource::new(true, DevCa::generate().expect("a CA")).expect("dev mode");
+        let source = DevSource::new(true, DevCa::generate().unwrap()).unwrap();
         let request = IdentityRequest {
-            spiffe_id: "spiffe://dev.invalid/t/t/w/x".parse().expect("an id"),
-            workload: "x".parse().expect("an id"),
-            tenant: "t".parse().expect("an id"),
-            pod_uid: "pod-x".parse().expect("a uid"),
+            spiffe_id: "spiffe://dev.invalid/t/t/w/x".parse().unwrap(),
+            workload: "x".parse().unwrap(),
+            tenant: "t".parse().unwrap(),
+            pod_uid: "pod-x".parse().unwrap(),
         };
-        let (svid, now) = (source.issue(&request).expect("an SVID"), SystemTime::now());
+        let (svid, now) = (source.issue(&request).unwrap(), SystemTime::now());
         assert!(!is_due(&svid, now));
         assert!(is_due(&svid, now + SVID_LIFETIME / 2) && is_due(&svid, now - Duration::from_mins(10)));
     }

@@ -1,7 +1,8 @@
-//! The files identity source: `<workload>.<tenant>.crt`, `<workload>.<tenant>.key` and `bundle.pem` in one folder.
+//! The files identity source: `<workload>.<tenant>.crt`, `<workload>.<tenant>.key` and `bundle.pem`
+//! in one directory.
 //!
-//! Each file, or pair of files, is read by itself: while one cannot be used, its old content stays in force, and the
-//! others are not held up. They are read as `disk` reads.
+//! The bundle and each certificate and key pair are reloaded independently. An unusable one keeps
+//! its previous contents and does not block the others.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,23 +22,24 @@ use crate::identity::{
     TokenKeys, TrustBundles, TrustDomain, pem,
 };
 
-/// Certificates on disk as identity source.
+/// An identity source backed by certificates on disk.
 pub struct FilesSource {
     dir: PathBuf,
     trust_domain: TrustDomain,
     bundles: watch::Sender<Arc<TrustBundles>>,
-    /// Why `bundle.pem`, as it is now, is not in force.
+    /// The error from the last reload of `bundle.pem`, if it failed.
     bundle_error: ArcSwapOption<String>,
     subscribers: Subscribers,
-    /// Told when somebody subscribes to an SVID whose files cannot be used.
+    /// Notified when a new subscription's files are unusable, to schedule a retry.
     retry_notify: Notify,
 }
 
 impl FilesSource {
-    /// Reads `bundle.pem`; each pair is read when its SVID is subscribed to.
+    /// Loads `bundle.pem`. Each SVID is loaded when it is subscribed to.
     ///
     /// # Errors
-    /// When the trust domain is the dev source's, or the bundle cannot be used.
+    ///
+    /// Fails if `trust_domain` is the dev source's domain or the bundle is unusable.
     pub fn open(dir: &Path, trust_domain: TrustDomain) -> Result<Self, IdentityError> {
         if trust_domain.as_str() == DEV_TRUST_DOMAIN {
             return Err(IdentityError::DevDomain);
@@ -47,10 +49,11 @@ impl FilesSource {
         Ok(Self { dir: dir.to_owned(), trust_domain, bundles, bundle_error, subscribers, retry_notify: Notify::new() })
     }
 
-    /// The pair of one workload, as it is on disk now.
+    /// Loads a workload's SVID from disk.
     ///
     /// # Errors
-    /// When there is none for exactly this identity; the text says what to do.
+    ///
+    /// Fails if there is no usable certificate and key for exactly this identity.
     pub fn read(&self, request: &IdentityRequest) -> Result<Svid, IdentityError> {
         if request.spiffe_id.trust_domain() != self.trust_domain.as_str() {
             let local = self.trust_domain.to_string();
@@ -64,7 +67,8 @@ impl FilesSource {
         Svid::load(&display_path(&certificate), chain, &key, &request.spiffe_id, bundles.local_roots())
     }
 
-    /// Reads the files again: all of them, or only those that could not be used. True if all can be used now.
+    /// Reloads all files after a change, or only the failed ones on a retry. Returns `true` if all
+    /// are now usable.
     pub fn reload(&self, reason: ReloadReason) -> bool {
         let mut all_ok = true;
         if reason == ReloadReason::Changed || self.bundle_error.load().is_some() {
@@ -93,7 +97,7 @@ impl FilesSource {
         });
     }
 
-    /// Reads an SVID again. If the files cannot be used, the old SVID stays in force until it expires.
+    /// Reloads an SVID. If its files are unusable, the previous SVID stays in use until it expires.
     fn load_state(&self, request: &IdentityRequest, previous: &SvidState) -> SvidState {
         match (self.read(request), previous) {
             (Ok(svid), _) => SvidState::Ready { svid, update_error: None },
@@ -127,7 +131,8 @@ impl IdentitySource for FilesSource {
                 let is_ok = tokio::select! {
                     reason = watcher.next(|| versions_in(&self.dir)) => self.reload(reason),
                     () = self.retry_notify.notified() => {
-                        // The next look must not come sooner than usual: the files may be half written.
+                        // Wait a full interval before retrying, since the files may be partially
+                        // written.
                         tokio::time::sleep(POLL_INTERVAL).await;
                         false
                     }
@@ -146,7 +151,7 @@ impl IdentitySource for FilesSource {
 
     fn warnings(&self) -> Vec<String> {
         let bundle_error = self.bundle_error.load();
-        bundle_error.as_deref().map(|error| format!("the old roots stay in force: {error}")).into_iter().collect()
+        bundle_error.as_deref().map(|error| format!("keeping the previous trust bundle: {error}")).into_iter().collect()
     }
 }
 

@@ -1,5 +1,7 @@
-//! Where SVIDs come from: `[identity] source`. Each source is a module here, and has its arm in [`IdentityConfig`]: its keys, its trust
-//! domain and how it starts. Nothing else knows which sources there are.
+//! SVID sources, selected by `[identity] source`.
+//!
+//! Each source has a submodule and an [`IdentityConfig`] variant that covers its configuration
+//! keys, trust domain and startup. No other code depends on the set of sources.
 
 mod dev;
 mod files;
@@ -18,28 +20,29 @@ pub use self::files::FilesSource;
 pub use self::spire::{SelectorTemplate, SpireConfig, SpireSource, SpireTiming};
 use super::{DEV_TRUST_DOMAIN, DevCa, IdentityError, IdentitySource, TrustDomain};
 
-/// The source, as `[identity]` says.
+/// The `[identity]` section of the configuration.
 #[derive(Debug, Clone)]
 pub enum IdentityConfig {
-    /// Embedded CA; only in dev mode.
+    /// The embedded CA. Allowed only in dev mode.
     Dev {
-        /// Inherited descriptor with certificate and key (PEM) of the CA; none: a fresh CA in memory.
+        /// An inherited file descriptor with the CA's certificate and key in PEM. If `None`, a CA
+        /// is generated in memory.
         ca_fd: Option<i32>,
-        /// Where to write the CA's certificate for callers.
+        /// Path to write the CA certificate to, for clients.
         bundle_out: Option<PathBuf>,
     },
     /// Certificates on disk.
     Files {
-        /// Folder with `<workload>.<tenant>.crt`, `.key` and `bundle.pem`.
+        /// Directory containing `<workload>.<tenant>.crt`, the matching `.key`, and `bundle.pem`.
         dir: PathBuf,
-        /// Whose SVIDs they are.
+        /// The trust domain of the SVIDs.
         trust_domain: String,
     },
-    /// SPIRE's agent.
+    /// The SPIRE agent.
     Spire(SpireConfig),
 }
 
-/// The keys of each source.
+/// The configuration keys accepted by each source.
 const SOURCE_KEYS: [(&str, &[&str]); 3] = [
     ("dev", &["ca_fd", "bundle_out"]),
     ("files", &["dir", "trust_domain"]),
@@ -47,10 +50,11 @@ const SOURCE_KEYS: [(&str, &[&str]); 3] = [
 ];
 
 impl IdentityConfig {
-    /// Reads the keys of the source; `is_dev`: the node is a lab.
+    /// Parses the section, adding a diagnostic to it for each problem. `is_dev` is whether the node
+    /// is in dev mode.
     pub fn read(section: &mut Section<'_>, is_dev: bool) -> Option<Self> {
         let sources = value::one_of(&["dev", "files", "spire"]);
-        let remedy = "write \"spire\" or \"files\", or \"dev\" in a lab";
+        let remedy = "use \"spire\" or \"files\", or \"dev\" in a lab";
         let Some(source) = section.required("source", sources, remedy) else {
             SOURCE_KEYS.iter().for_each(|(_, keys)| section.ignore(keys));
             return None;
@@ -66,7 +70,7 @@ impl IdentityConfig {
                 if !is_dev {
                     section.reject(
                         "source",
-                        "the dev identity source makes its own certificates and is refused in production",
+                        "the dev identity source issues its own certificates and is not allowed in production",
                         "set mode = \"dev\" in [node] for a lab, or source = \"spire\" or \"files\"",
                     );
                 }
@@ -75,14 +79,14 @@ impl IdentityConfig {
                 Some(Self::Dev { ca_fd, bundle_out: section.optional_file("bundle_out") })
             }
             "files" => {
-                let dir = section.file("dir", "write the folder of the certificates");
+                let dir = section.file("dir", "set it to the directory that contains the certificates");
                 dir.zip(read_trust_domain(section)).map(|(dir, trust_domain)| Self::Files { dir, trust_domain })
             }
             _ => SpireConfig::read(section).map(Self::Spire),
         }
     }
 
-    /// The node's own trust domain.
+    /// Returns the node's own trust domain.
     #[must_use]
     pub fn trust_domain(&self) -> &str {
         match self {
@@ -91,7 +95,7 @@ impl IdentityConfig {
         }
     }
 
-    /// What `[identity] source` says.
+    /// Returns the value of `[identity] source`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -101,16 +105,17 @@ impl IdentityConfig {
         }
     }
 
-    /// Whether the bundles of other trust domains come with the source.
+    /// Returns whether the source also supplies federated trust bundles.
     #[must_use]
     pub fn provides_federated_bundles(&self) -> bool {
         matches!(self, Self::Spire(_))
     }
 
-    /// Starts the source; `is_dev`: the node is a lab.
+    /// Starts the source. `is_dev` is whether the node is in dev mode.
     ///
     /// # Errors
-    /// What is wrong with its input, and what to do.
+    ///
+    /// Returns a message with the cause and a remedy if the source's input is unusable.
     pub fn open(
         &self,
         is_dev: bool,
@@ -119,32 +124,38 @@ impl IdentityConfig {
         let describe = |error: IdentityError| causes::format_error_chain(&error);
         Ok(match self {
             Self::Dev { .. } => Arc::new(DevSource::new(is_dev, dev_ca()?).map_err(describe)?),
-            Self::Files { dir, trust_domain } => {
-                Arc::new(TrustDomain::new(trust_domain).and_then(|domain| FilesSource::open(dir, domain)).map_err(describe)?)
+            Self::Files { dir, trust_domain } => Arc::new(
+                TrustDomain::new(trust_domain).and_then(|domain| FilesSource::open(dir, domain)).map_err(describe)?,
+            ),
+            Self::Spire(config) => {
+                Arc::new(SpireSource::new(config.clone(), SpireTiming::default()).map_err(describe)?)
             }
-            Self::Spire(config) => Arc::new(SpireSource::new(config.clone(), SpireTiming::default()).map_err(describe)?),
         })
     }
 }
 
 fn read_trust_domain(section: &mut Section<'_>) -> Option<String> {
-    section.required("trust_domain", parse_trust_domain, "write the trust domain of the SVIDs, without spiffe://")
+    section.required("trust_domain", parse_trust_domain, "set it to the trust domain of the SVIDs, without spiffe://")
 }
 
-/// The trust domain of certificates from files or SPIRE, as a value of the configuration; never that of the dev source, which anybody can
-/// issue for.
+/// Parses a trust domain from the configuration.
 ///
 /// # Errors
-/// When it is none.
+///
+/// Fails for an invalid name and for the dev source's domain, in which anyone can issue
+/// certificates.
 pub fn parse_trust_domain(value: &DeValue<'_>) -> ParseResult<String> {
     let text = text(value)?;
     if text == DEV_TRUST_DOMAIN {
-        let remedy = "write the trust domain of your own CA, or set source = \"dev\" in a lab";
-        return Err(InvalidValueError::new(format!("{text:?} belongs to the dev identity source"), remedy));
+        let remedy = "use the trust domain of your own CA, or set source = \"dev\" in a lab";
+        return Err(InvalidValueError::new(format!("{text:?} is reserved for the dev identity source"), remedy));
     }
     let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'.' | b'-' | b'_');
     if (1..=255).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err(InvalidValueError::new(format!("{text:?} is not a trust domain"), "use 1 to 255 of a-z, 0-9, '.', '-' and '_'"))
+    Err(InvalidValueError::new(
+        format!("{text:?} is not a trust domain"),
+        "use 1 to 255 characters from a-z, 0-9, '.', '-' and '_'",
+    ))
 }

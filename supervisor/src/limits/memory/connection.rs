@@ -1,4 +1,4 @@
-//! The memory that one connection holds, and how its tasks are slowed down while that is too much.
+//! Per-connection memory accounts, and backpressure on connections that are over budget.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -12,33 +12,35 @@ use std::time::{Duration, Instant};
 
 use nova_alloc::MemoryOwner;
 
-use super::callers::{SourceMemory, EndpointMemory, CHARGE_GRANULARITY};
+use super::callers::{CHARGE_GRANULARITY, EndpointMemory, SourceMemory};
 
-/// How long a connection may be short before it is closed: others that end meanwhile make room.
+/// How long a connection may stay over budget, waiting for others to free memory, before it is
+/// closed.
 pub const OVER_BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection whose task does not await [`until_given_up`] is closed by its own reads, a little later.
+/// Fallback for tasks that do not await [`until_over_budget_timeout`]: their reads fail after this
+/// long.
 const READ_FAILURE_TIMEOUT: Duration = Duration::from_secs(11);
 
 thread_local! {
-    /// The connection whose task runs.
+    /// The account of the task being polled.
     static CURRENT: RefCell<Option<Rc<MemoryAccount>>> = const { RefCell::new(None) };
-    /// Connections whose tasks wait for room.
+    /// Accounts with tasks that are waiting for memory.
     static WAITING: RefCell<Vec<Weak<MemoryAccount>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The memory that a connection holds.
+/// Tracks the memory allocated by one connection's tasks.
 pub struct MemoryAccount {
     owner: MemoryOwner,
-    /// Bytes that are counted for the caller now.
+    /// Bytes currently charged to the source.
     charged: Cell<usize>,
     over_budget_since: Cell<Option<Instant>>,
-    /// Tasks that wait until the connection is short no more.
+    /// Tasks waiting for the connection to get back within budget.
     wakers: RefCell<Vec<Waker>>,
     source_memory: Arc<SourceMemory>,
 }
 
 impl MemoryAccount {
-    /// The account of a new connection of a caller at `source`; `None` is the guest's app.
+    /// Opens an account for a connection from `source`, or from the guest's app if it is `None`.
     #[must_use]
     pub fn open(endpoint: &Arc<EndpointMemory>, source: Option<IpAddr>) -> Rc<Self> {
         Self::for_source(endpoint.for_source(source))
@@ -47,16 +49,22 @@ impl MemoryAccount {
     fn for_source(source_memory: Arc<SourceMemory>) -> Rc<Self> {
         source_memory.memory.update(0, CHARGE_GRANULARITY);
         let (over_budget_since, wakers) = (Cell::default(), RefCell::default());
-        Rc::new(Self { owner: MemoryOwner::new(), charged: Cell::new(CHARGE_GRANULARITY), over_budget_since, wakers, source_memory })
+        Rc::new(Self {
+            owner: MemoryOwner::new(),
+            charged: Cell::new(CHARGE_GRANULARITY),
+            over_budget_since,
+            wakers,
+            source_memory,
+        })
     }
 
-    /// Runs a task of the connection: what the task allocates counts for the connection.
+    /// Runs `task`, charging its allocations to this account.
     pub async fn run<F: Future + Unpin>(self: Rc<Self>, mut task: F) -> F::Output {
         poll_fn(|cx| self.enter(|| Pin::new(&mut task).poll(cx))).await
     }
 
     fn enter<T>(self: &Rc<Self>, f: impl FnOnce() -> T) -> T {
-        /// The connection whose task ran before; it is set again on drop.
+        /// Restores the previous account on drop.
         struct RestoreGuard(Option<Rc<MemoryAccount>>);
         impl Drop for RestoreGuard {
             fn drop(&mut self) {
@@ -77,7 +85,7 @@ impl MemoryAccount {
         }
     }
 
-    /// For how long the connection has been short; `None` when it is not.
+    /// Returns how long the connection has been over budget, or `None` if it is within budget.
     fn over_budget_for(&self) -> Option<Duration> {
         self.sync_charge();
         let used = self.owner.bytes();
@@ -97,7 +105,7 @@ impl MemoryAccount {
         }
     }
 
-    /// Wakes the waiting tasks, unless the connection is still short and may wait longer: then it returns true.
+    /// Returns `true` if the waiting tasks should keep waiting. Otherwise wakes them.
     fn recheck(&self) -> bool {
         let keep_waiting = self.over_budget_for().is_some_and(|elapsed| elapsed < OVER_BUDGET_TIMEOUT);
         if !keep_waiting {
@@ -109,7 +117,7 @@ impl MemoryAccount {
 
 impl Drop for MemoryAccount {
     fn drop(&mut self) {
-        // Blocks that others still hold do not count for this caller any more.
+        // Allocations that outlive the connection are no longer charged to its source.
         self.source_memory.memory.update(self.charged.get(), 0);
     }
 }
@@ -122,18 +130,19 @@ fn over_budget_for() -> Option<Duration> {
     current()?.over_budget_for()
 }
 
-/// Whether the connection whose task runs holds too much to take on anything new.
+/// Returns whether the current task's connection is over budget and should take on no new work.
 #[must_use]
 pub fn is_over_budget() -> bool {
     over_budget_for().is_some()
 }
 
-/// To be polled before anything is read for the connection whose task runs. Pending while the connection is short.
+/// Applies backpressure to the current task's connection. Poll this before every read.
 ///
-/// # Errors
-/// When the connection was short for too long.
+/// Returns `Pending` while the connection is over budget, and `OutOfMemory` if that lasts too long.
 pub fn poll_budget(cx: &Context<'_>) -> Poll<io::Result<()>> {
-    let Some((account, elapsed)) = current().and_then(|account| account.over_budget_for().map(|elapsed| (account, elapsed))) else {
+    let Some((account, elapsed)) =
+        current().and_then(|account| account.over_budget_for().map(|elapsed| (account, elapsed)))
+    else {
         return Poll::Ready(Ok(()));
     };
     if elapsed >= READ_FAILURE_TIMEOUT {
@@ -143,30 +152,42 @@ pub fn poll_budget(cx: &Context<'_>) -> Poll<io::Result<()>> {
     Poll::Pending
 }
 
-/// Resolves when the connection whose task runs was short for [`PATIENCE`]. Reads that wait in [`poll_turn`] wake it.
+/// Resolves once the current task's connection has been over budget for [`OVER_BUDGET_TIMEOUT`].
+///
+/// This registers no waker. It relies on a read in the same task waiting in [`poll_budget`].
 pub async fn until_over_budget_timeout() {
-    poll_fn(|_| if over_budget_for().is_some_and(|elapsed| elapsed >= OVER_BUDGET_TIMEOUT) { Poll::Ready(()) } else { Poll::Pending }).await;
+    poll_fn(|_| {
+        if over_budget_for().is_some_and(|elapsed| elapsed >= OVER_BUDGET_TIMEOUT) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
 }
 
-/// Wakes the tasks of this thread that wait for room, if there is some or they have waited too long.
+/// Wakes this thread's waiting tasks that are back within budget or have timed out.
 pub fn tick() {
     let mut waiting = WAITING.take();
     waiting.retain(|account| account.upgrade().is_some_and(|account| account.recheck()));
     WAITING.with_borrow_mut(|accounts| accounts.append(&mut waiting));
 }
 
-/// Runs code that keeps something for the whole thread: its memory does not count for the connection whose task runs.
+/// Runs `f` without charging the current connection, for allocations that belong to the whole
+/// thread.
 pub fn uncharged<T>(f: impl FnOnce() -> T) -> T {
     MemoryOwner::run_unowned(f)
 }
 
-/// Makes `task` one more task of the connection whose task runs now.
+/// Wraps `task` so that it is charged to the current task's account.
 pub fn with_current_account<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
     run_charged(current(), Box::pin(task))
 }
 
-/// Makes `task` the task of a connection to the other side that the same caller needs. It has an account of its own, so
-/// that it reads on when the caller's connection cannot: what it reads may be what makes room.
+/// Wraps an upstream connection's `task` so that it is charged to a new account of the same source.
+///
+/// The separate account lets it keep reading while the client connection is paused, which may be
+/// necessary to free memory.
 pub fn with_new_account<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
     run_charged(current().map(|account| MemoryAccount::for_source(Arc::clone(&account.source_memory))), Box::pin(task))
 }
@@ -200,8 +221,10 @@ mod tests {
         let allocate = |account: &Rc<MemoryAccount>, bytes: usize| {
             poll_once(Rc::clone(account).run(pin!(async { (vec![0_u8; bytes], may_read()) })))
         };
-        let Poll::Ready((block, can_read)) = allocate(&greedy, 1_200_000) else { unreachable!("nothing waits") };
-        assert!(!can_read, "more than a quarter");
+        let Poll::Ready((block, can_read)) = allocate(&greedy, 1_200_000) else {
+            unreachable!("the task never yields")
+        };
+        assert!(!can_read, "more than a quarter of the limit should pause reads");
         assert!(matches!(allocate(&modest, 50_000), Poll::Ready((_, true))));
         assert!(matches!(allocate(&greedy, 0), Poll::Ready((_, false))));
         let waiter_count = || WAITING.with_borrow(Vec::len);
@@ -224,8 +247,8 @@ mod tests {
             std::future::pending::<()>().await;
             drop(block);
         };
-        let (mut shared, mut separate) =
-            account.enter(|| (Box::pin(super::with_current_account(block())), Box::pin(super::with_new_account(block()))));
+        let (mut shared, mut separate) = account
+            .enter(|| (Box::pin(super::with_current_account(block())), Box::pin(super::with_new_account(block()))));
         let mut cx = Context::from_waker(Waker::noop());
         assert!(shared.as_mut().poll(&mut cx).is_pending() && separate.as_mut().poll(&mut cx).is_pending());
         assert!((1 << 20..2 << 20).contains(&account.owner.bytes()));
@@ -248,7 +271,10 @@ mod tests {
             account.over_budget_since.set(start.checked_sub(OVER_BUDGET_TIMEOUT));
             assert!(poll_once(until_over_budget_timeout()).is_ready());
             let is_paused = poll_budget(&Context::from_waker(Waker::noop())).is_pending();
-            assert!(is_paused || start.elapsed() >= READ_FAILURE_TIMEOUT - OVER_BUDGET_TIMEOUT, "who watches it says why");
+            assert!(
+                is_paused || start.elapsed() >= READ_FAILURE_TIMEOUT - OVER_BUDGET_TIMEOUT,
+                "the watcher should fire before reads fail"
+            );
             account.over_budget_since.set(Instant::now().checked_sub(READ_FAILURE_TIMEOUT));
             assert!(matches!(poll_budget(&Context::from_waker(Waker::noop())), Poll::Ready(Err(_))));
         });

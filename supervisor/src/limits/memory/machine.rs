@@ -1,4 +1,4 @@
-//! How much memory there is for connections, and how it comes back to the machine.
+//! Sizes the connection memory limit for this host, and returns freed memory to the OS.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,13 +10,14 @@ use rustix::system::sysinfo;
 
 use super::MemoryCounter;
 
-/// How often it is checked whether connections hold less than before.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
-/// Memory is given back once connections hold this many bytes less than at their peak.
+/// Memory is trimmed once usage has fallen this many bytes below its peak.
 const TRIM_THRESHOLD: usize = 16 << 20;
 
-/// Bytes that the process may hold for connections: the least of a quarter of the machine's memory (shared with the
-/// workloads), a quarter of its address space (threads reserve a good part), and half of what its cgroups may have.
+/// Returns the connection memory limit in bytes.
+///
+/// This is the smallest of a quarter of the host's RAM (which workloads also use), a quarter of
+/// `RLIMIT_AS` (threads reserve much of the address space) and half of the tightest cgroup limit.
 #[must_use]
 pub fn connection_memory_limit() -> usize {
     let info = sysinfo();
@@ -27,7 +28,8 @@ pub fn connection_memory_limit() -> usize {
     usize::try_from((total_ram / 4).min(address_space / 4).min(cgroup_limit / 2)).unwrap_or(usize::MAX)
 }
 
-/// Gives back memory that connections no longer hold: the allocator keeps most, since blocks in use lie between.
+/// Periodically returns freed memory to the OS. The allocator would otherwise retain most of it
+/// because of fragmentation.
 pub async fn trim_periodically(memory: Arc<MemoryCounter>) {
     let mut peak = 0;
     loop {
@@ -41,7 +43,8 @@ pub async fn trim_periodically(memory: Arc<MemoryCounter>) {
     }
 }
 
-/// The limits of the cgroups that `/proc/self/cgroup` names, and of those above them, of either version.
+/// Returns the memory limits of the cgroups in `proc_cgroup` and their ancestors, for cgroup v1 and
+/// v2.
 fn cgroup_limits(proc_cgroup: &str, root: &Path) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in proc_cgroup.lines() {
@@ -53,7 +56,8 @@ fn cgroup_limits(proc_cgroup: &str, root: &Path) -> Vec<u64> {
             _ => continue,
         };
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            // A group without a limit says `max`. In a container the outer groups are not there.
+            // An unlimited cgroup contains `max`. In a container, the outer cgroups are not
+            // visible.
             let limit = std::fs::read_to_string(dir.join(group).join(file)).ok();
             limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
         }
@@ -67,11 +71,11 @@ mod tests {
 
     #[test]
     fn reads_ancestor_cgroup_limits() {
-        let root = tempfile::tempdir().expect("a folder");
+        let root = tempfile::tempdir().unwrap();
         let write = |file: &str, text: &str| {
             let path = root.path().join(file);
-            std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
-            std::fs::write(path, text).expect("written");
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
         };
         write("system.slice/memory.max", "4096\n");
         write("system.slice/nova.service/memory.max", "max\n");

@@ -1,20 +1,24 @@
-//! Counts the bytes that connections hold, and makes those wait that hold too much.
+//! Memory accounting and backpressure for connections.
 //!
-//! What is allocated while a connection's task runs counts as held by that connection (`sys::Owner`): heads, bodies,
-//! queues, what libraries keep of them. It also counts for the caller, the endpoint and the process:
+//! Allocations made while a connection's task runs are charged to that connection by the accounting
+//! allocator. This covers headers, bodies, queues and library buffers. Usage is aggregated up a
+//! hierarchy:
 //!
 //! ```text
-//! connection --> caller (an address, or the guest's app) --> endpoint --> process
+//! connection --> source (an address, or the guest's app) --> endpoint --> process
 //! ```
-//! A connection is short when these four counts add up to more than the process may hold. So the one that holds most
-//! waits first, and one that holds little does not notice: nobody can take the last part. One caller can have a third
-//! of the whole, one endpoint half. Switches share their buffers among ports in this way ("dynamic thresholds").
 //!
-//! Nothing more is read for a connection that is short: what its peers send waits in the kernel. New HTTP/2 streams are
-//! refused, so that a client tries them again. After [`PATIENCE`] the connection is closed.
+//! A connection is over budget when these four counts add up to more than the process limit. The
+//! largest consumer is therefore throttled first, small ones are unaffected, and some headroom
+//! always remains. One source can use at most a third of the limit, and one endpoint half. Network
+//! switches share buffers among ports the same way ("dynamic thresholds").
 //!
-//! A connection that holds next to nothing is never short. So a caller whose connections have used up what it may hold
-//! gets no further one: that waits before it is served ([`Callers::has_room`]).
+//! Reads are paused on a connection that is over budget, leaving incoming data in the kernel. New
+//! HTTP/2 streams are refused so that the client retries them. After [`OVER_BUDGET_TIMEOUT`] the
+//! connection is closed.
+//!
+//! A connection that holds very little is never over budget, so a source that has exhausted its
+//! limit is instead held back at admission ([`EndpointMemory::has_capacity`]).
 
 mod callers;
 mod connection;
@@ -25,11 +29,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub use self::callers::EndpointMemory;
 pub use self::connection::{
-    MemoryAccount, OVER_BUDGET_TIMEOUT, with_new_account, with_current_account, is_over_budget, poll_budget, tick, uncharged, until_over_budget_timeout,
+    MemoryAccount, OVER_BUDGET_TIMEOUT, is_over_budget, poll_budget, tick, uncharged, until_over_budget_timeout,
+    with_current_account, with_new_account,
 };
 pub use self::machine::{connection_memory_limit, trim_periodically};
 
-/// Bytes that all connections of the process, of an endpoint or of a caller hold.
+/// Connection memory usage at one level of the hierarchy: the process, an endpoint or a source.
 #[derive(Debug)]
 pub struct MemoryCounter {
     used: AtomicUsize,
@@ -43,7 +48,7 @@ enum Scope {
 }
 
 impl MemoryCounter {
-    /// The count of the process, which may hold `limit` bytes.
+    /// Creates the process-level counter, with a limit of `limit` bytes.
     #[must_use]
     pub fn with_limit(limit: usize) -> Arc<Self> {
         Arc::new(Self { used: AtomicUsize::new(0), scope: Scope::Root(limit) })
@@ -53,13 +58,13 @@ impl MemoryCounter {
         Self { used: AtomicUsize::new(0), scope: Scope::Child(Arc::clone(parent)) }
     }
 
-    /// Bytes held now.
+    /// Returns the current usage in bytes.
     #[must_use]
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Most bytes that the process may hold.
+    /// Returns the process-wide limit in bytes.
     #[must_use]
     pub fn limit(&self) -> usize {
         match &self.scope {
@@ -68,7 +73,7 @@ impl MemoryCounter {
         }
     }
 
-    /// Most bytes that one connection counted here may hold now.
+    /// Returns the most bytes that one connection under this counter may currently hold.
     fn available(&self) -> usize {
         let parent_available = match &self.scope {
             Scope::Root(limit) => *limit,
@@ -77,7 +82,8 @@ impl MemoryCounter {
         parent_available.saturating_sub(self.used())
     }
 
-    /// Changes what a connection counts for from `before` to `now` bytes, here and in every count above this one.
+    /// Changes a connection's charge from `old` to `new` bytes, in this counter and all its
+    /// ancestors.
     fn update(&self, old: usize, new: usize) {
         self.used.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
         if let Scope::Child(parent) = &self.scope {
@@ -90,7 +96,7 @@ impl MemoryCounter {
 mod tests {
     use super::*;
 
-    /// Lets a connection grow for as long as it may, and says how far that was.
+    /// Grows one connection until it is over budget and returns its size.
     fn grow_to_limit(source: &MemoryCounter) -> usize {
         let mut used = 0;
         while used <= source.available() {
@@ -105,13 +111,16 @@ mod tests {
         let process = MemoryCounter::with_limit(120_000);
         let [first, second] = [(); 2].map(|()| Arc::new(MemoryCounter::child_of(&process)));
         let [one, other] = [(); 2].map(|()| MemoryCounter::child_of(&first));
-        assert!((30_000..30_010).contains(&grow_to_limit(&one)), "one connection has a quarter");
+        assert!((30_000..30_010).contains(&grow_to_limit(&one)), "one connection should get a quarter");
         while grow_to_limit(&one) > 10 {}
-        assert!(one.used() <= 40_020, "{}: many of one caller have a third", one.used());
-        assert!(grow_to_limit(&other) >= 9_000, "a connection of another caller");
+        assert!(one.used() <= 40_020, "{}: one source should get at most a third", one.used());
+        assert!(grow_to_limit(&other) >= 9_000, "another source should still have headroom");
         while grow_to_limit(&other) > 10 {}
-        assert!(first.used() <= 60_000, "{}: an endpoint has half at most", first.used());
-        assert!(grow_to_limit(&MemoryCounter::child_of(&second)) >= 15_000, "a caller of another endpoint");
+        assert!(first.used() <= 60_000, "{}: one endpoint should get at most half", first.used());
+        assert!(
+            grow_to_limit(&MemoryCounter::child_of(&second)) >= 15_000,
+            "another endpoint should still have headroom"
+        );
         assert!(process.used() < process.limit());
     }
 

@@ -1,8 +1,10 @@
-//! The helper process: the only one that holds `CAP_NET_ADMIN`. Its input is the socket pair on its standard input; it ends
-//! when that closes, and takes the routes it added along.
+//! The route helper, the only process that holds `CAP_NET_ADMIN`.
 //!
-//! Two instances may serve the same endpoints. Each has its helper, and each helper a route of its own for an address, told
-//! apart by the metric: the address is local until the last of them lets go.
+//! It reads requests from the socket pair on its standard input. When that closes, it removes the
+//! routes it added and exits.
+//!
+//! Two instances may serve the same endpoints. Each instance's helper adds its own route for an
+//! address, distinguished by metric, so the address stays local until both have released it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -35,23 +37,26 @@ use super::wire::{MESSAGE_LEN, NO_IP, Op, Reply, Request, Status};
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
 use crate::net::run_dir::{open_lock, try_lock};
 
-/// `lo` is the first interface of every network namespace.
+/// Interface index of `lo`, which is the same in every network namespace.
 const LOOPBACK_IFINDEX: u32 = 1;
-/// Table `local`.
+/// `RT_TABLE_LOCAL`.
 const TABLE_LOCAL: u8 = 255;
-/// Marks our routes in the kernel's table (`proto` in `ip route`), so that the next helper finds what a killed one left.
+/// Route protocol (`proto` in `ip route`) that tags this program's routes, so that a new helper can
+/// find those left by a killed one.
 const ROUTE_PROTOCOL: u8 = 0x4e;
-/// The instances that a node may have.
+/// All instance slots on a node.
 const SLOTS: [u8; 2] = [0, 1];
-/// How long the helper before this one may take to remove its routes.
+/// Time allowed for the previous helper to remove its routes and release the slot.
 const SLOT_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs the helper of instance `slot` until its standard input closes. Its working directory is the run directory.
+/// Runs the helper for instance `slot` until standard input closes.
+///
+/// The working directory must be the run directory.
 #[must_use]
 pub fn run(slot: u8, subnets: Vec<IpNet>) -> ExitCode {
-    // Looked at first: without ptrace rights pid 1 cannot be seen.
+    // Inspecting PID 1 needs ptrace access, so do it before dropping privileges.
     let evidence = NamespaceEvidence::gather();
-    // Opened first as well: without its capabilities, root cannot enter the run directory.
+    // Likewise, root cannot enter the run directory once its capabilities are dropped.
     let locks =
         SLOTS.iter().map(|slot| open_lock(Path::new(&format!("routes-{slot}.lock")))).collect::<io::Result<_>>();
     let result = locks.and_then(|locks| {
@@ -71,7 +76,8 @@ fn serve(slot: u8, subnets: Vec<IpNet>, evidence: NamespaceEvidence, locks: Vec<
     let channel = StdUnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     channel.set_nonblocking(true)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        // A terminal or service manager signals the whole group; the routes must outlive the supervisor's drain.
+        // Terminals and service managers signal the whole process group, but the routes must
+        // outlive the supervisor's drain.
         let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup(), SignalKind::quit()];
         let _ignored = kinds.into_iter().map(signal).collect::<io::Result<Vec<_>>>()?;
         let mut channel = UnixStream::from_std(channel)?;
@@ -79,7 +85,8 @@ fn serve(slot: u8, subnets: Vec<IpNet>, evidence: NamespaceEvidence, locks: Vec<
         let _connection = tokio::spawn(connection);
         let mut routes = RouteManager { netlink, slot, subnets, added: BTreeSet::new(), locks };
         let status = routes.start(evidence).await;
-        // From here on it needs only its open sockets. The supervisor decides whether root or a missing Landlock is acceptable.
+        // Only the open sockets are needed from here on. The supervisor decides whether running as
+        // root or without Landlock is acceptable.
         let config = SandboxConfig { allow_root: true, allow_no_landlock: true, read: Vec::new() };
         Sandbox::new(&config).enter().map_err(io::Error::other)?;
         let failed = status.status != Status::Ok;
@@ -116,18 +123,19 @@ async fn handle_requests(channel: &mut UnixStream, routes: &mut RouteManager) ->
     }
 }
 
-/// The routes of this helper.
+/// The routes owned by this helper.
 struct RouteManager {
     netlink: Handle,
     slot: u8,
     subnets: Vec<IpNet>,
     added: BTreeSet<IpAddr>,
-    /// One lock file per slot. Ours is locked while this helper lives, so no other one of its slot starts.
+    /// One lock file per slot. The helper holds its own slot's lock for its lifetime to exclude
+    /// duplicates.
     locks: Vec<File>,
 }
 
 impl RouteManager {
-    /// Checks the network namespace, then prepares it.
+    /// Validates and prepares the network namespace.
     async fn start(&mut self, evidence: NamespaceEvidence) -> Reply {
         if !evidence.is_isolated() {
             return Reply::new(Status::InitialNamespace, NO_IP);
@@ -164,22 +172,23 @@ impl RouteManager {
         Ok(None)
     }
 
-    /// `lo` up, connection migration on, nothing left of a helper that was killed: of this slot, or of another one that nobody has.
+    /// Brings `lo` up, enables connection migration and removes stale routes of this slot and of
+    /// any unoccupied slot.
     async fn prepare(&self) -> Result<(), rtnetlink::Error> {
         self.netlink.link().set(LinkUnspec::new_with_index(LOOPBACK_IFINDEX).up().build()).execute().await?;
         if let Err(error) = std::fs::write(TCP_MIGRATE_REQ_PATH, "1") {
-            log(format_args!("{TCP_MIGRATE_REQ_PATH} cannot be set ({error}); a drain may reset connections"));
+            log(format_args!("failed to set {TCP_MIGRATE_REQ_PATH} ({error}); a drain may reset connections"));
         }
         for (slot, lock) in SLOTS.into_iter().zip(&self.locks) {
             if !try_lock(lock).unwrap_or(false) {
                 continue;
             }
             for ip in self.stale_routes(slot).await? {
-                log(format_args!("removing the route of {ip}, left by a helper that was killed"));
+                log(format_args!("removing stale route for {ip}, left by a killed helper"));
                 self.netlink.route().del(route_message(slot, ip)).execute().await?;
             }
             if slot != self.slot {
-                // Cannot fail on a file that we have just locked.
+                // Cannot fail on a file that was just locked.
                 let _ = lock.unlock();
             }
         }
@@ -219,7 +228,8 @@ impl RouteManager {
                 self.added.insert(ip);
                 Reply::new(Status::Ok, ip)
             }
-            // Somebody else's route does the same; it is not ours to remove.
+            // An equivalent route already exists. It is not recorded, so this helper never removes
+            // it.
             Err(error) if errno(&error) == nix::libc::EEXIST => Reply::new(Status::Ok, ip),
             Err(error) => kernel_reply(ip, &error),
         }
@@ -231,7 +241,7 @@ impl RouteManager {
         }
         match self.netlink.route().del(route_message(self.slot, ip)).execute().await {
             Err(error) if errno(&error) != nix::libc::ESRCH => kernel_reply(ip, &error),
-            // ESRCH: somebody removed it already.
+            // ESRCH: the route is already gone.
             Ok(()) | Err(_) => {
                 self.added.remove(&ip);
                 Reply::new(Status::Ok, ip)
@@ -242,7 +252,7 @@ impl RouteManager {
     async fn remove_all(&mut self) {
         for ip in std::mem::take(&mut self.added) {
             if let Err(error) = self.netlink.route().del(route_message(self.slot, ip)).execute().await {
-                log(format_args!("the route of {ip} stays: {error}"));
+                log(format_args!("failed to remove the route for {ip}: {error}"));
             }
         }
     }
@@ -272,13 +282,14 @@ fn is_added_by(slot: u8, route: &RouteMessage) -> bool {
         && route.attributes.contains(&RouteAttribute::Priority(metric(slot)))
 }
 
-/// Never 0, which would stand for any metric when a route is removed.
+/// Returns the route metric for `slot`. Never 0, which acts as a wildcard when deleting a route.
 fn metric(slot: u8) -> u32 {
     u32::from(slot) + 1
 }
 
-/// Locks `file`, and returns false if it stays locked. After a restart the helper before this one may still hold it while it
-/// removes its routes.
+/// Locks `file`, returning `false` on timeout.
+///
+/// After a restart, the previous helper may still hold the lock while it removes its routes.
 async fn acquire_slot_lock(file: &File) -> bool {
     let deadline = Instant::now() + SLOT_LOCK_TIMEOUT;
     loop {
@@ -302,7 +313,7 @@ fn kernel_reply(ip: IpAddr, error: &rtnetlink::Error) -> Reply {
     Reply { status: Status::Kernel, errno: errno(error), ip }
 }
 
-/// The kernel's error number; EIO for what is not the kernel's answer.
+/// Returns the errno of a netlink error response, or `EIO` for any other error.
 fn errno(error: &rtnetlink::Error) -> i32 {
     match error {
         rtnetlink::Error::NetlinkError(message) => message.raw_code().saturating_abs(),
@@ -310,7 +321,7 @@ fn errno(error: &rtnetlink::Error) -> i32 {
     }
 }
 
-/// A line for people. When it cannot be written it is lost, and the routes are kept all the same.
+/// Logs to stderr. Write errors are ignored so that they cannot affect the routes.
 fn log(message: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "nova-supervisor route helper: {message}");
 }

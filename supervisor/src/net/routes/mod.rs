@@ -1,13 +1,16 @@
-//! Who makes a workload's address local to this network namespace: `local <ip>/32 dev lo table local`.
+//! Local routes for workload addresses: `local <ip>/32 dev lo table local`.
 //!
-//! The process that parses hostile bytes must not be able to change routes, so with `managed` routes a helper process does
-//! it: started before anything else, it speaks rtnetlink on one side and fixed-size messages on a socket pair on the other,
-//! knows the delegated subnets, and ends (taking its routes along) when the socket pair closes. Each instance of a node has its own
-//! helper and routes, so an address stays local until the last instance lets go. With `external` routes novalet adds them and we only look.
+//! The process that parses untrusted input must not be able to change routes, so `managed` mode
+//! delegates that to a helper process. The helper starts first, receives fixed-size messages over a
+//! socket pair, checks them against the delegated subnets and applies them over rtnetlink. When the
+//! socket pair closes, it removes its routes and exits. Each instance on a node has its own helper
+//! and routes, so an address stays local until the last instance releases it.
+//!
+//! In `external` mode the node agent adds the routes and the supervisor only verifies them.
 //!
 //! ```text
-//!  supervisor --(Request: add/remove/list ip)--> helper --rtnetlink--> kernel
-//!             <-(Reply: ok / why not)-----------
+//! supervisor --(Request: add/remove/list ip)--> helper --rtnetlink--> kernel
+//!            <-(Reply: ok/error)---------------
 //! ```
 
 mod helper;
@@ -32,96 +35,87 @@ use super::outbound;
 pub use self::helper::run as run_helper;
 pub use self::namespace::{ensure_forwarding_disabled, ensure_isolated_namespace};
 
-/// Sub-command of this program that becomes the helper; not for people.
+/// Internal subcommand that runs this program as the route helper.
 pub const HELPER_COMMAND: &str = "route-helper";
-/// The helper answers in microseconds; one that takes this long is stuck, or the kernel lets it wait.
+/// The helper normally replies in microseconds. Exceeding this means it is stuck or blocked in the
+/// kernel.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for who asks while it is known to be stuck.
+/// Shorter timeout used while earlier replies are still outstanding.
 const STALLED_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long the helper may take to remove its routes at the end.
+/// Time allowed for the helper to remove its routes on shutdown.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why an address is not, or cannot be made, local.
+/// An error adding, removing or verifying a local route.
 #[derive(Debug, thiserror::Error)]
 pub enum RouteError {
-    /// The helper process does not start.
-    #[error("the route helper does not start")]
+    #[error("failed to start the route helper")]
     Spawn(#[source] io::Error),
-    /// In the machine's own namespace the machine would answer for workload addresses.
+    /// In the initial network namespace, the host itself would respond on workload addresses.
     #[error(
-        "managed routes are refused in the machine's own network namespace, or where it cannot be told apart; start the \
-         supervisor in a network namespace of its own, or set [routes] mode = \"external\""
+        "managed routes are not allowed in the host network namespace, or in one that cannot be \
+         distinguished from it; start the supervisor in its own network namespace, or set [routes] mode = \
+         \"external\""
     )]
     InitialNamespace,
-    /// A packet that arrives for an address without a route would be sent on.
+    /// With forwarding enabled, packets for an address that has no local route would be forwarded.
     #[error(
-        "this network namespace forwards packets; set net.ipv4.ip_forward=0 and net.ipv6.conf.all.forwarding=0 in it: the \
-         supervisor never routes"
+        "IP forwarding is enabled in this network namespace; set net.ipv4.ip_forward=0 and \
+         net.ipv6.conf.all.forwarding=0, as the supervisor never routes packets"
     )]
     Forwarding,
-    /// The subnet is not delegated to us alone.
+    /// The delegated subnet contains one of the host's own addresses.
     #[error(
-        "the subnet of [routes] holds {0}, an address of this machine; give the supervisor a subnet of its own, and the \
-         management interface an address outside of it"
+        "the [routes] subnet contains {0}, an address of this host; give the supervisor a dedicated subnet \
+         and move the management interface's address outside it"
     )]
     SubnetInUse(IpAddr),
-    /// Another instance has this slot already.
+    /// Another instance holds this slot.
     #[error(
-        "another supervisor with the same slot runs in this network namespace; give one of them [node] slot = 1, or stop the \
-         other first"
+        "another supervisor with the same slot is running in this network namespace; set [node] slot = 1 for \
+         one of them, or stop the other first"
     )]
     SlotInUse,
-    /// An address that is not ours.
+    /// The address is outside every delegated subnet.
     #[error("{0} is outside the delegated subnet; correct workload_ip and additional_ips, or the subnet in [routes]")]
     OutsideSubnet(IpAddr),
-    /// A route that this helper did not add.
-    #[error("the route of {0} was not added by this supervisor and is left alone")]
+    /// The route was not added by this helper.
+    #[error("not removing the route for {0}: it was not added by this supervisor")]
     NotOwned(IpAddr),
-    /// The kernel says no.
-    #[error("the kernel refuses the route of {ip}: {cause} (managed routes need CAP_NET_ADMIN in this namespace)")]
-    Kernel {
-        /// Which address.
-        ip: IpAddr,
-        /// What the kernel says.
-        cause: io::Error,
-    },
-    /// The helper does not answer any more.
-    #[error("the route helper is gone; restart the supervisor")]
+    /// The kernel rejected the rtnetlink request.
+    #[error("failed to update the route for {ip}: {cause} (managed routes need CAP_NET_ADMIN in this namespace)")]
+    Kernel { ip: IpAddr, cause: io::Error },
+    /// The helper has exited.
+    #[error("the route helper has exited; restart the supervisor")]
     HelperExited,
-    /// The helper does not answer yet.
+    /// The helper is running but did not reply in time.
     #[error(
-        "the route helper does not answer in time; it does what it was asked for as soon as it goes on, and if it never does, \
-         restart the supervisor"
+        "timed out waiting for the route helper; the request will be applied when it resumes, and if it does \
+         not, restart the supervisor"
     )]
     HelperTimeout,
-    /// With external routes: nobody added this one.
-    #[error("{0} is not local to this network namespace; novalet must run: ip route add local {0} dev lo table local")]
+    /// In `external` mode, the route has not been added.
+    #[error(
+        "{0} is not local to this network namespace; the node agent must run: ip route add local {0} dev lo \
+         table local"
+    )]
     Missing(IpAddr),
-    /// With external routes: the kernel cannot be asked.
-    #[error("the kernel does not say whether {ip} is local: {cause}; let the supervisor open sockets of AF_NETLINK")]
-    LookupFailed {
-        /// Which address.
-        ip: IpAddr,
-        /// What the kernel says.
-        cause: io::Error,
-    },
+    /// In `external` mode, the route lookup failed.
+    #[error("failed to check whether {ip} is local: {cause}; allow the supervisor to open AF_NETLINK sockets")]
+    LookupFailed { ip: IpAddr, cause: io::Error },
 }
 
-/// Who adds routes, as configured.
+/// The configured route management mode.
 pub enum Routes {
-    /// The helper.
+    /// Routes are added by the helper process.
     Managed(RouteHelper),
-    /// novalet; we check.
+    /// Routes are added by the node agent and only verified here.
     External,
-    /// Nobody: the addresses are local anyway.
+    /// No routes are needed because the addresses are already local.
     None,
 }
 
 impl Routes {
-    /// Makes `ip` local, or checks that it is. Blocks for a moment.
-    ///
-    /// # Errors
-    /// When the address is not local afterwards.
+    /// Makes `ip` local, or verifies that it already is. Blocks briefly.
     pub fn ensure(&self, ip: IpAddr) -> Result<(), RouteError> {
         match self {
             Self::Managed(helper) => helper.add(ip),
@@ -130,11 +124,10 @@ impl Routes {
         }
     }
 
-    /// Ends what [`Routes::ensure`] began. Call it only when no connection of the address is left: without a route they
-    /// hang instead of ending.
+    /// Undoes [`Routes::ensure`].
     ///
-    /// # Errors
-    /// When the route stays.
+    /// Call this only after all connections on the address have closed. Without a route they hang
+    /// instead of terminating.
     pub fn release(&self, ip: IpAddr) -> Result<(), RouteError> {
         match self {
             Self::Managed(helper) => helper.remove(ip),
@@ -150,31 +143,31 @@ impl Component for Routes {
 
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
         let has_exited = matches!(self, Self::Managed(helper) if helper.has_exited());
-        let warning = "the route helper is gone: new endpoints wait for their routes, and old routes stay; restart the supervisor";
+        let warning = "the route helper has exited: new endpoints cannot get routes and old routes are not removed; \
+             restart the supervisor";
         has_exited.then(|| warning.to_owned()).into_iter().collect()
     }
 }
 
-/// The process that holds `CAP_NET_ADMIN`.
+/// Handle to the helper process, which holds `CAP_NET_ADMIN`.
 pub struct RouteHelper {
     channel: Mutex<Channel>,
     child: Mutex<Child>,
 }
 
 impl RouteHelper {
-    /// Starts this program again as helper of instance `slot` for `subnets`. Must run before threads start and before privileges are dropped.
-    /// The helpers of a network namespace exclude each other through locks in `run_dir`.
+    /// Re-executes this program as the helper for instance `slot`, restricted to `subnets`.
+    ///
+    /// Must be called before any thread starts and before privileges are dropped. Helpers in the
+    /// same network namespace coordinate through lock files in `run_dir`.
     ///
     /// # Errors
-    /// When the helper refuses the place it is started in, or cannot start.
+    /// Fails if the helper cannot be spawned or its startup checks fail.
     pub fn spawn(run_dir: &Path, slot: u8, subnets: &[IpNet]) -> Result<Self, RouteError> {
         Self::spawn_program(Path::new("/proc/self/exe"), run_dir, slot, subnets)
     }
 
-    /// As [`RouteHelper::spawn`], of the supervisor at `program`.
-    ///
-    /// # Errors
-    /// As [`RouteHelper::spawn`].
+    /// Like [`RouteHelper::spawn`], but runs the supervisor binary at `program`.
     pub fn spawn_program(program: &Path, run_dir: &Path, slot: u8, subnets: &[IpNet]) -> Result<Self, RouteError> {
         let mut command = Command::new(program);
         command.arg(HELPER_COMMAND).arg(slot.to_string()).args(subnets.iter().map(ToString::to_string));
@@ -183,40 +176,32 @@ impl RouteHelper {
         parent_end.set_read_timeout(Some(REPLY_TIMEOUT)).map_err(RouteError::Spawn)?;
         parent_end.set_write_timeout(Some(REPLY_TIMEOUT)).map_err(RouteError::Spawn)?;
         let child = command.stdin(OwnedFd::from(child_end)).spawn().map_err(RouteError::Spawn)?;
-        // `command` still holds the helper's end of the pair; without this the helper's death would go unnoticed.
+        // `command` still holds the helper's end of the socket pair, which would mask the helper's
+        // exit.
         drop(command);
-        // It speaks first, and says whether it can start.
+        // The helper sends an unsolicited first reply with its startup status.
         let channel = Channel { stream: parent_end, pending_replies: 1 };
         let mut helper = Self { channel: Mutex::new(channel), child: Mutex::new(child) };
         helper.channel.get_mut().unwrap_or_else(PoisonError::into_inner).read_latest_reply()?;
         Ok(helper)
     }
 
-    /// Makes `ip` local. Doing it twice is fine.
-    ///
-    /// # Errors
-    /// When the helper or the kernel refuses.
+    /// Makes `ip` local. Idempotent.
     pub fn add(&self, ip: IpAddr) -> Result<(), RouteError> {
         self.call(Request { op: Op::Add, ip }).map(drop)
     }
 
-    /// Removes the route of `ip`, if this helper added it.
-    ///
-    /// # Errors
-    /// When this helper did not add it, or the kernel refuses.
+    /// Removes the route for `ip`, which must have been added by this helper.
     pub fn remove(&self, ip: IpAddr) -> Result<(), RouteError> {
         self.call(Request { op: Op::Remove, ip }).map(drop)
     }
 
-    /// The addresses that this helper made local.
-    ///
-    /// # Errors
-    /// When the helper is gone.
+    /// Returns the addresses that this helper has made local.
     pub fn list(&self) -> Result<Vec<IpAddr>, RouteError> {
         self.call(Request { op: Op::List, ip: wire::NO_IP })
     }
 
-    /// Process id of the helper.
+    /// Returns the helper's process ID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.lock().unwrap_or_else(PoisonError::into_inner).id()
@@ -231,15 +216,19 @@ impl RouteHelper {
     }
 }
 
-/// The socket pair to the helper. It stays open whatever happens: when it closes, the helper takes away the routes of all endpoints.
+/// The socket pair to the helper. It is never closed on error, because the helper would then remove
+/// every endpoint's routes.
 struct Channel {
     stream: UnixStream,
-    /// Answers that have not come yet, also those that nobody waits for any more.
+    /// Number of outstanding replies, including those whose requests timed out.
     pending_replies: usize,
 }
 
 impl Channel {
-    /// Asks also while the helper is stuck. It does one thing after the other, so a route that was given up meanwhile does not stay.
+    /// Sends a request and waits for its reply.
+    ///
+    /// The request is sent even if the helper is stuck. The helper processes requests in order, so
+    /// a route that is released in the meantime does not leak.
     fn call(&mut self, request: Request) -> Result<Vec<IpAddr>, RouteError> {
         let timeout = if self.pending_replies == 0 { REPLY_TIMEOUT } else { STALLED_REPLY_TIMEOUT };
         self.stream.set_read_timeout(Some(timeout)).map_err(|error| channel_error(&error))?;
@@ -248,7 +237,7 @@ impl Channel {
         self.read_latest_reply()
     }
 
-    /// Skips late answers to earlier questions.
+    /// Reads the reply to the latest request, discarding late replies to earlier ones.
     fn read_latest_reply(&mut self) -> Result<Vec<IpAddr>, RouteError> {
         let mut items = Vec::new();
         loop {
@@ -272,7 +261,7 @@ fn channel_error(error: &io::Error) -> RouteError {
     if error.kind() == io::ErrorKind::WouldBlock { RouteError::HelperTimeout } else { RouteError::HelperExited }
 }
 
-/// What the end of an answer says.
+/// Converts a final reply into a result.
 fn reply_to_result(reply: Reply) -> Result<(), RouteError> {
     Err(match reply.status {
         Status::Ok => return Ok(()),
@@ -288,15 +277,15 @@ fn reply_to_result(reply: Reply) -> Result<(), RouteError> {
 }
 
 impl Drop for RouteHelper {
-    /// Closes the channel, which ends the helper, and waits until it removed its routes.
+    /// Closes the channel, which makes the helper exit, and waits for it to remove its routes.
     fn drop(&mut self) {
-        // Fails only if the helper has ended already.
+        // Fails only if the helper has already exited.
         let _ = self.channel.get_mut().unwrap_or_else(PoisonError::into_inner).stream.shutdown(Shutdown::Both);
         let child = self.child.get_mut().unwrap_or_else(PoisonError::into_inner);
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while matches!(child.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
-                tracing::warn!(pid = child.id(), "the route helper does not end; its routes stay");
+                tracing::warn!(pid = child.id(), "route helper did not exit; its routes remain");
                 return;
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -304,10 +293,13 @@ impl Drop for RouteHelper {
     }
 }
 
-/// Whether `ip` is local to this namespace. To bind it would prove nothing: with `ip_nonlocal_bind` the kernel binds any address.
+/// Verifies that `ip` is local to this network namespace.
+///
+/// A test bind would prove nothing, because `ip_nonlocal_bind` allows binding any address.
 ///
 /// # Errors
-/// [`RouteError::Missing`] when it is not, [`RouteError::Unknown`] when that cannot be told.
+/// Returns [`RouteError::Missing`] if it is not local, or [`RouteError::LookupFailed`] if the
+/// kernel cannot be queried.
 pub fn verify_local(ip: IpAddr) -> Result<(), RouteError> {
     match outbound::is_local(ip) {
         Ok(true) => Ok(()),
@@ -322,16 +314,17 @@ mod tests {
 
     #[test]
     fn reports_missing_route_with_remedy() {
-        let error = verify_local("192.0.2.77".parse().expect("valid")).expect_err("no machine has this documentation address");
+        let error =
+            verify_local("192.0.2.77".parse().expect("a documentation address should not be local")).unwrap_err();
         assert!(error.to_string().contains("ip route add local 192.0.2.77 dev lo table local"), "{error}");
-        assert!(verify_local("2001:db8::77".parse().expect("valid")).is_err());
+        assert!(verify_local("2001:db8::77".parse().unwrap()).is_err());
     }
 
     #[test]
     fn loopback_needs_no_route() {
-        assert!(verify_local("127.0.0.9".parse().expect("valid")).is_ok());
-        assert!(Routes::None.ensure("192.0.2.77".parse().expect("valid")).is_ok());
-        assert!(Routes::External.release("192.0.2.77".parse().expect("valid")).is_ok());
+        assert!(verify_local("127.0.0.9".parse().unwrap()).is_ok());
+        assert!(Routes::None.ensure("192.0.2.77".parse().unwrap()).is_ok());
+        assert!(Routes::External.release("192.0.2.77".parse().unwrap()).is_ok());
     }
 
     #[test]

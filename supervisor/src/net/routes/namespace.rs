@@ -1,4 +1,4 @@
-//! Checks of the network namespace that keep a supervisor from taking over a machine's own network.
+//! Network namespace checks that stop a supervisor from taking over the host's network.
 
 use std::{fs, io};
 
@@ -8,32 +8,40 @@ use super::RouteError;
 const INITIAL_USER_NAMESPACE: &str = "user:[4026531837]";
 /// Inode of the initial pid namespace (`PROC_PID_INIT_INO`).
 const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
-/// The kernel registers this file in the initial network namespace only.
+/// A sysctl that exists only in the initial network namespace.
 const INITIAL_NETNS_SYSCTL: &str = "/proc/sys/net/core/netdev_budget";
-/// The kernel registers this file in every network namespace.
+/// A sysctl that exists in every network namespace.
 const PER_NETNS_SYSCTL: &str = "/proc/sys/net/core/somaxconn";
 
-/// What can be seen of the network namespace this process is in. Gathered while the process may still look at pid 1.
+/// Indicators of whether this process is in the initial network namespace.
+///
+/// Must be gathered while the process still has permission to inspect PID 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct NamespaceEvidence {
-    /// A file exists that only the initial namespace has; `None`: such files cannot be seen here.
+    /// Whether a sysctl specific to the initial namespace exists. `None` if sysctls are not
+    /// visible.
     has_initial_sysctl: Option<bool>,
-    /// The machine's pid 1 is in the same namespace; `None`: it cannot be seen, or the pid 1 seen is a container's.
+    /// Whether the host's PID 1 shares this namespace. `None` if PID 1 is inaccessible or belongs
+    /// to a container.
     shared_with_host_init: Option<bool>,
-    /// We are in a user namespace of our own: the kernel itself refuses any change of the initial network namespace.
+    /// Whether the process is in a non-initial user namespace, from which the kernel forbids
+    /// changes to the initial network namespace.
     own_user_namespace: bool,
 }
 
 impl NamespaceEvidence {
     pub(super) fn gather() -> Self {
         Self {
-            has_initial_sysctl: exists(PER_NETNS_SYSCTL).filter(|visible| *visible).and_then(|_| exists(INITIAL_NETNS_SYSCTL)),
+            has_initial_sysctl: exists(PER_NETNS_SYSCTL)
+                .filter(|visible| *visible)
+                .and_then(|_| exists(INITIAL_NETNS_SYSCTL)),
             shared_with_host_init: shares_netns_with_host_init(),
             own_user_namespace: link_target("/proc/self/ns/user").is_some_and(|user| user != INITIAL_USER_NAMESPACE),
         }
     }
 
-    /// One sign of the initial namespace is enough to refuse, and without any sign of another one it is refused, too.
+    /// Returns `true` if nothing indicates the initial namespace and at least one indicator rules
+    /// it out.
     pub(super) fn is_isolated(self) -> bool {
         if self.has_initial_sysctl == Some(true) || self.shared_with_host_init == Some(true) {
             return false;
@@ -42,18 +50,17 @@ impl NamespaceEvidence {
     }
 }
 
-/// Refuses the machine's own network namespace.
+/// Verifies that this process is not in the host's network namespace.
 ///
 /// # Errors
-/// [`RouteError::InitialNamespace`], also when nothing shows which namespace this is.
+/// Returns [`RouteError::InitialNamespace`] if it is, or if that cannot be determined.
 pub fn ensure_isolated_namespace() -> Result<(), RouteError> {
     if NamespaceEvidence::gather().is_isolated() { Ok(()) } else { Err(RouteError::InitialNamespace) }
 }
 
-/// Refuses a network namespace that forwards packets. What cannot be read does not exist in this kernel.
+/// Verifies that IP forwarding is disabled in this network namespace.
 ///
-/// # Errors
-/// [`RouteError::Forwarding`].
+/// An unreadable sysctl is treated as absent from this kernel.
 pub fn ensure_forwarding_disabled() -> Result<(), RouteError> {
     let forwards = ["/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"]
         .into_iter()
@@ -61,7 +68,7 @@ pub fn ensure_forwarding_disabled() -> Result<(), RouteError> {
     if forwards { Err(RouteError::Forwarding) } else { Ok(()) }
 }
 
-/// The pid 1 that a container sees is not the machine's, so it proves nothing.
+/// Returns `None` inside a PID namespace, where PID 1 is not the host's init.
 fn shares_netns_with_host_init() -> Option<bool> {
     if link_target("/proc/self/ns/pid")? != INITIAL_PID_NAMESPACE {
         return None;
@@ -73,7 +80,7 @@ fn link_target(path: &str) -> Option<String> {
     fs::read_link(path).ok().map(|target| target.to_string_lossy().into_owned())
 }
 
-/// `None` when it cannot be told.
+/// Returns whether `path` exists, or `None` if that cannot be determined.
 fn exists(path: &str) -> Option<bool> {
     match fs::metadata(path) {
         Ok(_) => Some(true),
@@ -108,7 +115,10 @@ mod tests {
     fn accepts_any_isolation_indicator() {
         assert!(is_isolated(Some(false), None, false), "container: pid 1 proves nothing");
         assert!(is_isolated(None, Some(false), false), "no sysctls mounted");
-        assert!(is_isolated(None, None, true), "rootless: pid 1 is unreadable, the kernel guards the initial namespace");
+        assert!(
+            is_isolated(None, None, true),
+            "rootless: pid 1 is unreadable, the kernel guards the initial namespace"
+        );
         assert!(is_isolated(Some(false), None, true));
     }
 }

@@ -1,4 +1,4 @@
-//! The messages between supervisor and route helper: 24 bytes each way, every field in a fixed place.
+//! Wire format between the supervisor and the route helper: fixed-layout, 24-byte messages.
 //!
 //! ```text
 //! offset 0            1                2..4   4..8                8..24
@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Length of every message, in bytes.
 pub(super) const MESSAGE_LEN: usize = 24;
-/// Stands where a message names no address.
+/// Placeholder for messages that carry no address.
 pub(super) const NO_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(super) struct Request {
     pub(super) ip: IpAddr,
 }
 
-/// What a reply says. Everything but `Item` ends the answer.
+/// Reply status. Every status except `Item` completes the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Status {
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn messages_round_trip() {
         for ip in ["10.64.3.11", "fd00::1"] {
-            let ip = ip.parse().expect("valid");
+            let ip = ip.parse().unwrap();
             let request = Request { op: Op::Remove, ip };
             assert_eq!(Request::parse(&request.encode()), Some(request));
             let reply = Reply { status: Status::Kernel, errno: 17, ip };

@@ -1,50 +1,51 @@
-//! Which addresses a dial may go to, whatever a name resolved to. The address that was checked is the one that is dialled.
+//! SSRF guard: restricts the IP addresses that may be dialed.
 //!
-//! Forms that carry an IPv4 address inside an IPv6 one (mapped, compatible, NAT64, 6to4, Teredo) are judged by the IPv4
-//! address; a Teredo address hides its server and client, so it is refused as a whole.
+//! The check runs after DNS resolution, on the exact address that is then dialed. IPv6 addresses
+//! that embed an IPv4 address (mapped, compatible, NAT64, 6to4) are checked as that IPv4 address.
+//! Teredo addresses obscure their server and client, so all of them are denied.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv6Net};
 
-/// What kind of rule asks for the address.
+/// The kind of rule that authorized a dial, which determines the permitted address ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DestinationKind {
-    /// A rule that names a workload: private ranges are where workloads live.
+    /// A rule that names a workload. Private ranges are allowed, since workloads use them.
     Workload,
-    /// A rule that names this very address or a range around it.
+    /// A rule that names this address or a range containing it.
     Literal,
-    /// A rule that names an external host: only addresses of the public internet.
+    /// A rule that names an external host. Only public addresses are allowed.
     External,
 }
 
-/// Why an address may not be dialled.
+/// The reason an address may not be dialed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForbiddenReason {
-    /// 0.0.0.0/8 and `::`, which mean the machine itself.
+    /// `0.0.0.0/8` and `::`, which reach the local host.
     Unspecified,
-    /// The machine itself.
+    /// `127.0.0.0/8` and `::1`.
     Loopback,
-    /// Link-local: neighbours, and most metadata services.
+    /// Link-local ranges, which include most cloud metadata services.
     LinkLocal,
-    /// A metadata service outside of the link-local ranges.
+    /// A cloud metadata service outside the link-local ranges.
     Metadata,
     /// Multicast and broadcast.
     Multicast,
-    /// Documentation, benchmarks, protocol assignments, future use.
+    /// Ranges reserved for documentation, benchmarking, protocol assignments or future use.
     Reserved,
-    /// A tunnel that hides where it leads: Teredo, ISATAP, a NAT64 prefix that nobody configured.
+    /// A tunnel address with an opaque destination: Teredo, ISATAP or an unconfigured NAT64 prefix.
     Tunnel,
-    /// A private range, and the rule names none.
+    /// A private range that the rule does not cover.
     Private,
-    /// A workload of this node that the rule does not name.
+    /// A workload on this node that the rule does not name.
     OwnListener,
-    /// Another address of this machine.
+    /// Any other address of this host.
     OwnAddress,
 }
 
 impl ForbiddenReason {
-    /// For the record's detail.
+    /// Returns the label used as the audit record's detail.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -62,7 +63,7 @@ impl ForbiddenReason {
     }
 }
 
-/// The guard, with the exceptions of a lab.
+/// The SSRF guard, with optional exemptions for lab environments.
 #[derive(Debug, Clone, Default)]
 pub struct AddressGuard {
     lab: Vec<IpNet>,
@@ -70,29 +71,28 @@ pub struct AddressGuard {
 }
 
 impl AddressGuard {
-    /// `lab` opens ranges; empty in production. `nat64` are prefixes of 96 bits behind which the network puts IPv4
-    /// addresses, beside the well-known one.
+    /// Creates a guard.
+    ///
+    /// `lab` lists exempt ranges and is empty in production. `nat64` lists the network's /96 NAT64
+    /// prefixes other than the well-known one.
     #[must_use]
     pub fn new(lab: Vec<IpNet>, nat64: Vec<Ipv6Net>) -> Self {
         Self { lab, nat64 }
     }
 
-    /// Whether a lab opens `address`.
+    /// Returns whether `address` is in an exempt lab range.
     #[must_use]
     pub fn is_lab(&self, address: IpAddr) -> bool {
         self.lab.iter().any(|net| net.contains(&address))
     }
 
-    /// Whether `address` may be dialled.
+    /// Returns whether `address` may be dialed.
     #[must_use]
     pub fn allows(&self, address: IpAddr, kind: DestinationKind) -> bool {
         self.check(address, kind).is_ok()
     }
 
-    /// As [`AddressGuard::allows`], with the reason.
-    ///
-    /// # Errors
-    /// Why it may not.
+    /// Like [`AddressGuard::allows`], but returns the reason for a denial.
     pub fn check(&self, address: IpAddr, kind: DestinationKind) -> Result<(), ForbiddenReason> {
         if self.is_lab(address) {
             return Ok(());
@@ -116,9 +116,10 @@ impl AddressGuard {
     }
 }
 
-/// Metadata services outside of the link-local ranges, in public and private ones: Azure, Alibaba.
+/// Metadata services outside the link-local range: Azure and Alibaba Cloud.
 const METADATA_V4: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
-/// AWS, and its credentials of pods; Google, Scaleway, Oracle, Akamai.
+/// Metadata services: AWS (instance metadata and pod credentials), Google, Scaleway, Oracle and
+/// Akamai.
 const METADATA_V6: [Ipv6Addr; 6] = [
     Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x254),
     Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x23),
@@ -147,14 +148,16 @@ fn check_v6(address: Ipv6Addr, kind: DestinationKind) -> Result<(), ForbiddenRea
     match address.segments() {
         [0, 0, 0, 0, 0, 0, 0, 0] => Err(ForbiddenReason::Unspecified),
         [0, 0, 0, 0, 0, 0, 0, 1] => Err(ForbiddenReason::Loopback),
-        // Link-local, and the site-local range, which is no longer in use.
+        // Link-local and the deprecated site-local range.
         [0xfe80..=0xfeff, ..] => Err(ForbiddenReason::LinkLocal),
         [0xff00..=0xffff, ..] => Err(ForbiddenReason::Multicast),
         _ if METADATA_V6.contains(&address) => Err(ForbiddenReason::Metadata),
-        // ISATAP interface identifiers carry an IPv4 address that some stacks tunnel to.
+        // ISATAP interface identifiers embed an IPv4 address that some stacks tunnel to.
         [_, _, _, _, 0 | 0x0200, 0x5efe, ..] => Err(ForbiddenReason::Tunnel),
-        // Documentation, twice; benchmarks; ORCHID, twice.
-        [0x2001, 0x0db8, ..] | [0x3fff, 0..=0x0fff, ..] | [0x2001, 2 | 0x10..=0x2f, ..] => Err(ForbiddenReason::Reserved),
+        // Documentation (RFC 3849, RFC 9637), benchmarking, ORCHID and ORCHIDv2.
+        [0x2001, 0x0db8, ..] | [0x3fff, 0..=0x0fff, ..] | [0x2001, 2 | 0x10..=0x2f, ..] => {
+            Err(ForbiddenReason::Reserved)
+        }
         [0xfc00..=0xfdff, ..] => check_private(kind),
         [0x2000..=0x3fff, ..] => Ok(()),
         _ => Err(ForbiddenReason::Reserved),

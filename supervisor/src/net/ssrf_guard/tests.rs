@@ -1,12 +1,13 @@
 use super::*;
 
-const ALL_KINDS: [DestinationKind; 3] = [DestinationKind::Workload, DestinationKind::Literal, DestinationKind::External];
+const ALL_KINDS: [DestinationKind; 3] =
+    [DestinationKind::Workload, DestinationKind::Literal, DestinationKind::External];
 
 fn ip(text: &str) -> IpAddr {
-    text.parse().expect("an address")
+    text.parse().unwrap()
 }
 
-/// Every purpose is refused every one of these, for this reason.
+/// Asserts that each address is denied with `reason` for every destination kind.
 fn assert_denied(reason: ForbiddenReason, addresses: &[&str]) {
     for text in addresses {
         for kind in ALL_KINDS {
@@ -15,7 +16,7 @@ fn assert_denied(reason: ForbiddenReason, addresses: &[&str]) {
     }
 }
 
-/// Every one of these is only for workloads and for rules that name the range.
+/// Asserts that each address is denied only for external destinations.
 fn assert_private(addresses: &[&str]) {
     for text in addresses {
         let check = |kind| AddressGuard::default().check(ip(text), kind);
@@ -42,21 +43,35 @@ fn denies_loopback_and_unspecified() {
 fn denies_private_ranges_for_external_hosts() {
     assert_private(&["10.0.0.1", "172.16.0.1", "172.31.255.255", "192.168.1.1"]);
     assert_private(&["100.64.0.1", "100.127.255.255", "fc00::1", "fd00::1", "fdff:ffff::1"]);
-    assert_public(&["9.255.255.255", "11.0.0.0", "172.15.0.1", "172.32.0.1", "192.167.0.1", "100.63.0.1", "100.128.0.1"]);
+    assert_public(&[
+        "9.255.255.255",
+        "11.0.0.0",
+        "172.15.0.1",
+        "172.32.0.1",
+        "192.167.0.1",
+        "100.63.0.1",
+        "100.128.0.1",
+    ]);
 }
 
 #[test]
 fn denies_link_local_and_metadata() {
     assert_denied(ForbiddenReason::LinkLocal, &["169.254.0.1", "169.254.169.254", "169.254.170.2", "169.254.255.255"]);
     assert_denied(ForbiddenReason::LinkLocal, &["fe80::1", "fe81::1", "febf::1", "fec0::1", "feff::1"]);
-    assert_denied(ForbiddenReason::Metadata, &["168.63.129.16", "100.100.100.200", "::ffff:168.63.129.16", "64:ff9b::a83f:8110"]);
+    assert_denied(
+        ForbiddenReason::Metadata,
+        &["168.63.129.16", "100.100.100.200", "::ffff:168.63.129.16", "64:ff9b::a83f:8110"],
+    );
     assert_denied(ForbiddenReason::Metadata, &["fd00:ec2::254", "fd20:ce::254", "fd00:42::42", "fd00:c1::a9fe:a9fe"]);
     assert_denied(ForbiddenReason::Metadata, &["fd00:ec2::23", "fd00:a9fe:a9fe::1"]);
 }
 
 #[test]
 fn denies_multicast_and_class_e() {
-    assert_denied(ForbiddenReason::Multicast, &["224.0.0.1", "239.255.255.250", "255.255.255.255", "ff02::1", "ff0e::1"]);
+    assert_denied(
+        ForbiddenReason::Multicast,
+        &["224.0.0.1", "239.255.255.250", "255.255.255.255", "ff02::1", "ff0e::1"],
+    );
     assert_denied(ForbiddenReason::Reserved, &["240.0.0.1", "250.0.0.1", "255.255.255.254"]);
 }
 
@@ -67,7 +82,10 @@ fn denies_reserved_ranges() {
         &["192.0.0.8", "192.0.0.170", "192.0.0.192", "192.88.99.1", "198.18.0.1", "198.19.9.9"],
     );
     assert_denied(ForbiddenReason::Reserved, &["192.0.2.1", "198.51.100.7", "203.0.113.9"]);
-    assert_denied(ForbiddenReason::Reserved, &["2001:db8::1", "3fff::1", "3fff:fff::1", "2001:2::1", "2001:10::1", "2001:2f::1"]);
+    assert_denied(
+        ForbiddenReason::Reserved,
+        &["2001:db8::1", "3fff::1", "3fff:fff::1", "2001:2::1", "2001:10::1", "2001:2f::1"],
+    );
     assert_denied(ForbiddenReason::Reserved, &["100::1", "100:0:0:1::1", "5f00::1", "4000::1", "200::1"]);
 }
 
@@ -94,7 +112,7 @@ fn checks_nat64_under_known_prefixes() {
     assert_public(&["64:ff9b::808:808"]);
     assert_denied(ForbiddenReason::Tunnel, &["64:ff9b:1::1", "64:ff9b:1::808:808", "64:ff9b:1:ffff::a9fe:a9fe"]);
     assert_denied(ForbiddenReason::Reserved, &["64:ff9b:2::808:808"]);
-    let prefixes = ["64:ff9b:1:2::/96", "2a00:1:2::/96"].map(|prefix| prefix.parse().expect("a prefix"));
+    let prefixes = ["64:ff9b:1:2::/96", "2a00:1:2::/96"].map(|prefix| prefix.parse().unwrap());
     let guard = AddressGuard::new(Vec::new(), prefixes.into());
     for prefix in ["64:ff9b:1:2", "2a00:1:2"] {
         let check = |embedded: &str| guard.check(ip(&format!("{prefix}::{embedded}")), DestinationKind::External);
@@ -102,7 +120,11 @@ fn checks_nat64_under_known_prefixes() {
         assert_eq!(check("a9fe:a9fe"), Err(ForbiddenReason::LinkLocal));
         assert_eq!(check("a00:1"), Err(ForbiddenReason::Private));
     }
-    assert_eq!(guard.check(ip("64:ff9b:1::808:808"), DestinationKind::External), Err(ForbiddenReason::Tunnel), "another prefix");
+    assert_eq!(
+        guard.check(ip("64:ff9b:1::808:808"), DestinationKind::External),
+        Err(ForbiddenReason::Tunnel),
+        "unconfigured prefix"
+    );
 }
 
 #[test]
@@ -120,7 +142,10 @@ fn denies_teredo() {
 
 #[test]
 fn denies_isatap() {
-    assert_denied(ForbiddenReason::Tunnel, &["2606:4700::5efe:a00:1", "2606:4700::200:5efe:a00:1", "fd00::5efe:7f00:1"]);
+    assert_denied(
+        ForbiddenReason::Tunnel,
+        &["2606:4700::5efe:a00:1", "2606:4700::200:5efe:a00:1", "fd00::5efe:7f00:1"],
+    );
 }
 
 #[test]
@@ -130,7 +155,7 @@ fn allows_public_addresses() {
 
 #[test]
 fn exempts_only_lab_ranges() {
-    let guard = AddressGuard::new(vec!["127.0.0.0/8".parse().expect("a network")], Vec::new());
+    let guard = AddressGuard::new(vec!["127.0.0.0/8".parse().unwrap()], Vec::new());
     assert!(guard.allows(ip("127.0.0.1"), DestinationKind::External));
     assert!(!guard.allows(ip("169.254.169.254"), DestinationKind::External));
     assert!(!guard.allows(ip("::ffff:127.0.0.1"), DestinationKind::External));

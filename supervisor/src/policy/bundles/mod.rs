@@ -1,7 +1,8 @@
-//! Where the policy comes from: a signed bundle in a file, watched, or on a server, asked; the last good ones in a store.
+//! Loads signed policy bundles from a watched file or a bundle server, and keeps the last good ones
+//! on disk.
 //!
-//! `feed` does the work, `verifier` is the only place that makes a policy out of bytes, `store` keeps the bytes on disk,
-//! `http` asks a bundle server, `refusal` says why a bundle was not taken, `status` tells the operator.
+//! [`BundleFeed`] drives the process. The `verifier` module is the only code that turns bytes into
+//! a policy.
 
 mod feed;
 mod http;
@@ -10,10 +11,10 @@ mod status;
 mod store;
 mod verifier;
 
-/// Largest bundle or file of keys that is read: what the verifier would unpack at most.
+/// Maximum size of a bundle or key file, equal to the verifier's limit on compressed bundles.
 pub const MAX_BUNDLE_BYTES: u64 = nova_bundle::MAX_COMPRESSED as u64;
 
-pub use feed::{BundleFeed, OnActivate, FeedOutcome};
+pub use feed::{BundleFeed, FeedOutcome, OnActivate};
 pub use http::{BundleFetchError, FetchTiming};
 pub use refusal::BundleRejection;
 pub use status::{FeedStatus, LastError};

@@ -1,4 +1,4 @@
-//! Why a bundle was not taken.
+//! The reasons for rejecting a bundle.
 
 use nova_bundle::{BundleError, KeyError};
 use nova_daemon::file_watch::ReadError;
@@ -8,28 +8,29 @@ use thiserror::Error;
 use super::http::BundleFetchError;
 use super::store::StoreError;
 
-/// Why a bundle was not taken. The text says what to do; [`Refusal::reason`] is the closed set for metrics and status.
+/// The reason why a bundle was rejected. Its message includes a remedy, and [`Self::reason`] gives
+/// a stable code for metrics and status.
 #[derive(Debug, Error)]
 pub enum BundleRejection {
-    /// The bundle's file cannot be read.
+    /// The bundle file could not be read.
     #[error(transparent)]
     Read(ReadError),
-    /// The server gave no bundle.
+    /// The bundle could not be fetched from the server.
     #[error(transparent)]
     Fetch(BundleFetchError),
-    /// The verifier keys cannot be read.
+    /// The verification keys could not be read.
     #[error("verifier keys: {0}")]
     Keys(ReadError),
-    /// The verifier keys are not of the form we read.
+    /// The verification keys are malformed.
     #[error("verifier keys: {0}")]
     KeyFormat(KeyError),
-    /// The bundle does not verify.
-    #[error("{0}; publish a bundle that nova-policy made and signed for this node")]
+    /// The bundle failed verification.
+    #[error("{0}; publish a bundle built and signed by nova-policy for this node")]
     Bundle(BundleError),
-    /// It has the rules of one workload, and this supervisor is not dedicated to that one.
+    /// The bundle is scoped to a workload that this supervisor is not dedicated to.
     #[error(
-        "it has the rules of workload {0} alone and is for the supervisor with `dedicated = \"{0}\"`; publish one here that was built \
-         without --only"
+        "the bundle contains only the rules of workload {0} and is meant for the supervisor with `dedicated \
+         = \"{0}\"`; publish one here that was built without --only"
     )]
     ForOneWorkload(String),
     /// The bundle's manifest has no serial.
@@ -37,32 +38,33 @@ pub enum BundleRejection {
     NoSerial,
     /// The bundle is older than one that was active.
     #[error(
-        "serial {offered} is too old, {minimum} or more is needed; publish with a higher serial, also to go back to older rules"
+        "serial {offered} is too old, {minimum} or more is needed; publish with a higher serial, even to \
+         roll back to older rules"
     )]
     Serial {
-        /// Serial of the bundle.
+        /// The bundle's serial.
         offered: u64,
-        /// Least serial that would be accepted.
+        /// The lowest acceptable serial.
         minimum: u64,
     },
-    /// A stored bundle is not the one that its name says.
-    #[error("the stored bundle {named} has serial {found} inside; remove it from the store")]
+    /// A stored bundle's serial does not match its file name.
+    #[error("the stored bundle {named} contains serial {found}; remove it from the store")]
     Misnamed {
-        /// Serial in the file's name.
+        /// The serial in the file name.
         named: u64,
-        /// Serial in its manifest.
+        /// The serial in the manifest.
         found: u64,
     },
-    /// The engine cannot use the bundle, or decides the test vectors in it wrongly.
+    /// The engine could not load the bundle, or failed its test vectors.
     #[error("{0}; build it with the nova-policy of this release")]
     Load(LoadError),
-    /// The bundle cannot be stored.
+    /// The bundle could not be written to the store.
     #[error("{0}: {source}", source = cause(.0))]
     Store(StoreError),
 }
 
 impl BundleRejection {
-    /// The label, out of a closed set.
+    /// Returns the reason code.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -86,12 +88,14 @@ impl BundleRejection {
         }
     }
 
-    /// Whether a stored bundle is not what was stored there. Whatever else is wrong with one, it was active once.
+    /// Returns whether the stored file is corrupt. After any other error, the bundle is known to
+    /// have been active once.
     pub(super) fn is_corruption(&self) -> bool {
         matches!(self, Self::Read(_) | Self::Bundle(BundleError::Archive(_)) | Self::Misnamed { .. })
     }
 
-    /// Whether the cause may pass although neither file changes: the clock moves, disks are emptied, writers finish.
+    /// Returns whether the cause can clear without a change to the files, as with a wrong clock, a
+    /// full disk or a write in progress.
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Store(_) | Self::Read(ReadError::ChangedDuringRead(_) | ReadError::Io { .. }) => true,

@@ -1,4 +1,4 @@
-//! What the feed knows of itself, for the operator.
+//! The state of the bundle feed, as reported on the admin socket.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::refusal::BundleRejection;
 
-/// The active bundle, apart from its policy.
+/// Metadata of the active bundle.
 pub(super) struct ActiveBundle {
     pub(super) serial: u64,
     pub(super) revision: String,
@@ -17,11 +17,11 @@ pub(super) struct ActiveBundle {
     pub(super) activated: SystemTime,
 }
 
-/// Everything that changes while the feed runs.
+/// The feed's mutable state.
 #[derive(Default)]
 pub(super) struct FeedState {
     pub(super) active: Option<ActiveBundle>,
-    /// Highest serial ever stored: nothing older is accepted.
+    /// The highest serial ever stored. Older bundles are rejected.
     pub(super) highest_serial: u64,
     failures: BTreeMap<&'static str, u64>,
     last_error: Option<LastError>,
@@ -29,7 +29,7 @@ pub(super) struct FeedState {
 }
 
 impl FeedState {
-    /// Counts a failure; true when it is not the one that was reported last.
+    /// Counts a failure. Returns true if it differs from the previous one and should be logged.
     pub(super) fn record_failure(&mut self, rejection: &BundleRejection, now: SystemTime) -> bool {
         let (reason, message) = (rejection.reason(), rejection.to_string());
         *self.failures.entry(reason).or_default() += 1;
@@ -40,12 +40,12 @@ impl FeedState {
         !is_repeat
     }
 
-    /// The file is good (again).
+    /// Clears the last error.
     pub(super) fn clear_error(&mut self) {
         self.last_error = None;
     }
 
-    /// True once per serial.
+    /// Returns true the first time that it is called for `serial`.
     pub(super) fn should_warn_stale(&mut self, serial: u64) -> bool {
         self.stale_warned.replace(serial) != Some(serial)
     }
@@ -67,40 +67,39 @@ impl FeedState {
     }
 }
 
-/// What is active, and what went wrong.
+/// The active bundle and recent failures.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FeedStatus {
-    /// Revision of the active bundle; none: everything is denied.
+    /// Revision of the active bundle. If `None`, everything is denied.
     pub revision: Option<String>,
-    /// Its serial.
     pub serial: Option<u64>,
-    /// Since when it decides (RFC 3339).
+    /// Activation time, in RFC 3339 format.
     pub activated: Option<String>,
-    /// When it expires; none: never.
+    /// Expiry time, or `None` if the bundle never expires.
     pub expires: Option<String>,
-    /// When its grace ends and everything is denied.
+    /// End of the grace period, after which everything is denied.
     pub denies_at: Option<String>,
     /// Whether the active bundle is past its expiry.
     pub stale: bool,
-    /// Why the last bundle was not taken; none: nothing is wrong.
+    /// The most recent rejection, unless the feed has recovered since.
     pub last_error: Option<LastError>,
-    /// Refusals since the start, by reason.
+    /// Number of rejections since startup, by reason code.
     pub failures: BTreeMap<&'static str, u64>,
 }
 
-/// A refusal.
+/// The most recent bundle rejection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LastError {
-    /// The label of the refusal.
+    /// The reason code.
     pub reason: &'static str,
-    /// For people, with what to do.
+    /// A human-readable message with a remedy.
     pub message: String,
-    /// When it was first seen.
+    /// The time of the first occurrence, in RFC 3339 format.
     pub time: String,
 }
 
 fn rfc3339(time: SystemTime) -> String {
-    // The formatter panics outside the years 1970 to 9999, and an expiry comes from outside.
+    // `humantime` panics outside the years 1970 to 9999, and expiry times are external input.
     let max_time = SystemTime::UNIX_EPOCH + Duration::from_secs(253_402_300_799);
     humantime::format_rfc3339_seconds(time.clamp(SystemTime::UNIX_EPOCH, max_time)).to_string()
 }

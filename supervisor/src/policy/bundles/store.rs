@@ -1,8 +1,8 @@
-//! The last good bundles on disk, byte for byte as they were signed.
+//! On-disk storage of the most recent good bundles, exactly as they were signed.
 //!
-//! Nothing here is trusted when it is read back: whoever reads a bundle verifies it again. A bundle is complete or not
-//! there: it is written beside its place, synced, renamed, and the folder is synced. The highest serial ever stored is the
-//! mark below which no bundle is accepted, also after a restart.
+//! Stored bundles are untrusted, and are verified again on every read. Writes are atomic: a
+//! temporary file is synced and renamed, then the directory is synced. No bundle below the highest
+//! stored serial is accepted, which prevents rollback across restarts.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
@@ -15,7 +15,7 @@ use thiserror::Error;
 
 use super::MAX_BUNDLE_BYTES;
 
-/// How many bundles are kept, the live one included: the revisions that `replay` can go back to.
+/// Number of bundles retained, including the active one. This limits how far back `replay` can go.
 pub const MAX_STORED_BUNDLES: usize = 16;
 
 const PREFIX: &str = "bundle-";
@@ -23,50 +23,48 @@ const SUFFIX: &str = ".tar.gz";
 const TEMP_SUFFIX: &str = ".tar.gz.tmp";
 const LOCK_FILE: &str = "lock";
 
-/// Why the store cannot be used.
+/// A failure to use the bundle store.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The folder or a file in it cannot be used.
-    #[error("cannot {action} {path}; {remedy}", path = path.display(), remedy = files::remedy(source, "the folder of policy.store must be writable by the supervisor's user"))]
+    /// An operation on the directory or one of its files failed.
+    #[error("cannot {action} {path}; {remedy}", path = path.display(), remedy = files::remedy(source, "the policy.store directory must be writable by the supervisor's user"))]
     Io {
-        /// What was tried.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// On what.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// Others could replace bundles, or take the mark away.
-    #[error("{path} can be changed by others ({reason}); run: chown <supervisor's user> and chmod 0700 on it", path = path.display())]
+    /// Other users could replace bundles, or delete them to allow a rollback.
+    #[error("{path} can be modified by other users ({reason}); run: chown <supervisor's user> and chmod 0700 on it", path = path.display())]
     Unsafe {
-        /// The folder.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The problem with its type, owner or mode.
         reason: String,
     },
-    /// Another supervisor works with it.
-    #[error("{path} is in use by the supervisor with pid {pid}; each instance needs a policy.store of its own", path = path.display())]
+    /// Another supervisor holds the lock.
+    #[error("{path} is in use by the supervisor with pid {pid}; each instance needs its own policy.store", path = path.display())]
     InUse {
-        /// The folder.
         path: PathBuf,
-        /// Pid of that supervisor, if the lock file says it.
+        /// The holder's PID from the lock file, or `unknown`.
         pid: String,
     },
 }
 
-/// A folder of bundles that this process alone works with.
+/// A directory of bundles, locked for exclusive use by this process.
 pub struct BundleStore {
     dir: PathBuf,
-    /// Held, never read: its lock ends with the process, however that ends.
+    /// Holds the file lock, which the kernel releases however the process exits.
     _lock: File,
 }
 
 impl BundleStore {
-    /// Opens the folder, creates it (0700) if need be, takes it for this process and removes what a killed one left.
+    /// Opens and locks the store, creating it if necessary, and removes temporary files left by a
+    /// crash.
     ///
     /// # Errors
-    /// When it cannot be used, others could write into it, or another supervisor has it.
+    /// Fails if the directory is unusable, writable by other users, or locked by another
+    /// supervisor.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         Self::create(dir)?;
         check_owner(dir)?;
@@ -77,56 +75,50 @@ impl BundleStore {
     }
 
     /// Creates the directory with mode 0700 unless it exists.
-    ///
-    /// # Errors
-    /// Those of mkdir(2).
     pub fn create(dir: &Path) -> Result<(), StoreError> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error("create", dir))
     }
 
-    /// Whether [`BundleStore::open`] could use the folder if no other supervisor had it; changes nothing.
+    /// Checks, without side effects, that [`BundleStore::open`] would succeed if the store were not
+    /// locked.
     ///
     /// # Errors
-    /// When something else is in the way, others could write into it, or we could not.
+    /// Fails if the path is not a directory, or is writable by other users, or is not writable by
+    /// us.
     pub fn check(dir: &Path) -> Result<(), StoreError> {
         if dir.symlink_metadata().is_ok() {
             check_owner(dir)?;
         }
-        // A missing folder would be created, with all missing folders above it.
+        // A missing directory would be created along with its parents, so check the nearest
+        // existing ancestor.
         let existing = dir.ancestors().find(|dir| dir.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
         if !existing.is_dir() {
-            return Err(StoreError::Unsafe { path: existing.to_owned(), reason: "it is not a folder".to_owned() });
+            return Err(StoreError::Unsafe { path: existing.to_owned(), reason: "it is not a directory".to_owned() });
         }
         files::check_writable(existing).map_err(io_error("write to", existing))
     }
 
-    /// Serials of the stored bundles, newest first.
-    ///
-    /// # Errors
-    /// When the folder cannot be read.
+    /// Returns the serials of the stored bundles, newest first.
     pub fn serials(&self) -> Result<Vec<u64>, StoreError> {
         let mut serials: Vec<u64> = self.names()?.iter().filter_map(|name| parse_serial(name)).collect();
         serials.sort_unstable_by(|a, b| b.cmp(a));
         Ok(serials)
     }
 
-    /// The bytes of a stored bundle.
-    ///
-    /// # Errors
-    /// When there is none, or it cannot be read.
+    /// Reads a stored bundle, without verifying it.
     pub fn read(&self, serial: u64) -> Result<Vec<u8>, ReadError> {
         file_watch::read(&self.path(serial), MAX_BUNDLE_BYTES)
     }
 
-    /// Puts a bundle on disk, so that it is there whole, or not at all, whatever happens; and drops the oldest ones.
+    /// Stores a bundle atomically, and deletes the oldest ones beyond [`MAX_STORED_BUNDLES`].
     ///
     /// # Errors
-    /// When it cannot be written; what was there before is untouched.
+    /// Fails on an I/O error. A failed write leaves the existing bundles untouched.
     pub fn save(&self, serial: u64, bytes: &[u8]) -> Result<(), StoreError> {
         let temp_path = self.dir.join(format!("{PREFIX}{serial}{TEMP_SUFFIX}"));
         let result = write_synced(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, self.path(serial)));
         if let Err(error) = result {
-            // A full disk must not stay full of our half-written file.
+            // Do not leave a partial file on a disk that may be full.
             let _ = fs::remove_file(&temp_path);
             return Err(io_error("write", &temp_path)(error));
         }
@@ -164,12 +156,12 @@ impl BundleStore {
 }
 
 fn check_owner(dir: &Path) -> Result<(), StoreError> {
-    let meta = fs::symlink_metadata(dir).map_err(io_error("look at", dir))?;
+    let meta = fs::symlink_metadata(dir).map_err(io_error("stat", dir))?;
     let euid = nix::unistd::geteuid().as_raw();
     let reason = if !meta.is_dir() {
-        Some("it is not a folder itself".to_owned())
+        Some("it is a symlink or not a directory".to_owned())
     } else if meta.uid() != euid && meta.uid() != 0 {
-        Some(format!("it belongs to uid {}", meta.uid()))
+        Some(format!("it is owned by uid {}", meta.uid()))
     } else if meta.mode() & 0o022 != 0 {
         Some(format!("its mode is {:o}", meta.mode() & 0o7777))
     } else {
@@ -200,7 +192,7 @@ fn acquire_lock(dir: &Path) -> Result<File, StoreError> {
 
 fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut options = OpenOptions::new();
-    // A group that the folder lets in may read: the node's syscall supervisor looks here for profiles that are revoked.
+    // Group-readable, because the node's syscall supervisor reads revoked profiles from here.
     options.write(true).create(true).truncate(true).mode(0o640).custom_flags(nix::libc::O_NOFOLLOW);
     let mut file = options.open(path)?;
     file.write_all(bytes)?;
@@ -209,7 +201,7 @@ fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 fn parse_serial(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
-    // Only names that `save` writes: no sign, no leading zeros.
+    // Accept only the names that `save` writes: no sign and no leading zeros.
     let serial: u64 = digits.parse().ok()?;
     (serial.to_string() == digits).then_some(serial)
 }

@@ -1,5 +1,5 @@
-//! The only place that makes a policy out of bytes. Keys are read again for each bundle, so that a corrected or rotated
-//! key file needs no restart.
+//! The only code that turns bytes into a policy. Keys are reloaded for each bundle, so a corrected
+//! or rotated key file needs no restart.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +13,7 @@ use nova_proto::ids::WorkloadId;
 use super::MAX_BUNDLE_BYTES;
 use super::refusal::BundleRejection;
 
-/// What a bundle is checked against.
+/// The keys, scope and trust domain that bundles are verified against.
 pub(super) struct Verifier {
     keys: PathBuf,
     key_id: Option<String>,
@@ -27,12 +27,12 @@ impl Verifier {
         Self { keys, key_id, scope, trust_domain: DEV_TRUST_DOMAIN.to_owned(), dedicated: None }
     }
 
-    /// The same for a node of this trust domain.
+    /// Sets the node's trust domain.
     pub(super) fn with_trust_domain(self, trust_domain: &str) -> Self {
         Self { trust_domain: trust_domain.to_owned(), ..self }
     }
 
-    /// The same for an instance that serves one workload alone, if any.
+    /// Sets the workload that this instance is dedicated to, if any.
     pub(super) fn dedicated_to(self, dedicated: Option<WorkloadId>) -> Self {
         Self { dedicated, ..self }
     }
@@ -41,18 +41,23 @@ impl Verifier {
         Policy::load_for_trust_domain(bundle, &self.trust_domain).map_err(BundleRejection::Load)
     }
 
-    /// Makes the policy and has it decide the vectors that came with it.
+    /// Loads the policy and runs the test vectors that the bundle contains.
     pub(super) fn load_tested(&self, bundle: VerifiedBundle) -> Result<Policy, BundleRejection> {
         let policy = self.load(bundle)?;
         policy.self_test().map_err(BundleRejection::Load)?;
-        // Every data-plane thread decides with a virtual machine of its own. None is made while a request waits.
+        // Each data-plane thread evaluates with its own VM. Create them now, off the request path.
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         policy.warm(threads).map_err(BundleRejection::Load)?;
         Ok(policy)
     }
 
-    /// Verifies a bundle that may be past its expiry by `grace`.
-    pub(super) fn verify(&self, bytes: &[u8], now: SystemTime, grace: Duration) -> Result<VerifiedBundle, BundleRejection> {
+    /// Verifies a bundle, which may have expired up to `grace` ago.
+    pub(super) fn verify(
+        &self,
+        bytes: &[u8],
+        now: SystemTime,
+        grace: Duration,
+    ) -> Result<VerifiedBundle, BundleRejection> {
         let keys = file_watch::read(&self.keys, MAX_BUNDLE_BYTES).map_err(BundleRejection::Keys)?;
         let keys = VerifyKeys::from_json(&String::from_utf8_lossy(&keys)).map_err(BundleRejection::KeyFormat)?;
         let options = VerifyOptions {
@@ -72,7 +77,7 @@ impl Verifier {
     }
 }
 
-/// The serial of a bundle; a policy cannot be made without one.
+/// Returns the bundle's serial, which is mandatory.
 pub(super) fn serial(bundle: &VerifiedBundle) -> Result<u64, BundleRejection> {
     bundle.manifest().serial().ok_or(BundleRejection::NoSerial)
 }

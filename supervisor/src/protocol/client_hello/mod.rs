@@ -1,4 +1,5 @@
-//! Reads the server name from a ClientHello: at once for intercepted tunnels, and through [`Tracker`] for opaque ones.
+//! Extracts the server name from a ClientHello: all at once for intercepted tunnels, incrementally
+//! for opaque ones.
 
 mod tracker;
 
@@ -21,17 +22,17 @@ const MAX_HELLO_LEN: usize = 16 * 1024;
 
 /// The outcome of reading a ClientHello from a stream.
 pub(crate) enum HelloOutcome {
-    /// Its server name, if any, in lower case and without a final dot.
+    /// A valid ClientHello and its server name, if any, in lower case and without a trailing dot.
     Parsed(Option<String>),
-    /// It is unacceptable to a TLS 1.2 or 1.3 server. Holds the alert for the client.
+    /// A ClientHello that a TLS 1.2 or 1.3 server would reject. Holds the alert to send.
     Rejected(Vec<u8>),
-    /// It was not complete after 16 KiB.
+    /// The ClientHello was still incomplete after 16 KiB.
     TooLong,
     /// The client closed the connection.
     Closed,
 }
 
-/// Reads a ClientHello into `first`, which holds the part that has arrived already. Has no timeout.
+/// Reads a ClientHello, appending to the bytes already in `first`. Applies no timeout.
 pub(crate) async fn read_client_hello(stream: &mut Stream, first: &mut Vec<u8>) -> HelloOutcome {
     let mut buffer = vec![0; 4096];
     loop {
@@ -85,13 +86,13 @@ pub(crate) mod tests {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("TLS 1.3")
+            .unwrap()
             .with_root_certificates(rustls::RootCertStore::empty())
             .with_no_client_auth();
-        let name = name.to_owned().try_into().expect("a name");
-        let mut client = rustls::ClientConnection::new(Arc::new(config), name).expect("a client");
+        let name = name.to_owned().try_into().unwrap();
+        let mut client = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
         let mut bytes = Vec::new();
-        client.write_tls(&mut bytes).expect("writes to memory");
+        client.write_tls(&mut bytes).unwrap();
         bytes
     }
 

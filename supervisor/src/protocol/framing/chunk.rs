@@ -1,25 +1,29 @@
-//! The size line of a chunk, and the end of its data.
+//! Chunk-size lines and chunk terminators (RFC 9112, section 7.1).
 
 use super::RejectReason;
-use super::line::{classify_bad_byte, check_text};
+use super::line::{check_text, classify_bad_byte};
 
-/// Most digits: 16 hold every size that is accepted.
+/// Maximum hex digits in a request's chunk size. 16 is enough for any accepted size.
 const MAX_DIGITS: usize = 16;
-/// Most digits in the size line of an app, and most bytes between them and the line's end.
+/// Limit for a response's chunk-size line, applied separately to the digits and to the bytes after
+/// them.
 const MAX_PADDING: usize = 1024;
 
-/// The size line of a chunk.
+/// A parsed chunk-size line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChunkSizeLine {
     pub(super) size: u64,
-    /// Bytes of the line.
+    /// Length of the line in bytes, including CRLF.
     pub(super) length: usize,
-    /// Nothing but the size is in it.
+    /// Whether the line has no padding or extension.
     pub(super) is_plain: bool,
 }
 
-/// Reads `size CRLF`, or `None` while the line is not whole. Clients need no extensions, and parsers disagree about where these
-/// end. An app may pad the size with zeros and spaces and write an extension behind it; none of that is passed on.
+/// Parses `size CRLF`, returning `None` if the line is incomplete.
+///
+/// Requests may not have chunk extensions: clients do not need them, and parsers disagree on where
+/// they end. Responses may have leading zeros, trailing whitespace and an extension, none of which
+/// is forwarded.
 pub(super) fn parse_chunk_size(input: &[u8], is_response: bool) -> Result<Option<ChunkSizeLine>, RejectReason> {
     let (size, digits) = parse_hex(input, if is_response { MAX_PADDING } else { MAX_DIGITS })?;
     let extra = if is_response && digits > 0 { extension_len(&input[digits..])? } else { 0 };
@@ -29,11 +33,13 @@ pub(super) fn parse_chunk_size(input: &[u8], is_response: bool) -> Result<Option
             Ok(Some(ChunkSizeLine { size, length: digits + extra + 2, is_plain: extra == 0 && digits <= MAX_DIGITS }))
         }
         (_, [b'\n', ..]) => Err(RejectReason::BareLf),
-        (_, [other, ..]) => Err(classify_bad_byte(*other).filter(|_| *other != b'\r').unwrap_or(RejectReason::BadChunk)),
+        (_, [other, ..]) => {
+            Err(classify_bad_byte(*other).filter(|_| *other != b'\r').unwrap_or(RejectReason::BadChunk))
+        }
     }
 }
 
-/// How much stands between a size and the end of its line: spaces, an extension, or nothing.
+/// Validates the optional whitespace and extension after a chunk size and returns their length.
 fn extension_len(input: &[u8]) -> Result<usize, RejectReason> {
     let end = input.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(input.len());
     check_text(&input[..end], false)?;
@@ -41,7 +47,7 @@ fn extension_len(input: &[u8]) -> Result<usize, RejectReason> {
     if is_valid && end <= MAX_PADDING { Ok(end) } else { Err(RejectReason::BadChunk) }
 }
 
-/// The number at the begin, and its digits.
+/// Parses a leading hex number and returns its value and digit count.
 fn parse_hex(input: &[u8], max_digits: usize) -> Result<(u64, usize), RejectReason> {
     let mut size: u64 = 0;
     let mut digits = 0;
@@ -56,7 +62,7 @@ fn parse_hex(input: &[u8], max_digits: usize) -> Result<(u64, usize), RejectReas
     Ok((size, digits))
 }
 
-/// The CRLF after a chunk's data: 0 when it is not whole yet.
+/// Matches the CRLF after chunk data and returns its length, or 0 if it is incomplete.
 pub(super) fn parse_chunk_end(input: &[u8]) -> Result<usize, RejectReason> {
     match input {
         [b'\r', b'\n', ..] => Ok(2),
@@ -69,7 +75,7 @@ pub(super) fn parse_chunk_end(input: &[u8]) -> Result<usize, RejectReason> {
 mod tests {
     use super::*;
 
-    /// Size and length of the line of a client.
+    /// Parses a request's chunk-size line into (size, line length).
     fn parse_request_line(input: &str) -> Result<Option<(u64, usize)>, RejectReason> {
         parse_chunk_size(input.as_bytes(), false).map(|line| line.map(|line| (line.size, line.length)))
     }

@@ -1,5 +1,7 @@
-//! Ends a connection so that the last answer arrives: write it, close this side, read and forget the rest for a moment.
-//! Closing with unread bytes would reset the connection and could destroy the answer on its way.
+//! Lingering close (RFC 9112, section 9.6): write the final response, shut down the write half,
+//! then briefly discard input.
+//!
+//! Closing with unread data would reset the connection, which can destroy the response in flight.
 
 use std::io;
 use std::pin::Pin;
@@ -11,9 +13,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::deadline::LazyTimer;
 
-/// How long the peer may take to make room for the last answer and for the end of this side.
+/// Timeout for writing the final response and shutting down the write half.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long and how far the peer is still read.
+/// Time and byte limits for discarding the peer's remaining input.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DRAIN_BYTES: usize = 8 * 1024 * 1024;
 
@@ -25,7 +27,7 @@ enum CloseState {
     Done,
 }
 
-/// A connection that is being closed.
+/// State of a lingering close.
 #[derive(Debug)]
 pub(super) struct LingeringClose {
     state: CloseState,
@@ -35,18 +37,28 @@ pub(super) struct LingeringClose {
 }
 
 impl LingeringClose {
-    /// Begins with `answer`, which may be empty.
+    /// Starts by writing `response`, which may be empty.
     pub(super) fn with_response(response: Bytes) -> Self {
-        Self { state: CloseState::WriteResponse(response), should_drain: true, timeout: WRITE_TIMEOUT, deadline: LazyTimer::default() }
+        Self {
+            state: CloseState::WriteResponse(response),
+            should_drain: true,
+            timeout: WRITE_TIMEOUT,
+            deadline: LazyTimer::default(),
+        }
     }
 
-    /// Ends this side alone: the peer has sent nothing that would be left unread.
+    /// Only shuts down the write half. For use when there is no unread input.
     pub(super) fn shutdown_only() -> Self {
-        Self { state: CloseState::Shutdown, should_drain: false, timeout: WRITE_TIMEOUT, deadline: LazyTimer::default() }
+        Self {
+            state: CloseState::Shutdown,
+            should_drain: false,
+            timeout: WRITE_TIMEOUT,
+            deadline: LazyTimer::default(),
+        }
     }
 
-    /// # Errors
-    /// Those of the stream, and `TimedOut` when the peer makes no room: it is not waited for any longer.
+    /// Drives the close. Fails with the stream's I/O error, or with `TimedOut` if the peer stops
+    /// reading.
     pub(super) fn poll<S>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<io::Result<()>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -127,21 +139,21 @@ mod tests {
         let base = LingeringClose::with_response(Bytes::from_static(b"HTTP/1.1 400 Bad Request"));
         let mut closing = LingeringClose { timeout: TIMEOUT, ..base };
         let closed = close(&mut closing, &mut local).await;
-        assert_eq!(closed.expect_err("no room").kind(), io::ErrorKind::TimedOut);
+        assert_eq!(closed.expect_err("write should time out").kind(), io::ErrorKind::TimedOut);
         assert!(started_at.elapsed() >= TIMEOUT);
-        assert!(close(&mut closing, &mut local).await.is_ok(), "it is over");
+        assert!(close(&mut closing, &mut local).await.is_ok(), "close should already be finished");
     }
 
     #[tokio::test]
     async fn times_out_blocked_shutdown() {
         for closing in [LingeringClose::with_response(Bytes::new()), LingeringClose::shutdown_only()] {
             let (local, _remote) = tokio::io::duplex(4);
-            // The end is a record of its own here, and has no room behind these.
+            // FIN is a separate record on a framed stream, and this write leaves no room for it.
             let mut framed = nova_proto::framed::FramedStream::new(local);
-            framed.write_all(b"full").await.expect("kept");
+            framed.write_all(b"full").await.unwrap();
             let started_at = tokio::time::Instant::now();
             let closed = close(&mut LingeringClose { timeout: TIMEOUT, ..closing }, &mut framed).await;
-            assert_eq!(closed.expect_err("no room").kind(), io::ErrorKind::TimedOut);
+            assert_eq!(closed.expect_err("shutdown should time out").kind(), io::ErrorKind::TimedOut);
             assert!(started_at.elapsed() >= TIMEOUT);
         }
     }

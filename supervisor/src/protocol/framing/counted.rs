@@ -1,4 +1,4 @@
-//! A stream of HTTP/2 that counts its frames.
+//! An I/O wrapper that tracks HTTP/2 frames for flood protection.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -16,8 +16,9 @@ use tokio::sync::Notify;
 use super::closing::LingeringClose;
 use super::frames::{FloodKind, FrameTracker, PeerRole, StreamRejection};
 
-/// A stream of HTTP/2 whose frames are counted. After a flood nothing is read from it any more: a caller gets a GOAWAY
-/// and is disconnected, a connection to an app fails.
+/// An HTTP/2 transport that counts frames and stops reading once it detects a flood.
+///
+/// A flooding client gets a GOAWAY and is disconnected. A connection to a flooding server fails.
 pub struct CountedIo<S> {
     inner: S,
     peer: PeerRole,
@@ -26,22 +27,22 @@ pub struct CountedIo<S> {
     rejection_notify: Rc<Notify>,
     closing: Option<LingeringClose>,
     socket_names: Option<Box<AuthorityRewriter>>,
-    #[allow(dead_code, reason = "held for its Drop, which comes after the stream's")]
+    #[allow(dead_code, reason = "dropped after the stream")]
     guard: Option<Box<dyn Any>>,
 }
 
-/// Tells of a flood.
+/// A handle for observing flood detection on a connection.
 #[derive(Clone, Default)]
 pub struct FloodSignal(Rc<(Cell<Option<FloodKind>>, Notify)>);
 
 impl FloodSignal {
-    /// The budget that ran out, if one did.
+    /// Returns the exhausted budget, if any.
     #[must_use]
     pub fn get(&self) -> Option<FloodKind> {
         self.0.0.get()
     }
 
-    /// Resolves when a budget runs out. Cancel-safe.
+    /// Resolves when a budget is exhausted. Cancel safe.
     pub async fn wait(&self) -> FloodKind {
         loop {
             if let Some(flood) = self.get() {
@@ -57,31 +58,32 @@ impl FloodSignal {
     }
 }
 
-/// Tells of streams of a caller that the library refused before they were requests.
+/// Reports client streams that h2 rejected before they became requests.
 pub struct RejectedStreams {
     frames: Rc<RefCell<FrameTracker>>,
     rejection_notify: Rc<Notify>,
 }
 
 impl RejectedStreams {
-    /// Notes that the stream has become a request.
+    /// Records that `stream` was delivered as a request.
     pub fn mark_delivered(&self, stream: u32) {
         self.frames.borrow_mut().mark_delivered(stream);
     }
 
-    /// The next refusal that was sent already.
+    /// Returns the next rejection that has already been sent to the client.
     #[must_use]
     pub fn try_next(&self) -> Option<StreamRejection> {
         self.frames.borrow_mut().pop_rejection()
     }
 
-    /// A stream that never became a request and was not refused either. To be asked when the connection is over.
+    /// Returns a stream that was neither delivered nor rejected. Call this after the connection has
+    /// closed.
     #[must_use]
     pub fn next_dropped(&self) -> Option<u32> {
         self.frames.borrow_mut().pop_dropped()
     }
 
-    /// Resolves with the next refusal. Cancel-safe.
+    /// Waits for the next rejection. Cancel safe.
     pub async fn next(&self) -> StreamRejection {
         loop {
             if let Some(rejection) = self.try_next() {
@@ -92,56 +94,58 @@ impl RejectedStreams {
     }
 }
 
-/// Knows of the streams that were opened towards an app.
+/// Tracks the streams opened to a server.
 #[derive(Clone)]
 pub struct OpenedStreams(Rc<RefCell<FrameTracker>>);
 
 impl OpenedStreams {
-    /// The last stream whose head was sent; 0: none. While it is the same, no other request has left.
+    /// Returns the ID of the last stream whose HEADERS were sent, or 0. If it is unchanged, no new
+    /// request has been sent.
     #[must_use]
     pub fn last_id(&self) -> u32 {
         self.0.borrow().highest_stream_id()
     }
 
-    /// Whether the app has sent the end of this stream.
+    /// Returns whether the server has ended `stream`.
     #[must_use]
     pub fn has_ended(&self, stream: u32) -> bool {
         self.0.borrow().has_ended(stream)
     }
 
-    /// Forgets whether this stream has ended.
+    /// Discards the end-of-stream state of `stream`.
     pub fn forget(&self, stream: u32) {
         self.0.borrow_mut().forget(stream);
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
-    /// Around a stream to `peer`.
+    /// Wraps a connection to `peer`.
     pub fn new(inner: S, peer: PeerRole) -> Self {
         let frames = Rc::new(RefCell::new(FrameTracker::new(peer, Instant::now())));
         let (flood_signal, rejection_notify) = (FloodSignal::default(), Rc::default());
         Self { inner, peer, frames, flood_signal, rejection_notify, closing: None, socket_names: None, guard: None }
     }
 
-    /// The same for a caller on a Unix socket, which may name that socket where others name a host.
+    /// Rewrites authorities that contain a socket path, which clients on a Unix socket may send
+    /// instead of a host.
     #[must_use]
     pub fn with_socket_name_rewriting(self) -> Self {
         Self { socket_names: Some(Box::default()), ..self }
     }
 
-    /// The same, and drops `kept` only when it is dropped itself: the library holds it in a task of its own.
+    /// Ties the lifetime of `guard` to this transport, which h2 owns in a separate task.
     #[must_use]
     pub fn with_guard(self, guard: impl Any) -> Self {
         Self { guard: Some(Box::new(guard)), ..self }
     }
 
-    /// Tells of streams that never became requests.
+    /// Returns a handle that reports streams that never became requests.
     #[must_use]
     pub fn rejected_streams(&self) -> RejectedStreams {
         RejectedStreams { frames: Rc::clone(&self.frames), rejection_notify: Rc::clone(&self.rejection_notify) }
     }
 
-    /// Tells which streams were opened.
+    /// Returns a handle that tracks opened streams.
     #[must_use]
     pub fn opened_streams(&self) -> OpenedStreams {
         OpenedStreams(Rc::clone(&self.frames))
@@ -153,7 +157,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
         }
     }
 
-    /// Tells of a flood.
+    /// Returns a handle that reports floods.
     #[must_use]
     pub fn flood_signal(&self) -> FloodSignal {
         self.flood_signal.clone()
@@ -213,7 +217,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
         Pin::new(&mut self.get_mut().inner).poll_flush(cx)
     }
 
-    /// A caller may still be sending: a reset must not overtake the GOAWAY that tells it why.
+    /// Uses a lingering close for clients, which may still be sending, so that a reset cannot
+    /// overtake the GOAWAY.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let closing = this.closing.get_or_insert_with(|| match this.peer {

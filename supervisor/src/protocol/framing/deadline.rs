@@ -1,4 +1,4 @@
-//! A timer that exists only once it was needed.
+//! A lazily allocated, restartable timer.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep};
 
-/// Runs from [`Deadline::start`] to [`Deadline::stop`].
+/// A timer that runs between [`Self::start`] and [`Self::stop`].
 #[derive(Debug, Default)]
 pub(crate) struct LazyTimer {
     sleep: Option<Pin<Box<Sleep>>>,
@@ -15,7 +15,7 @@ pub(crate) struct LazyTimer {
 }
 
 impl LazyTimer {
-    /// Starts the timer unless it runs.
+    /// Starts the timer unless it is already running.
     pub(crate) fn start(&mut self, duration: Duration) {
         if std::mem::replace(&mut self.running, true) {
             return;
@@ -30,7 +30,7 @@ impl LazyTimer {
         self.running = false;
     }
 
-    /// Ready when the time is up, pending for ever while the timer does not run.
+    /// Polls for expiry. Always pending while the timer is stopped.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.sleep {
             Some(sleep) if self.running => sleep.as_mut().poll(cx),
@@ -38,7 +38,7 @@ impl LazyTimer {
         }
     }
 
-    /// Ready when the timer does not run, or its time is up; it is stopped then.
+    /// Returns `Ready` if the timer is stopped or has expired, and stops it in the latter case.
     pub(crate) fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.running {
             ready!(self.poll(cx));

@@ -1,44 +1,47 @@
-//! Both directions of one connection: answers are framed by the requests they answer.
+//! Pairs the two directions of an HTTP/1 connection, since a response's framing depends on its
+//! request.
 
 use std::collections::VecDeque;
 
 use super::follow::Replacement;
-use super::{RequestKind, GateEvent, Gate, MessageLimits, RejectReason};
+use super::{Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
 
-/// How far the requests of a connection can be read right now.
+/// Whether more requests can currently be read from a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadState {
-    /// More input is welcome.
     Open,
-    /// Waits for an answer: too many requests are unanswered, or the last one may end HTTP.
+    /// Paused until a response arrives, because the pipeline is full or the last request may switch
+    /// protocols.
     Waiting,
-    /// No request will come any more. Answers to earlier ones may still be due.
+    /// No further requests will be read. Responses to earlier ones may still be outstanding.
     Closed,
 }
 
-/// The two gates of a connection, joined.
+/// The request and response gates of one connection.
 #[derive(Debug)]
 pub struct ExchangeTracker {
     requests: Gate,
     responses: Gate,
-    /// Requests whose answers have not begun.
+    /// Requests whose responses have not started.
     pending: VecDeque<RequestKind>,
     current_response: Option<RequestKind>,
     limits: MessageLimits,
     saw_close_delimited: bool,
-    /// An answer ended before its request: what is left of the request would be read as the next one.
+    /// Set if a response finished before its request, whose remainder would then be parsed as the
+    /// next request.
     saw_early_response: bool,
     replacement: Option<Replacement>,
 }
 
 impl ExchangeTracker {
-    /// A connection on which nothing was said.
+    /// Creates a tracker for a new connection.
     #[must_use]
     pub fn new(limits: MessageLimits) -> Self {
         Self::with_limits(limits, limits)
     }
 
-    /// The same with separate limits for requests and answers. Those for requests say how long a pipeline may be.
+    /// Creates a tracker with separate request and response limits. The pipeline depth comes from
+    /// the request limits.
     #[must_use]
     pub fn with_limits(limits: MessageLimits, response_limits: MessageLimits) -> Self {
         Self {
@@ -53,10 +56,13 @@ impl ExchangeTracker {
         }
     }
 
-    /// Reads request bytes; `input` starts with the first byte not released. Returns the bytes that may go on.
+    /// Scans request bytes and returns how many may be forwarded. `input` starts at the first
+    /// unreleased byte.
     ///
     /// # Errors
-    /// When the first byte belongs to something refused. What stands before it is released by an earlier call.
+    ///
+    /// Fails if the first byte of `input` belongs to rejected data. Any valid bytes before it are
+    /// released by an earlier call.
     pub fn scan_requests(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
         let mut release = 0;
         loop {
@@ -85,10 +91,11 @@ impl ExchangeTracker {
         }
     }
 
-    /// Reads answer bytes, as [`Exchange::requests`] does for the other direction.
+    /// Scans response bytes, like [`Self::scan_requests`].
     ///
     /// # Errors
-    /// As for requests, and when no request waits for an answer.
+    ///
+    /// Also fails if no request is awaiting a response.
     pub fn scan_responses(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
         let mut release = 0;
         loop {
@@ -105,7 +112,8 @@ impl ExchangeTracker {
             release += step.release;
             match step.event {
                 GateEvent::End => self.on_response_end(),
-                // Only the head: the parser behind stops there, and what follows belongs to the tunnel.
+                // Release only the head. The downstream parser stops there, and the rest belongs to
+                // the tunnel.
                 GateEvent::Response { .. } if self.responses.is_raw() => {
                     self.current_response = None;
                     self.requests.switch_to_raw();
@@ -126,7 +134,8 @@ impl ExchangeTracker {
         }
     }
 
-    /// Where the trailers of the current answer begin in `next`, which is written behind `unseen`.
+    /// Returns the offset in `next` at which the current response's trailers start. `unscanned`
+    /// holds the bytes that precede `next`.
     #[must_use]
     pub fn trailers_offset(&self, unscanned: &[u8], next: &[u8]) -> Option<usize> {
         let mut responses = self.responses.clone();
@@ -145,19 +154,19 @@ impl ExchangeTracker {
         }
     }
 
-    /// Requests that are not fully answered.
+    /// Returns the number of requests without a complete response.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.pending.len() + usize::from(self.current_response.is_some())
     }
 
-    /// Whether the rest of the only request that is not fully answered is still to come.
+    /// Returns whether the only outstanding request still has body data to come.
     #[must_use]
     pub fn awaits_request_body(&self) -> bool {
         self.outstanding() == 1 && self.requests.is_in_body()
     }
 
-    /// How far requests can be read right now.
+    /// Returns whether more requests can be read.
     #[must_use]
     pub fn read_state(&self) -> ReadState {
         if self.requests.is_closed() || self.requests.rejection().is_some() {
@@ -171,14 +180,16 @@ impl ExchangeTracker {
         }
     }
 
-    /// Whether HTTP is over and both directions go unscanned.
+    /// Returns whether the connection has switched protocols and is no longer checked.
     #[must_use]
     pub fn is_raw(&self) -> bool {
         self.requests.is_raw() || self.responses.is_raw()
     }
 
-    /// Whether the connection can carry another request: every answer was complete, none ended with the connection, and no
-    /// request had a body that its server may have overlooked.
+    /// Returns whether the connection can carry another request.
+    ///
+    /// This requires that every response was complete, that none was close-delimited, and that no
+    /// message had a body that its recipient may have ignored.
     #[must_use]
     pub fn is_reusable(&self) -> bool {
         !self.is_raw()
@@ -191,34 +202,32 @@ impl ExchangeTracker {
             && !self.requests.is_closed()
     }
 
-    /// Whether there is something to take with [`Exchange::take_respelled`].
+    /// Returns whether [`Self::take_replacement`] would return a value.
     pub(super) fn has_replacement(&self) -> bool {
         self.replacement.is_some()
     }
 
-    /// The text that replaces the end of what was just released, if the reader must not get that as it came.
+    /// Takes the normalized text that replaces the end of the bytes just released, if any.
     pub(super) fn take_replacement(&mut self) -> Option<Replacement> {
         self.replacement.take()
     }
 
-    /// The gate of the requests.
     #[must_use]
     pub fn request_gate(&self) -> &Gate {
         &self.requests
     }
 
-    /// The gate of the answers.
     #[must_use]
     pub fn response_gate(&self) -> &Gate {
         &self.responses
     }
 
-    /// Refuses the requests from outside, for a time that ran out.
+    /// Rejects the request direction from outside the gate, for example on a timeout.
     pub fn reject_requests(&mut self, reason: RejectReason) {
         self.requests.reject(reason);
     }
 
-    /// Refuses the answers from outside, for a time that ran out.
+    /// Rejects the response direction from outside the gate, for example on a timeout.
     pub fn reject_responses(&mut self, reason: RejectReason) {
         self.responses.reject(reason);
     }

@@ -1,6 +1,8 @@
-//! What is wrong with a refused message, in words for whoever sent it: which field, which character, where. Never a value.
+//! Explains to the sender why a message was rejected, naming the field, character and position but
+//! never a field value.
 //!
-//! Made only when something is refused, from the bytes that were: nothing is remembered for it while messages pass.
+//! Diagnostics are derived from the rejected bytes after the fact, so valid messages pay nothing
+//! for them.
 
 use std::fmt::{self, Write as _};
 
@@ -11,51 +13,49 @@ use super::head::HeadParser;
 use super::line::{Field, classify_bad_byte, is_token, next_line};
 use super::{MessageLimits, RejectReason};
 
-/// Longest name of a field that is repeated.
+/// Maximum length of a header name echoed in a diagnostic.
 const MAX_NAME_LEN: usize = 64;
 
-/// A refusal and its words.
+/// A rejection reason with a human-readable explanation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RejectionDiagnostic {
-    /// The rule that was broken.
     pub reason: RejectReason,
-    /// What was wrong.
     pub text: String,
 }
 
 impl RejectionDiagnostic {
-    /// The fault of a request of HTTP/1 that begins with `bytes`, or of its body.
+    /// Diagnoses a rejected HTTP/1 request. `bytes` start at its head, or within its body if
+    /// `is_body` is set.
     pub(super) fn for_request(reason: RejectReason, bytes: &[u8], is_body: bool, limits: &MessageLimits) -> Self {
         let location = if is_body { locate_in_trailers(bytes) } else { locate_in_head(bytes, limits) };
         let longest = if reason == RejectReason::HeadTooLarge { longest_line(bytes) } else { None };
         Self { reason, text: describe(reason, &location, longest.as_ref(), limits) }
     }
 
-    /// The fault of trailers of a request that came as parsed fields.
+    /// Diagnoses rejected request trailers that arrived as parsed fields.
     #[must_use]
     pub fn for_trailers(reason: RejectReason) -> Self {
         Self { reason, text: describe(reason, &Location::Body, None, &MessageLimits::default()) }
     }
 
-    /// The fault of a request that came as parsed fields.
+    /// Diagnoses a rejected request head that arrived as parsed fields.
     #[must_use]
     pub fn for_fields(reason: RejectReason, head: &request::Parts, limits: &MessageLimits) -> Self {
         Self { reason, text: describe(reason, &locate_in_fields(reason, &head.headers), None, limits) }
     }
 }
 
-/// Where something is wrong.
+/// The part of a message that caused a rejection.
 enum Location<'a> {
     Unknown,
-    /// Between the pieces of a body.
+    /// The framing between body chunks.
     Body,
-    /// The first line.
     RequestLine(&'a [u8]),
     Field {
         name: &'a [u8],
         value: &'a [u8],
     },
-    /// A line that is no field, counted from 1.
+    /// A line that is not a valid field, with its 1-based number.
     Line(usize, &'a [u8]),
 }
 
@@ -70,7 +70,7 @@ impl<'a> Location<'a> {
         }
     }
 
-    /// The first character that `refusal` is about, counted from 1.
+    /// Returns the 1-based position and value of the first offending byte.
     fn offending_byte(&self, reason: RejectReason) -> Option<(usize, u8)> {
         let text = match self {
             Self::Unknown | Self::Body => return None,
@@ -91,23 +91,23 @@ impl fmt::Display for Location<'_> {
             Self::Body => f.write_str("a line of the chunked body"),
             Self::RequestLine(_) => f.write_str("the request line"),
             Self::Field { name, .. } => write!(f, "header {}", display_name(name)),
-            Self::Line(number, _) => write!(f, "line {number} of the head"),
+            Self::Line(number, _) => write!(f, "line {number} of the header section"),
         }
     }
 }
 
-/// The name of a field, for a message. It has only letters that names may have.
+/// Truncates a header name for display. The name is known to contain only token characters.
 fn display_name(name: &[u8]) -> String {
     name.iter().take(MAX_NAME_LEN).map(|&byte| char::from(byte)).collect()
 }
 
-/// The line because of which a head was refused. Finds it by reading the head again.
+/// Reparses a rejected head to find the offending line.
 fn locate_in_head<'a>(bytes: &'a [u8], limits: &MessageLimits) -> Location<'a> {
     let mut head = HeadParser::request();
     let (mut index, mut scanned) = (0, 0);
     for number in 1.. {
         match next_line(bytes, index, &mut scanned, limits.head_bytes) {
-            // An empty line may stand in front of a request.
+            // A request may be preceded by an empty line.
             Ok(Some(line)) if number == 1 && line.text.is_empty() => return locate_in_head(&bytes[line.end..], limits),
             Ok(Some(line)) => match head.line(line.text, limits) {
                 Ok(false) => index = line.end,
@@ -124,7 +124,7 @@ fn locate_in_head<'a>(bytes: &'a [u8], limits: &MessageLimits) -> Location<'a> {
     Location::Unknown
 }
 
-/// The first line that may be no trailer, if `bytes` begin with trailers and not with a chunk.
+/// Finds the first invalid trailer, if `bytes` start with trailers rather than a chunk.
 fn locate_in_trailers(bytes: &[u8]) -> Location<'_> {
     let lines = bytes.split(|&byte| byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
     let mut invalid = lines.filter(|line| !Field::parse(line, true).is_ok_and(|field| field.is_allowed_trailer()));
@@ -134,7 +134,7 @@ fn locate_in_trailers(bytes: &[u8]) -> Location<'_> {
     }
 }
 
-/// The longest field of a head that is too long.
+/// Finds the longest line of an oversized head.
 fn longest_line(bytes: &[u8]) -> Option<Location<'_>> {
     let lines = bytes.split(|&byte| byte == b'\n').enumerate();
     lines.max_by_key(|(_, line)| line.len()).map(|(index, line)| Location::from_line(index + 1, line))
@@ -148,62 +148,72 @@ fn locate_in_fields(reason: RejectReason, headers: &HeaderMap) -> Location<'_> {
     })
 }
 
-fn describe(reason: RejectReason, location: &Location<'_>, longest: Option<&Location<'_>>, limits: &MessageLimits) -> String {
+fn describe(
+    reason: RejectReason,
+    location: &Location<'_>,
+    longest: Option<&Location<'_>>,
+    limits: &MessageLimits,
+) -> String {
     let mut text = match reason {
-        RejectReason::BareLf => format!("{location} ends with LF alone: end lines with CRLF"),
-        RejectReason::BareCr => format!("{location} has a CR that ends no line"),
-        RejectReason::ObsFold => format!("{location} begins with a space: write each header in one line"),
+        RejectReason::BareLf => format!("{location} ends with a bare LF: end lines with CRLF"),
+        RejectReason::BareCr => format!("{location} contains a bare CR"),
+        RejectReason::ObsFold => format!("{location} starts with whitespace: do not fold headers across lines"),
         RejectReason::SpaceBeforeColon => format!("{location} has a space before its colon"),
         RejectReason::ControlByte => format!("{location} has a control character"),
-        RejectReason::NonAscii => format!("{location} has a character beyond ASCII"),
+        RejectReason::NonAscii => format!("{location} has a non-ASCII character"),
         RejectReason::BadHeaderName => match location {
-            Location::Field { .. } => format!("{location} is another spelling of a header that frames the message"),
-            _ => format!("{location} has no name that a header may have"),
+            Location::Field { .. } => format!("{location} is a variant spelling of a message framing header"),
+            _ => format!("{location} has an invalid header name"),
         },
-        RejectReason::BadRequestLine => "the request line is not a method, a target and a version with single spaces".into(),
+        RejectReason::BadRequestLine => {
+            "the request line must be a method, target and version separated by single spaces".into()
+        }
         RejectReason::BadTarget => match location {
             Location::RequestLine(line) if line.starts_with(b"CONNECT ") => {
-                "the target of CONNECT is not a host and a port, as in host:443".into()
+                "the CONNECT target must be a host and port, such as host:443".into()
             }
-            _ => "the target of the request is neither a path nor a URL of http:// with a plain host".into(),
+            _ => "the request target must be a path or an http:// URL with a plain host".into(),
         },
-        RejectReason::FragmentInTarget => "the request line has a # in its target: leave fragments out".into(),
+        RejectReason::FragmentInTarget => "the request target contains a #: omit the fragment".into(),
         RejectReason::BadVersion => "the request line does not end with HTTP/1.1 or HTTP/1.0".into(),
-        RejectReason::HeadTooLarge => format!("the head of the request is longer than {} bytes", limits.head_bytes),
+        RejectReason::HeadTooLarge => format!("the request header section is longer than {} bytes", limits.head_bytes),
         RejectReason::TooManyHeaders => format!("the request has more than {} headers", limits.fields),
         RejectReason::HeadTimeout => {
-            format!("the head of the request did not end within {} s", limits.head_timeout.as_secs_f32())
+            format!("the request header section was not received within {} s", limits.head_timeout.as_secs_f32())
         }
-        RejectReason::DuplicateHost => "the request has more than one header Host".into(),
-        RejectReason::MissingHost => "the request has no header Host, or an empty one".into(),
-        RejectReason::BadHost => "header Host is not a host, or a host and a port".into(),
-        RejectReason::DuplicateContentLength => "the request has more than one header Content-Length".into(),
-        RejectReason::BadContentLength => "header Content-Length is not a plain number".into(),
-        RejectReason::LengthAndChunked => "the request has both headers Content-Length and Transfer-Encoding".into(),
-        RejectReason::BadTransferEncoding => "header Transfer-Encoding is not chunked, once, in HTTP/1.1".into(),
-        RejectReason::UnexpectedBody => "the request has a body, and its method or its upgrade has none".into(),
-        RejectReason::BadExpect => "header Expect is not 100-continue, once".into(),
-        RejectReason::BadChunk => {
-            "a chunk of the body is not a plain size in hex digits, a line end, as many bytes, and a line end".into()
+        RejectReason::DuplicateHost => "the request has more than one Host header".into(),
+        RejectReason::MissingHost => "the Host header is missing or empty".into(),
+        RejectReason::BadHost => "the Host header is not a valid host or host:port".into(),
+        RejectReason::DuplicateContentLength => "the request has more than one Content-Length header".into(),
+        RejectReason::BadContentLength => "the Content-Length header is not a plain decimal number".into(),
+        RejectReason::LengthAndChunked => "the request has both Content-Length and Transfer-Encoding headers".into(),
+        RejectReason::BadTransferEncoding => {
+            "Transfer-Encoding must be a single chunked coding and requires HTTP/1.1".into()
         }
+        RejectReason::UnexpectedBody => "the request has a body, which its method or upgrade does not allow".into(),
+        RejectReason::BadExpect => "the Expect header must be a single 100-continue".into(),
+        RejectReason::BadChunk => "invalid chunk: expected a plain hex size, CRLF, that many bytes and CRLF".into(),
         RejectReason::BadTrailer => match location {
-            Location::Field { .. } => format!("{location} may not stand behind a body"),
-            _ => "there are too many trailers behind the body, or one that may not be there".into(),
+            Location::Field { .. } => format!("{location} is not allowed as a trailer"),
+            _ => "the request has too many trailers or a forbidden trailer".into(),
         },
-        RejectReason::Tls => "this is TLS, and HTTP without TLS is spoken here: call http://".into(),
-        RejectReason::ProxyHeader => "a header of the PROXY protocol came, and none is read here: switch it off".into(),
-        RejectReason::NotHttp => "the first bytes are not HTTP: another protocol was sent to a port of HTTP".into(),
-        // Faults of answers.
-        RejectReason::BadStatusLine | RejectReason::TooManyInterim | RejectReason::UnsolicitedUpgrade | RejectReason::UnsolicitedResponse => {
-            "the message is malformed".into()
+        RejectReason::Tls => "received TLS on a cleartext HTTP port: use http://".into(),
+        RejectReason::ProxyHeader => {
+            "received a PROXY protocol header, which this port does not accept: disable it".into()
         }
+        RejectReason::NotHttp => "received data that is not HTTP on an HTTP port".into(),
+        // These apply only to responses.
+        RejectReason::BadStatusLine
+        | RejectReason::TooManyInterim
+        | RejectReason::UnsolicitedUpgrade
+        | RejectReason::UnsolicitedResponse => "the message is malformed".into(),
     };
-    // Writing to a text cannot fail.
+    // Writing to a `String` cannot fail.
     if let Some((index, byte)) = location.offending_byte(reason) {
         _ = write!(text, " (0x{byte:02X}, character {index})");
     }
     if let Some(longest) = longest {
-        _ = write!(text, "; most of it is {longest}");
+        _ = write!(text, "; the largest part is {longest}");
     }
     text
 }
@@ -231,9 +241,21 @@ mod tests {
     fn reports_offending_position() {
         let head = "\r\nGET / HTTP/1.1\r\nHost: a\r\n";
         for (reason, line, expected) in [
-            (RejectReason::ControlByte, "X-Note:  ab\x01c", "header X-Note has a control character (0x01, character 3)"),
-            (RejectReason::ObsFold, " more", "line 3 of the head begins with a space: write each header in one line"),
-            (RejectReason::NonAscii, "X\u{e9}: a", "line 3 of the head has a character beyond ASCII (0xC3, character 2)"),
+            (
+                RejectReason::ControlByte,
+                "X-Note:  ab\x01c",
+                "header X-Note has a control character (0x01, character 3)",
+            ),
+            (
+                RejectReason::ObsFold,
+                " more",
+                "line 3 of the header section starts with whitespace: do not fold headers across lines",
+            ),
+            (
+                RejectReason::NonAscii,
+                "X\u{e9}: a",
+                "line 3 of the header section has a non-ASCII character (0xC3, character 2)",
+            ),
         ] {
             assert_eq!(diagnose(reason, &format!("{head}{line}\r\n\r\n")), expected);
         }

@@ -1,5 +1,7 @@
-//! Heads that come as parsed fields, as those of HTTP/2 do: the rules for the lines of an HTTP/1 head, as far as the library
-//! that parsed the fields leaves them open. What passes here can be written as an HTTP/1 head that passes the gate.
+//! Validation of already parsed heads, such as those from HTTP/2.
+//!
+//! Applies the HTTP/1 rules that the parser does not already enforce. A head that passes can be
+//! serialized as an HTTP/1 head that passes the gate.
 
 use http::uri::Scheme;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request, response};
@@ -9,15 +11,12 @@ use super::line::{Field, check_text};
 use super::target::check_target;
 use super::{MessageLimits, RejectReason};
 
-/// Checks the head of a request.
-///
-/// # Errors
-/// The rule that the head breaks.
+/// Validates a request head, returning the violated rule on failure.
 pub fn check_request(head: &request::Parts, limits: &MessageLimits) -> Result<(), RejectReason> {
     if head.method.as_str().len() > MAX_METHOD_LEN {
         return Err(RejectReason::BadRequestLine);
     }
-    // A cookie may come in pieces (RFC 9113, section 8.2.3), and goes on as one field.
+    // Cookies may be split across fields (RFC 9113, section 8.2.3) but are forwarded as one.
     let cookie_count = head.headers.get_all(header::COOKIE).iter().count();
     if head.headers.len() - cookie_count.saturating_sub(1) > limits.fields {
         return Err(RejectReason::TooManyHeaders);
@@ -40,10 +39,7 @@ pub fn check_request(head: &request::Parts, limits: &MessageLimits) -> Result<()
     Ok(())
 }
 
-/// Checks the head of an answer.
-///
-/// # Errors
-/// The rule that the head breaks.
+/// Validates a response head, returning the violated rule on failure.
 pub fn check_response(head: &response::Parts, limits: &MessageLimits) -> Result<(), RejectReason> {
     if serialized_len(&head.headers) > limits.head_bytes {
         return Err(RejectReason::HeadTooLarge);
@@ -57,10 +53,7 @@ pub fn check_response(head: &response::Parts, limits: &MessageLimits) -> Result<
     content_length(&head.headers).map(drop)
 }
 
-/// Checks trailers, of a request or of an answer.
-///
-/// # Errors
-/// The rule that they break.
+/// Validates request or response trailers, returning the violated rule on failure.
 pub fn check_trailers(trailers: &HeaderMap, is_request: bool, limits: &MessageLimits) -> Result<(), RejectReason> {
     if trailers.len() > limits.trailer_fields || serialized_len(trailers) > limits.trailer_bytes {
         return Err(RejectReason::BadTrailer);
@@ -75,13 +68,13 @@ pub fn check_trailers(trailers: &HeaderMap, is_request: bool, limits: &MessageLi
     Ok(())
 }
 
-/// How long the fields are as lines: name, colon, space, value, CRLF.
+/// Returns the size of `fields` when serialized as `name: value` lines with CRLF.
 fn serialized_len(fields: &HeaderMap) -> usize {
     fields.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
 }
 
 pub(super) fn check_field(name: &HeaderName, value: &HeaderValue, is_request: bool) -> Result<(), RejectReason> {
-    // Apps that read `_` as `-` would frame the message by these.
+    // Apps that treat `_` as `-` would use these to frame the message.
     if matches!(name.as_str(), "content_length" | "transfer_encoding") {
         return Err(RejectReason::BadHeaderName);
     }
@@ -90,7 +83,7 @@ pub(super) fn check_field(name: &HeaderName, value: &HeaderValue, is_request: bo
     if is_request && !field.value.is_ascii() && field.is_interpreted() { Err(RejectReason::NonAscii) } else { Ok(()) }
 }
 
-/// The length that a head announces.
+/// Parses the `Content-Length` header, if present.
 fn content_length(headers: &HeaderMap) -> Result<Option<u64>, RejectReason> {
     check_at_most_once(headers, header::CONTENT_LENGTH, RejectReason::DuplicateContentLength)?;
     let length = headers.get(header::CONTENT_LENGTH).map(|value| parse_decimal(value.as_bytes()));
@@ -108,16 +101,19 @@ mod tests {
     fn check(method: &str, target: &str, fields: &[(&str, &str)]) -> Result<(), RejectReason> {
         let mut request = http::Request::builder().method(method).uri(target);
         for (name, value) in fields {
-            request = request.header(*name, HeaderValue::from_bytes(value.as_bytes()).expect("a value"));
+            request = request.header(*name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
-        check_request(&request.body(()).expect("a request").into_parts().0, &MessageLimits::default())
+        check_request(&request.body(()).unwrap().into_parts().0, &MessageLimits::default())
     }
 
     #[test]
     fn rejects_heads_invalid_in_http1() {
-        let rejection = |fields: &[(&str, &str)]| check("POST", "/a", fields).expect_err("refused");
+        let rejection = |fields: &[(&str, &str)]| check("POST", "/a", fields).unwrap_err();
         assert_eq!(rejection(&[("host", "a"), ("host", "a")]), RejectReason::DuplicateHost);
-        assert_eq!(rejection(&[("content-length", "1"), ("content-length", "1")]), RejectReason::DuplicateContentLength);
+        assert_eq!(
+            rejection(&[("content-length", "1"), ("content-length", "1")]),
+            RejectReason::DuplicateContentLength
+        );
         for length in ["+1", "0x1", "01", "1, 1", "", "1 ", "9999999999999999999"] {
             assert_eq!(rejection(&[("content-length", length)]), RejectReason::BadContentLength, "{length:?}");
         }
@@ -147,8 +143,8 @@ mod tests {
     #[test]
     fn rejects_forbidden_or_oversized_trailers() {
         let trailers = |name: &str, value: &str| {
-            let name = HeaderName::from_bytes(name.as_bytes()).expect("a name");
-            let map = HeaderMap::from_iter([(name, HeaderValue::from_str(value).expect("a value"))]);
+            let name = HeaderName::from_bytes(name.as_bytes()).unwrap();
+            let map = HeaderMap::from_iter([(name, HeaderValue::from_str(value).unwrap())]);
             check_trailers(&map, true, &MessageLimits::default())
         };
         for name in ["host", "content-length", "content_length", "authorization", "x-forwarded-client-cert", "te"] {

@@ -1,10 +1,10 @@
-//! One direction of a connection: which of its bytes may go on.
+//! The HTTP/1 framing state machine for one direction of a connection.
 
 use super::chunk::{ChunkSizeLine, parse_chunk_end, parse_chunk_size};
 use super::foreign::check_prefix;
 use super::head::{BodyFraming, HeadParser};
 use super::line::{Field, next_line};
-use super::{RequestKind, GateEvent, MessageLimits, FeedProgress, RejectReason, GateStep};
+use super::{FeedProgress, GateEvent, GateStep, MessageLimits, RejectReason, RequestKind};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
@@ -28,49 +28,51 @@ enum State {
     Rejected { reason: RejectReason, in_body: bool },
 }
 
-/// A replacement for the end of what was released: the reader must not get that as it came.
+/// Normalized text that the reader must receive in place of the last released bytes.
 #[derive(Debug, Clone)]
 pub(super) struct Replacement {
-    /// How many bytes are replaced.
+    /// Number of trailing bytes to replace.
     pub(super) length: usize,
-    /// What the reader gets instead.
     pub(super) text: Vec<u8>,
 }
 
-/// Follows the messages of one direction of a connection. [`super`] has the picture.
+/// Tracks and validates message framing in one direction of a connection. See [`super`] for the
+/// state diagram.
 #[derive(Debug, Clone)]
 pub struct Gate {
     side: Side,
     limits: MessageLimits,
     state: State,
     head: HeadParser,
-    /// How far the unreleased input is read: lines before `line_at` are parsed, bytes before `seen` hold no line end.
+    /// Parse position in the unreleased input. Lines before `line_start` are parsed, and the bytes
+    /// from there to `scanned` contain no line ending.
     line_start: usize,
     scanned: usize,
     trailer_lines: usize,
     request_kind: Option<RequestKind>,
     interim_count: u8,
-    /// What the last step replaced.
+    /// The replacement produced by the last step, if any.
     replacement: Option<Replacement>,
     has_ambiguous_body: bool,
 }
 
 impl Gate {
-    /// A gate for the bytes of a client.
+    /// Creates a gate for data from a client.
     #[must_use]
     pub fn requests(limits: MessageLimits) -> Self {
         Self::new(Side::Requests, limits)
     }
 
-    /// A gate for the bytes of a server. It accepts an answer only after [`Gate::expect`] or
-    /// [`Gate::expect_response_to`].
+    /// Creates a gate for data from a server. Each response must first be announced with
+    /// [`Gate::expect`] or [`Gate::expect_response_to`].
     #[must_use]
     pub fn responses(limits: MessageLimits) -> Self {
         Self::new(Side::Responses, limits)
     }
 
     fn new(side: Side, limits: MessageLimits) -> Self {
-        let head = if side == Side::Requests { HeadParser::request() } else { HeadParser::response(RequestKind::Plain) };
+        let head =
+            if side == Side::Requests { HeadParser::request() } else { HeadParser::response(RequestKind::Plain) };
         Self {
             side,
             limits,
@@ -86,25 +88,25 @@ impl Gate {
         }
     }
 
-    /// Says which request the next answer belongs to.
+    /// Sets the kind of request that the next response belongs to.
     pub fn expect(&mut self, request_kind: RequestKind) {
         self.request_kind = Some(request_kind);
         self.interim_count = 0;
         self.head = HeadParser::response(request_kind);
     }
 
-    /// As [`Gate::expect`], for a request without an upgrade.
+    /// Like [`Gate::expect`], for a request without an upgrade.
     pub fn expect_response_to(&mut self, method: &http::Method) {
         self.expect(RequestKind::from_method(method));
     }
 
-    /// Whether an answer was announced and is not complete.
+    /// Returns whether an announced response is still incomplete.
     #[must_use]
     pub fn expects_response(&self) -> bool {
         self.request_kind.is_some()
     }
 
-    /// Reads as far as `input` goes. `input` starts with the first byte that was not released yet.
+    /// Scans as much of `input` as possible. `input` starts at the first unreleased byte.
     pub fn feed(&mut self, input: &[u8]) -> FeedProgress {
         let mut progress = FeedProgress { release: 0, heads: 0, messages: 0, rejection: None };
         loop {
@@ -114,7 +116,7 @@ impl Gate {
                     match step.event {
                         GateEvent::Request(_) | GateEvent::Response { .. } => progress.heads += 1,
                         GateEvent::End => progress.messages += 1,
-                        // Something was released before a refusal: the next step says which.
+                        // Bytes were released ahead of a rejection, which the next step reports.
                         GateEvent::NeedMore if step.release > 0 && progress.release < input.len() => {}
                         GateEvent::NeedMore | GateEvent::Raw => return progress,
                     }
@@ -127,10 +129,12 @@ impl Gate {
         }
     }
 
-    /// Reads to the next event. `input` starts with the first byte that was not released yet.
+    /// Scans up to the next event. `input` starts at the first unreleased byte.
     ///
     /// # Errors
-    /// With what is wrong with the first unreleased bytes; the same again on every later call.
+    ///
+    /// Returns the rule that the first unreleased bytes violate. All later calls return the same
+    /// error.
     pub fn step(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
         self.replacement = None;
         let step = self.advance(input);
@@ -181,7 +185,8 @@ impl Gate {
         }
     }
 
-    /// Where in `input` the trailers of a chunked message begin, if it has come so far. Nothing is released by that.
+    /// Returns the offset in `input` at which a chunked message's trailers start, if `input`
+    /// reaches that far. Does not advance the gate.
     #[must_use]
     pub fn trailers_offset(&self, input: &[u8]) -> Option<usize> {
         let mut lookahead = self.clone();
@@ -206,7 +211,8 @@ impl Gate {
         Some(offset)
     }
 
-    /// Body bytes that need no scan: whatever of them is next in the stream may go straight to the reader.
+    /// Returns how many upcoming bytes are body data that can go straight to the reader without
+    /// scanning.
     #[must_use]
     pub fn passthrough_len(&self) -> u64 {
         match self.state {
@@ -216,50 +222,50 @@ impl Gate {
         }
     }
 
-    /// Whether the first byte that is not released yet begins a new message.
+    /// Returns whether the next unreleased byte starts a new message.
     #[must_use]
     pub fn between_messages(&self) -> bool {
         matches!(self.state, State::Head | State::Held | State::Closed)
     }
 
-    /// Whether a body has begun and is not complete.
+    /// Returns whether a body is in progress.
     #[must_use]
     pub fn is_in_body(&self) -> bool {
         use State::{ChunkData, ChunkEnd, ChunkSize, Length, Trailers};
         matches!(self.state, Length(_) | ChunkSize | ChunkData(_) | ChunkEnd | Trailers)
     }
 
-    /// Whether a head has begun and is not complete: the time for it runs.
+    /// Returns whether a head has been partially received, which is when the head timeout runs.
     #[must_use]
     pub fn has_partial_head(&self, buffered: usize) -> bool {
         self.state == State::Head && buffered > 0 && (self.head.has_start_line() || buffered > self.line_start)
     }
 
-    /// Whether the rest of the input waits for the answer to a CONNECT or an upgrade.
+    /// Returns whether input is paused until the response to a CONNECT or upgrade request.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.state == State::Held
     }
 
-    /// Whether HTTP is over and bytes go unscanned.
+    /// Returns whether the connection has switched protocols and is no longer scanned.
     #[must_use]
     pub fn is_raw(&self) -> bool {
         self.state == State::Raw
     }
 
-    /// Whether nothing will be released any more although nothing was wrong.
+    /// Returns whether the gate was closed without an error and will release nothing more.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.state == State::Closed
     }
 
-    /// Whether the current answer ends only with the connection.
+    /// Returns whether the current response is delimited by closing the connection.
     #[must_use]
     pub fn is_close_delimited(&self) -> bool {
         self.state == State::UntilClose
     }
 
-    /// Whether the last step replaced the end of what it released.
+    /// Returns whether the last step replaced the end of the bytes it released.
     pub(super) fn has_replacement(&self) -> bool {
         self.replacement.is_some()
     }
@@ -268,38 +274,40 @@ impl Gate {
         self.replacement.take()
     }
 
-    /// Whether the peer may disagree on the body of some message, and take it for the next message or send it as one.
+    /// Returns whether the peer may disagree about some message's body, and so parse or send it as
+    /// the next message.
     pub(super) fn has_ambiguous_body(&self) -> bool {
         self.has_ambiguous_body
     }
 
-    /// Why the gate refused, if it did.
+    /// Returns the reason for the rejection, if there was one.
     #[must_use]
     pub fn rejection(&self) -> Option<RejectReason> {
         if let State::Rejected { reason, .. } = self.state { Some(reason) } else { None }
     }
 
-    /// Whether what the gate refused was part of a body: its head is released already.
+    /// Returns whether the rejection occurred in a body, after its head had been released.
     #[must_use]
     pub fn rejected_in_body(&self) -> bool {
         matches!(self.state, State::Rejected { in_body: true, .. })
     }
 
-    /// Refuses from outside, for a time that ran out. The first refusal stays.
+    /// Puts the gate into the rejected state, for example on a timeout. The first reason is
+    /// retained.
     pub fn reject(&mut self, reason: RejectReason) {
         if self.rejection().is_none() {
             self.state = State::Rejected { reason, in_body: !self.between_messages() };
         }
     }
 
-    /// After the answer to a CONNECT or an upgrade said yes: everything goes unscanned from here on.
+    /// Stops scanning, after a successful CONNECT or upgrade.
     pub fn switch_to_raw(&mut self) {
         if self.rejection().is_none() {
             self.state = State::Raw;
         }
     }
 
-    /// After the answer to an upgrade was not 101: HTTP goes on, at once or after the body of the request.
+    /// Resumes HTTP after a declined upgrade, either immediately or after the request body.
     pub fn resume(&mut self) {
         if self.state == State::Held {
             self.state = State::Head;
@@ -308,7 +316,8 @@ impl Gate {
         }
     }
 
-    /// After a refused CONNECT: what follows may be meant for the tunnel, so nothing of it is read as a request.
+    /// Closes the gate after a failed CONNECT. Any following bytes may be meant for the tunnel and
+    /// must not be parsed as a request.
     pub fn close(&mut self) {
         if self.rejection().is_none() {
             self.state = State::Closed;
@@ -323,7 +332,9 @@ impl Gate {
             if self.side == Side::Requests && !self.head.has_start_line() {
                 check_prefix(&input[self.line_start..])?;
             }
-            let Some(line) = next_line(input, self.line_start, &mut self.scanned, self.limits.head_bytes)? else { break };
+            let Some(line) = next_line(input, self.line_start, &mut self.scanned, self.limits.head_bytes)? else {
+                break;
+            };
             self.line_start = line.end;
             if self.head.line(line.text, &self.limits)? {
                 return self.finish_head(&input[..line.end]);
@@ -366,7 +377,8 @@ impl Gate {
             (Side::Requests, Some(RequestKind::Connect | RequestKind::Upgrade)) => State::Held,
             _ => State::Head,
         };
-        self.head = if self.side == Side::Requests { HeadParser::request() } else { HeadParser::response(RequestKind::Plain) };
+        self.head =
+            if self.side == Side::Requests { HeadParser::request() } else { HeadParser::response(RequestKind::Plain) };
         GateEvent::End
     }
 
@@ -382,15 +394,18 @@ impl Gate {
         consumed
     }
 
-    /// Refuses in a body. What stood before the refused bytes was verified and goes on first, so that the same bytes come
-    /// out however the input was cut; the next call gets the refusal.
+    /// Rejects input within a body, first releasing the `offset` valid bytes before it. The next
+    /// call then returns the error.
+    ///
+    /// This makes the output independent of how the input was split into reads.
     fn reject_after(&mut self, offset: usize, reason: RejectReason) -> Result<GateStep, RejectReason> {
         self.reject(reason);
         if offset > 0 { Ok(need_more(offset)) } else { Err(reason) }
     }
 
     fn scan_chunk_size(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
-        let Some(ChunkSizeLine { size, length, is_plain }) = parse_chunk_size(input, self.side == Side::Responses)? else {
+        let Some(ChunkSizeLine { size, length, is_plain }) = parse_chunk_size(input, self.side == Side::Responses)?
+        else {
             return Ok(0);
         };
         if !is_plain {

@@ -1,17 +1,20 @@
-//! Recognises other protocols by first bytes that no request of HTTP/1 has. So they are told from broken clients, and
-//! at once: most of them wait for an answer before they send more, and what they send may hold a line end by accident.
+//! Detects non-HTTP protocols by leading bytes that cannot start an HTTP/1 request.
+//!
+//! This distinguishes them from malformed HTTP. Detection cannot wait for a full line, because most
+//! such clients wait for a reply before sending more, and their data may contain a line ending by
+//! chance.
 
 use super::RejectReason;
 use super::head::MAX_METHOD_LEN;
 
-/// The first byte of a TLS handshake.
+/// Content type of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// First bytes of other protocols that could also be those of a method: SSH, and Redis with an array.
+/// Prefixes that would also be valid in a method: SSH, and Redis (RESP) arrays.
 const NON_HTTP_PREFIXES: [&[u8]; 10] = [b"SSH-", b"*1", b"*2", b"*3", b"*4", b"*5", b"*6", b"*7", b"*8", b"*9"];
-/// Headers of the PROXY protocol, versions 1 and 2.
+/// PROXY protocol v1 and v2 signatures.
 const PROXY_SIGNATURES: [&[u8]; 3] = [b"PROXY TCP", b"PROXY UNKNOWN", b"\r\n\r\n\0\r\nQUIT\n"];
 
-/// Looks at the begin of a request line as far as it has come; more bytes do not change what is found.
+/// Checks a possibly partial request line. Once it fails, further bytes do not change the error.
 pub(super) fn check_prefix(bytes: &[u8]) -> Result<(), RejectReason> {
     if bytes.first() == Some(&TLS_HANDSHAKE) {
         return Err(RejectReason::Tls);
@@ -38,7 +41,7 @@ mod tests {
     fn detects_non_http_protocols() {
         let cases: [(&[u8], RejectReason); 14] = [
             (&[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3, 10], RejectReason::Tls),
-            // PostgreSQL: a question for TLS, and a startup message.
+            // PostgreSQL SSLRequest and StartupMessage.
             (&[0, 0, 0, 8, 4, 0xd2, 0x16, 0x2f], RejectReason::NotHttp),
             (b"\0\0\0\x0a\0\x03\0\0user\0", RejectReason::NotHttp),
             (b"AMQP\0\0\x09\x01", RejectReason::NotHttp),

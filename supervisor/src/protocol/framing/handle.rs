@@ -1,10 +1,10 @@
-//! What the services behind a gate may know about it.
+//! Gate state that is visible to the services behind it.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 use std::sync::{Arc, OnceLock};
 
-use super::{RejectionDiagnostic, RejectReason};
+use super::{RejectReason, RejectionDiagnostic};
 
 #[derive(Debug, Default)]
 struct HandleState {
@@ -17,56 +17,58 @@ struct HandleState {
     decision_id: OnceLock<String>,
 }
 
-/// A view of a [`super::io::GatedIo`] that is cheap to clone. It gives information, and changes nothing in the gate.
+/// A cheaply cloneable, read-only view of a [`super::io::GatedIo`].
 #[derive(Debug, Clone, Default)]
 pub struct GateHandle(Arc<HandleState>);
 
 impl GateHandle {
-    /// Why bytes of the peer were refused, if they were.
+    /// Returns why the peer's input was rejected, if it was.
     #[must_use]
     pub fn rejection(&self) -> Option<RejectReason> {
         RejectReason::from_u8(self.0.rejection.load(Relaxed))
     }
 
-    /// The refusal in words, if the bytes came from a client.
+    /// Returns the diagnostic for rejected client input.
     #[must_use]
     pub fn diagnostic(&self) -> Option<&RejectionDiagnostic> {
         self.0.diagnostic.get()
     }
 
-    /// The decision id that the client was told with the refusal, if it was.
+    /// Returns the decision ID sent to the client in the rejection response, if one was sent.
     #[must_use]
     pub fn decision_id(&self) -> Option<&str> {
         self.0.decision_id.get().map(String::as_str)
     }
 
-    /// Why the gate refused bytes that this side wanted to send, if it did.
+    /// Returns why our own output was rejected, if it was.
     #[must_use]
     pub fn outbound_rejection(&self) -> Option<RejectReason> {
         RejectReason::from_u8(self.0.outbound_rejection.load(Relaxed))
     }
 
-    /// Whether the connection may carry another request: nothing was refused, no answer ended with the connection, and
-    /// HTTP still goes on.
+    /// Returns whether the connection can carry another request: nothing was rejected, no response
+    /// was close-delimited, and the protocol has not been switched.
     #[must_use]
     pub fn is_reusable(&self) -> bool {
         !self.0.unusable.load(Relaxed)
     }
 
-    /// Whether the rest of a request is still to come, and none follows it. An answer that begins now is the last one: what would
-    /// come behind it may be of that request.
+    /// Returns whether the only outstanding request is still being received.
+    ///
+    /// A response that starts now must be the connection's last, because later bytes may belong to
+    /// that request.
     #[must_use]
     pub fn awaits_request_body(&self) -> bool {
         self.0.awaits_request_body.load(Relaxed)
     }
 
-    /// How often something was written to the peer. While it is the same, nothing more has left.
+    /// Returns the number of writes to the peer. If it is unchanged, nothing new has been sent.
     #[must_use]
     pub fn write_count(&self) -> u32 {
         self.0.write_count.load(Relaxed)
     }
 
-    /// Only the one writer of the connection calls this, so the count needs no atomic addition.
+    /// Called only by the connection's single writer, so no atomic increment is needed.
     pub(super) fn count_write(&self) {
         self.0.write_count.store(self.write_count().wrapping_add(1), Relaxed);
     }
@@ -76,7 +78,7 @@ impl GateHandle {
         self.mark_unusable();
     }
 
-    /// The first one stays.
+    /// Stores `diagnostic` unless one is already set.
     pub(super) fn set_diagnostic(&self, diagnostic: RejectionDiagnostic) {
         self.0.diagnostic.get_or_init(|| diagnostic);
     }

@@ -1,10 +1,10 @@
-//! One head, line by line: what frames the message, and whether anything in it has two readings.
+//! Line-by-line parser for a message head. Determines the body framing and rejects ambiguous heads.
 
 use super::line::{Field, check_text, is_token, split_start_line};
 use super::target::{TargetForm, check_target, is_authority};
-use super::{RequestKind, MessageLimits, RejectReason, uri};
+use super::{MessageLimits, RejectReason, RequestKind, uri};
 
-/// Longest method. The longest registered one has 17 letters.
+/// Maximum method length. The longest registered method has 17 characters.
 pub(super) const MAX_METHOD_LEN: usize = 32;
 
 /// Request headers that are forwarded in exactly this case, whatever the client wrote. Otherwise a client could hide
@@ -21,18 +21,18 @@ const FIXED_CASE: [&str; 9] = [
     "X-Forwarded-Proto",
 ];
 
-/// How the body of a message ends.
+/// How the end of a message body is determined (RFC 9112, section 6.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodyFraming {
     None,
     Length(u64),
     Chunked,
     UntilClose,
-    /// Not a body: HTTP is over.
+    /// The connection switches protocols, so there is no body.
     Raw,
 }
 
-/// What a whole head says.
+/// The framing information from a complete head.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Framing {
     pub(super) request_kind: RequestKind,
@@ -44,7 +44,7 @@ pub(super) struct Framing {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StartLine {
-    /// The start line is still to come; `blank` after one empty line before it.
+    /// The start line has not been read yet. `blank` is set after one leading empty line.
     Pending {
         blank: bool,
     },
@@ -57,20 +57,20 @@ enum StartLine {
     },
 }
 
-/// What a body means to a method (RFC 9110 section 9.3).
+/// The semantics of a request body for a given method (RFC 9110, section 9.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BodySemantics {
     Allowed,
-    /// Nothing that is defined, but some clients send one and their servers read it.
+    /// The body has no defined meaning, but some clients send one and their servers read it.
     Undefined,
     /// The method never has a body.
     Forbidden,
 }
 
-/// The head being read.
+/// Parser state for one head.
 #[derive(Debug, Clone)]
 pub(super) struct HeadParser {
-    /// The request whose answer this is; for a request, what it turns out to be.
+    /// For a response, the kind of its request. For a request, its own kind as parsed so far.
     request_kind: RequestKind,
     is_request: bool,
     start: StartLine,
@@ -82,9 +82,9 @@ pub(super) struct HeadParser {
     chunked: bool,
     has_expect: bool,
     upgrade: bool,
-    /// The target has characters that no URI holds.
+    /// Whether the target contains characters that are invalid in a URI.
     needs_escaping: bool,
-    /// A header of [`FIXED_CASE`] is written in another case.
+    /// Whether a [`FIXED_CASE`] header uses a different case.
     has_odd_case: bool,
 }
 
@@ -115,12 +115,12 @@ impl HeadParser {
         }
     }
 
-    /// Whether the start line is read.
+    /// Returns whether the start line has been read.
     pub(super) fn has_start_line(&self) -> bool {
         !matches!(self.start, StartLine::Pending { .. })
     }
 
-    /// Takes the next line; true when it was the empty one that ends the head.
+    /// Parses the next line. Returns `true` for the empty line that ends the head.
     pub(super) fn line(&mut self, line: &[u8], limits: &MessageLimits) -> Result<bool, RejectReason> {
         match self.start {
             // RFC 9112 section 2.2: some old clients send one CRLF too many after a POST.
@@ -168,12 +168,14 @@ impl HeadParser {
         check_text(line, false)?;
         let (version, rest) = line.split_at_checked(8).ok_or(RejectReason::BadStatusLine)?;
         self.is_http11 = parse_version(version)?;
-        let (Some(b' '), Some(digits)) = (rest.first(), rest.get(1..4)) else { return Err(RejectReason::BadStatusLine) };
+        let (Some(b' '), Some(digits)) = (rest.first(), rest.get(1..4)) else {
+            return Err(RejectReason::BadStatusLine);
+        };
         if !digits.iter().all(u8::is_ascii_digit) || !matches!(rest.get(4), None | Some(b' ')) {
             return Err(RejectReason::BadStatusLine);
         }
         let status = digits.iter().fold(0, |status, &digit| status * 10 + u16::from(digit - b'0'));
-        // RFC 9110 knows none from 600 up, and some large sites send them.
+        // RFC 9110 defines no status above 599, but some large sites send them.
         if status < 100 {
             return Err(RejectReason::BadStatusLine);
         }
@@ -253,7 +255,7 @@ impl HeadParser {
         Ok(())
     }
 
-    /// How the message with this head is framed.
+    /// Determines the framing of the message once its head is complete.
     pub(super) fn framing(&self) -> Result<Framing, RejectReason> {
         match self.start {
             StartLine::Request { form, body_semantics } => self.request_framing(form, body_semantics),
@@ -262,7 +264,8 @@ impl HeadParser {
         }
     }
 
-    /// Returns the text that replaces `head`, the bytes of this head, if its target or a header name must be rewritten.
+    /// Returns a replacement for the raw bytes `head` if the target or a header name needs
+    /// normalizing.
     pub(super) fn rewritten(&self, head: &[u8]) -> Option<Vec<u8>> {
         if !self.needs_escaping && !self.has_odd_case {
             return None;
@@ -284,7 +287,8 @@ impl HeadParser {
         let body = self.declared_body().unwrap_or(BodyFraming::None);
         let is_upgrade = self.upgrade && self.is_http11 && self.request_kind == RequestKind::Plain;
         let has_ambiguous_body = body_semantics == BodySemantics::Undefined && body != BodyFraming::None;
-        // A server that overlooks the body and switches protocols takes it for the first bytes of the new one.
+        // A server that ignores the body and switches protocols would read it as the first bytes of
+        // the new protocol.
         if body != BodyFraming::None && body_semantics == BodySemantics::Forbidden || has_ambiguous_body && is_upgrade {
             return Err(RejectReason::UnexpectedBody);
         }
@@ -293,17 +297,26 @@ impl HeadParser {
     }
 
     fn response_framing(&self, status: u16) -> Result<Framing, RejectReason> {
-        let framing = |body| Ok(Framing { request_kind: self.request_kind, interim: false, body, has_ambiguous_body: false });
+        let framing =
+            |body| Ok(Framing { request_kind: self.request_kind, interim: false, body, has_ambiguous_body: false });
         let declared = self.declared_body();
         match status {
-            101 if self.request_kind != RequestKind::Upgrade || !self.is_http11 => Err(RejectReason::UnsolicitedUpgrade),
+            101 if self.request_kind != RequestKind::Upgrade || !self.is_http11 => {
+                Err(RejectReason::UnsolicitedUpgrade)
+            }
             101 => framing(BodyFraming::Raw),
-            // RFC 9112 section 6.3: length and coding of a 2xx answer to CONNECT mean nothing.
+            // RFC 9112, section 6.3: `Content-Length` and `Transfer-Encoding` are ignored in a 2xx
+            // response to CONNECT.
             200..300 if self.request_kind == RequestKind::Connect => framing(BodyFraming::Raw),
-            // These end with their head, whatever it announces. A server that announces a body may still send it.
+            // These never have a body, but a server that declares one may send it anyway.
             100..200 | 204 => {
                 let has_ambiguous_body = !matches!(declared, None | Some(BodyFraming::None));
-                Ok(Framing { interim: status != 204, request_kind: self.request_kind, body: BodyFraming::None, has_ambiguous_body })
+                Ok(Framing {
+                    interim: status != 204,
+                    request_kind: self.request_kind,
+                    body: BodyFraming::None,
+                    has_ambiguous_body,
+                })
             }
             304 => framing(BodyFraming::None),
             _ if self.request_kind == RequestKind::Head => framing(BodyFraming::None),
@@ -325,7 +338,7 @@ fn fixed_case(name: &[u8]) -> Option<&'static [u8]> {
     FIXED_CASE.into_iter().map(str::as_bytes).find(|fixed| fixed.eq_ignore_ascii_case(name))
 }
 
-/// `HTTP/1.1` or `HTTP/1.0`.
+/// Returns `true` for `HTTP/1.1` and `false` for `HTTP/1.0`, and rejects any other version.
 fn parse_version(version: &[u8]) -> Result<bool, RejectReason> {
     match version {
         b"HTTP/1.1" => Ok(true),
@@ -334,7 +347,8 @@ fn parse_version(version: &[u8]) -> Result<bool, RejectReason> {
     }
 }
 
-/// Whether an Upgrade names anything but h2c, which Java clients send with every request and which is never accepted.
+/// Returns whether `Upgrade` lists a protocol other than h2c, which Java clients offer on every
+/// request and which is never accepted.
 fn requests_upgrade(value: &[u8]) -> bool {
     value
         .split(|&byte| byte == b',')
@@ -342,7 +356,8 @@ fn requests_upgrade(value: &[u8]) -> bool {
         .any(|protocol| !protocol.is_empty() && !protocol.eq_ignore_ascii_case(b"h2c"))
 }
 
-/// Digits without a leading zero, at most 18 of them: hyper keeps the two highest values for itself.
+/// Parses up to 18 decimal digits without leading zeros. The limit excludes the two highest `u64`
+/// values, which hyper reserves.
 pub(super) fn parse_decimal(value: &[u8]) -> Option<u64> {
     let plain = matches!(value, [b'0'] | [b'1'..=b'9', ..]) && value.len() <= 18;
     if !plain || !value.iter().all(u8::is_ascii_digit) {

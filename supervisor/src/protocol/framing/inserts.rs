@@ -1,5 +1,5 @@
-//! Bytes that go out between those of hyper, since hyper cannot send them: interim answers, and trailers that no head
-//! has announced.
+//! Output that hyper cannot send, spliced into its writes: interim (1xx) responses and trailers not
+//! declared in a `Trailer` header.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{HeaderMap, Response};
 
-/// Where the services behind a server's gate leave such bytes.
+/// A queue of such output, filled by the services behind a server-side gate.
 #[derive(Debug, Clone, Default)]
 pub struct InsertQueue(Arc<QueueState>);
 
 #[derive(Debug, Default)]
 struct QueueState {
-    /// Whether anything waits, so that most writes take no lock.
+    /// Whether anything is queued. Lets most writes skip the lock.
     has_pending: AtomicBool,
     pending: Mutex<PendingOutput>,
 }
@@ -25,7 +25,7 @@ struct PendingOutput {
 }
 
 impl InsertQueue {
-    /// Sends an interim answer at once, before the answer that is due.
+    /// Queues an interim response to be sent immediately, ahead of the pending final response.
     pub fn push_interim(&self, response: &Response<()>) {
         let status = response.status();
         let line = format!("HTTP/1.1 {} {}\r\n", status.as_str(), status.canonical_reason().unwrap_or_default());
@@ -36,7 +36,7 @@ impl InsertQueue {
         });
     }
 
-    /// Sends trailers at the end of the chunked answer that is under way.
+    /// Queues trailers for the end of the current chunked response.
     pub fn trailers(&self, trailers: &HeaderMap) {
         self.with_pending(|pending| {
             pending.trailers.clear();

@@ -1,17 +1,19 @@
-//! Lines, names and values: the bytes of heads and trailers.
+//! Byte-level parsing of the lines and fields in heads and trailers.
 
 use memchr::memchr;
 
 use super::RejectReason;
 
-/// A line without its CRLF, and where the next one begins.
+/// A line without its CRLF, and the offset of the next line.
 pub(super) struct Line<'a> {
     pub(super) text: &'a [u8],
     pub(super) end: usize,
 }
 
-/// The line of `input` that begins at `from`, once it is whole. `seen` remembers how far was searched, so that a head
-/// that comes byte by byte is read once.
+/// Returns the line that starts at `from`, if it is complete.
+///
+/// `scanned` records the search position, so that a head arriving byte by byte is scanned only
+/// once.
 pub(super) fn next_line<'a>(
     input: &'a [u8],
     from: usize,
@@ -32,16 +34,19 @@ pub(super) fn next_line<'a>(
     Ok(Some(Line { text, end }))
 }
 
-/// One header or trailer line: both parts checked, the value as it stands after the colon, untrimmed.
+/// A validated header or trailer field. The value is untrimmed.
 pub(super) struct Field<'a> {
     pub(super) name: &'a [u8],
     pub(super) value: &'a [u8],
 }
 
 impl<'a> Field<'a> {
-    /// Splits and checks a line. A value may have bytes above 0x7e, but not in a request whose value is read as text here.
+    /// Splits and validates a field line. Non-ASCII values are allowed, except in request headers
+    /// that the supervisor interprets.
     pub(super) fn parse(line: &'a [u8], is_request: bool) -> Result<Self, RejectReason> {
-        let Some(length) = line.iter().position(|&byte| !is_token(byte)) else { return Err(RejectReason::BadHeaderName) };
+        let Some(length) = line.iter().position(|&byte| !is_token(byte)) else {
+            return Err(RejectReason::BadHeaderName);
+        };
         match line[length] {
             b':' if length > 0 => {}
             b' ' | b'\t' if length == 0 => return Err(RejectReason::ObsFold),
@@ -59,29 +64,29 @@ impl<'a> Field<'a> {
         Ok(field)
     }
 
-    /// Whether the supervisor itself acts on the value: by framing the message, or by what it removes, answers and passes on.
+    /// Returns whether the supervisor interprets this header, for framing or to decide how to
+    /// handle and forward the message.
     pub(super) fn is_interpreted(&self) -> bool {
         const INTERPRETED: [&[u8]; 8] =
             [b"connection", b"content-length", b"expect", b"host", b"te", b"trailer", b"transfer-encoding", b"upgrade"];
         INTERPRETED.iter().any(|name| self.name_matches(name))
     }
 
-    /// The value without the optional white space around it.
+    /// Returns the value without surrounding whitespace.
     pub(super) fn trimmed(&self) -> &'a [u8] {
         self.value.trim_ascii()
     }
 
-    /// Whether the name is `name` (given in lower case with `-`), also when spelled with underscores.
+    /// Compares the name with the lower-case `name`, ignoring case and treating `_` as `-`.
     pub(super) fn name_matches(&self, name: &[u8]) -> bool {
         self.name.len() == name.len()
-            && self
-                .name
-                .iter()
-                .zip(name)
-                .all(|(&actual, &expected)| actual.to_ascii_lowercase() == expected || (actual == b'_' && expected == b'-'))
+            && self.name.iter().zip(name).all(|(&actual, &expected)| {
+                actual.to_ascii_lowercase() == expected || (actual == b'_' && expected == b'-')
+            })
     }
 
-    /// Whether it may come after the body: nothing that frames, routes, controls or identifies the message.
+    /// Returns whether the field is allowed as a trailer. Framing, routing, control and identity
+    /// fields are not.
     pub(super) fn is_allowed_trailer(&self) -> bool {
         const FORBIDDEN: [&[u8]; 21] = [
             b"authorization",
@@ -110,9 +115,10 @@ impl<'a> Field<'a> {
     }
 }
 
-/// Checks a value, a reason phrase or the like: visible bytes, space and tab.
+/// Checks that `text`, such as a field value or reason phrase, contains only visible bytes, spaces
+/// and tabs.
 pub(super) fn check_text(text: &[u8], ascii_only: bool) -> Result<(), RejectReason> {
-    // Without an early exit the loop runs on whole vectors; which byte it was matters only for refused ones.
+    // Without an early exit, this loop vectorizes. The offending byte is located only on failure.
     let valid = text.iter().fold(true, |valid, &byte| valid & (byte >= b' ' && byte != 0x7f && byte < 0x80));
     if valid {
         return Ok(());
@@ -127,7 +133,7 @@ pub(super) fn check_text(text: &[u8], ascii_only: bool) -> Result<(), RejectReas
     Ok(())
 }
 
-/// What is wrong with a byte that no text may hold.
+/// Classifies a byte that is not printable ASCII.
 pub(super) fn classify_bad_byte(byte: u8) -> Option<RejectReason> {
     match byte {
         b'\r' => Some(RejectReason::BareCr),
@@ -137,7 +143,7 @@ pub(super) fn classify_bad_byte(byte: u8) -> Option<RejectReason> {
     }
 }
 
-/// Whether a token (RFC 9110 section 5.6.2) may hold the byte.
+/// Returns whether `byte` is a token character (RFC 9110, section 5.6.2).
 pub(super) fn is_token(byte: u8) -> bool {
     const TABLE: [bool; 256] = {
         let mut table = [false; 256];

@@ -1,23 +1,27 @@
-//! The request gate: follows HTTP/1 message framing in front of hyper, refuses what two parsers could read in two ways, and
-//! spells anew the two things that hyper would refuse or count although they are harmless: targets that are no URIs ([`uri`]) and
-//! what apps write beside the size of a chunk.
+//! The gate: a request smuggling defense that tracks HTTP/1 message framing in front of hyper and
+//! rejects anything that two parsers could interpret differently.
+//!
+//! It also normalizes two harmless constructs that hyper would reject or count against its limits:
+//! request targets that are not valid URIs, and chunk extensions sent by apps.
 //!
 //! ```text
 //!            +--------------------------------------------------------------+
 //!            v                                                              |
 //!   Head --> Length(n) ----------------------------------------------------> end of message
 //!    |  \--> ChunkSize -> ChunkData(n) -> ChunkEnd -> ChunkSize ... Trailers -^   |
-//!    |  \--> ToClose (answers only, ends with the connection)                     |
+//!    |  \--> until close (responses only)                                         |
 //!    |  \--> (no body) ----------------------------------------------------------^|
 //!    |                                                                            v
-//!    |  CONNECT or Upgrade asked: Held until the answer decides --> Head | Raw | Closed
-//!    +--> Refused (final, nothing is released any more)
+//!    |  CONNECT or Upgrade: Held until the response decides --> Head | Raw | Closed
+//!    +--> Rejected (terminal: nothing more is released)
 //! ```
 //!
-//! [`Gate`] is sans-io and keeps no bytes: it is shown the first bytes that it has not released yet and says how many of
-//! them may go on to the parser behind it. A head, a chunk line or a trailer section is released only when it is whole and
-//! verified; body bytes go as they come. [`Exchange`] pairs the requests and the answers of one connection, so that HEAD,
-//! CONNECT and upgrades frame their answers rightly. [`io::GatedIo`] puts both around a stream.
+//! [`Gate`] is sans-io and does no buffering. It is given the unreleased input and returns how many
+//! bytes may be passed to the next parser. A head, chunk-size line or trailer section is released
+//! only once it is complete and valid, while body bytes are released as they arrive.
+//!
+//! [`ExchangeTracker`] pairs the requests and responses of one connection, so that responses to
+//! HEAD, CONNECT and upgrades are framed correctly. [`io::GatedIo`] wraps both around a stream.
 
 mod chunk;
 mod closing;
@@ -41,7 +45,7 @@ mod uri;
 pub use counted::{CountedIo, FloodSignal, OpenedStreams, RejectedStreams};
 pub use exchange::{ExchangeTracker, ReadState};
 pub use fault::RejectionDiagnostic;
-pub use fields::{check_response, check_request, check_trailers};
+pub use fields::{check_request, check_response, check_trailers};
 pub use follow::Gate;
 pub use frames::{FloodKind, FrameTracker, PeerRole, StreamRejection};
 pub use handle::GateHandle;
@@ -50,24 +54,24 @@ pub use nova_daemon::socket_names::is_socket_authority;
 pub use refusal::{RejectReason, rejection_response};
 pub use uri::{escape_target, unescape_target};
 
-/// What a gate accepts, and how much of it.
+/// Limits on the HTTP messages that a gate accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MessageLimits {
-    /// Longest head in bytes, from the first byte of its first line to the end of its empty line.
+    /// Maximum head size in bytes, from the start line through the terminating empty line.
     pub head_bytes: usize,
-    /// Most header lines of a head: what hyper's parser holds by default.
+    /// Maximum number of header fields. The default matches hyper's.
     pub fields: usize,
-    /// Longest trailer section in bytes; hyper stops at 16 KiB.
+    /// Maximum trailer section size in bytes. hyper's own limit is 16 KiB.
     pub trailer_bytes: usize,
-    /// Most trailer lines.
+    /// Maximum number of trailer fields.
     pub trailer_fields: usize,
-    /// Most 1xx answers before the final one.
+    /// Maximum number of 1xx responses before the final response.
     pub interim_responses: u8,
-    /// Most requests of one connection that wait for their answers at a time.
+    /// Maximum number of pipelined requests awaiting a response.
     pub pipelined: usize,
-    /// Whether an absolute target may be one of `ws://`: from clients that ask a proxy for a WebSocket.
+    /// Whether absolute-form targets may use `ws://`, as WebSocket clients send to a proxy.
     pub ws_targets: bool,
-    /// From the first byte of a head to its last.
+    /// Timeout from the first to the last byte of a head.
     pub head_timeout: std::time::Duration,
 }
 
@@ -87,37 +91,40 @@ impl Default for MessageLimits {
 }
 
 impl MessageLimits {
-    /// For the messages that go on from here: a head that was accepted at the limit still fits when it has been given the
-    /// headers that we add, of which the longest names two identities of up to 2 KiB, and when its path, of up to 8 KiB, is
-    /// escaped.
+    /// Returns the limits for forwarded messages.
+    ///
+    /// These leave room for the headers that we add (the longest holds two identities of up to 2
+    /// KiB) and for percent-encoding a path of up to 8 KiB.
     #[must_use]
     pub fn for_forwarding(self) -> Self {
         Self { head_bytes: self.head_bytes + 16 * 1024, fields: self.fields + 8, ..self }
     }
 
-    /// What hyper may keep of messages, each way: the longest head fits, and of a body as much as a copy moves at a time. Its own
-    /// limit is six times as much, which a peer that reads nothing can make it hold.
+    /// Returns hyper's buffer size per direction, enough for the largest head or one copy buffer of
+    /// body data.
+    ///
+    /// hyper's default is six times larger, and a peer that stops reading can force it to fill.
     #[must_use]
     pub fn buffer_bytes(self) -> usize {
         self.for_forwarding().head_bytes.max(64 * 1024)
     }
 }
 
-/// What a request means for the framing of its answer.
+/// The effect of a request on the framing of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestKind {
-    /// Nothing special.
+    /// No effect.
     Plain,
-    /// HEAD: the answer has no body.
+    /// HEAD: the response has no body.
     Head,
-    /// CONNECT: a 2xx answer ends HTTP on this connection.
+    /// CONNECT: a 2xx response turns the connection into a tunnel.
     Connect,
-    /// An upgrade other than h2c: a 101 ends HTTP on this connection.
+    /// An upgrade other than h2c: a 101 response switches protocols.
     Upgrade,
 }
 
 impl RequestKind {
-    /// The meaning of a request's method (an upgrade is not visible in it).
+    /// Classifies a request by its method alone, which cannot detect upgrades.
     #[must_use]
     pub fn from_method(method: &http::Method) -> Self {
         match *method {
@@ -128,43 +135,44 @@ impl RequestKind {
     }
 }
 
-/// One step of a gate: at most one event.
+/// The result of advancing a gate by at most one event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GateStep {
-    /// Bytes at the front of the input that may go on.
+    /// Number of leading input bytes that may be forwarded.
     pub release: usize,
-    /// What happened at the end of them.
+    /// The event at the end of the released bytes.
     pub event: GateEvent,
 }
 
-/// What a step came to.
+/// A framing event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GateEvent {
-    /// Nothing more can be said without more input.
+    /// More input is needed.
     NeedMore,
     /// A request head is complete.
     Request(RequestKind),
-    /// The head of a final answer, or of a 1xx when `interim`, is complete.
+    /// A response head is complete.
     Response {
-        /// A 1xx: the final answer is still to come.
+        /// Whether this is a 1xx response, with the final response still to come.
         interim: bool,
     },
-    /// A message is complete, body and trailers too.
+    /// A message is complete, including its body and trailers.
     End,
-    /// HTTP is over on this connection: everything from here on goes unscanned.
+    /// The connection has switched protocols. All further bytes pass through unchecked.
     Raw,
 }
 
-/// What [`Gate::feed`] came to over a whole input.
+/// The result of [`Gate::feed`] for a whole input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub struct FeedProgress {
-    /// Bytes at the front of the input that may go on. Show the rest again, with what follows it.
+    /// Number of leading input bytes that may be forwarded. Pass the remainder again along with new
+    /// data.
     pub release: usize,
-    /// Heads completed.
+    /// Number of heads completed.
     pub heads: usize,
-    /// Messages completed.
+    /// Number of messages completed.
     pub messages: usize,
-    /// Why nothing after `release` will ever go on.
+    /// If set, the input was rejected and nothing after `release` will ever be forwarded.
     pub rejection: Option<RejectReason>,
 }

@@ -1,79 +1,80 @@
-//! Why the gate refuses: a closed list, each name is a metric label and an audit reason.
+//! The closed set of gate rejection reasons. Each name is a metric label and an audit reason.
 
-/// What is wrong with the bytes.
+/// The rule that a rejected HTTP message violates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{}", self.as_str())]
 #[repr(u8)]
 pub enum RejectReason {
-    /// A line ends with LF alone.
+    /// A line ends with a bare LF.
     BareLf = 1,
-    /// A CR that is not part of a line end.
+    /// A CR that is not followed by LF.
     BareCr,
-    /// A header continued on the next line.
+    /// Obsolete line folding: a header continues on the next line.
     ObsFold,
-    /// Space between a header's name and its colon.
+    /// Whitespace between a header name and its colon.
     SpaceBeforeColon,
     /// NUL or another control byte.
     ControlByte,
-    /// A byte above 0x7e where only ASCII may stand.
+    /// A non-ASCII byte where only ASCII is allowed.
     NonAscii,
-    /// A header line without a name or with a byte in it that names may not have, or a spelling of a framing header that
-    /// some servers read as that header.
+    /// An empty or invalid header name, or a variant spelling that some servers treat as a framing
+    /// header.
     BadHeaderName,
-    /// The request line is not method, target, version with single spaces.
+    /// The request line is not a method, target and version separated by single spaces.
     BadRequestLine,
-    /// The target has none of the four forms, or not the one its method wants.
+    /// The target is not in one of the four request-target forms, or not in the form its method
+    /// requires.
     BadTarget,
-    /// The target holds a fragment.
+    /// The target contains a fragment.
     FragmentInTarget,
-    /// Neither HTTP/1.0 nor HTTP/1.1.
+    /// The version is neither HTTP/1.0 nor HTTP/1.1.
     BadVersion,
-    /// The status line is not version, three digits, reason.
+    /// The status line is not a version, three digits and a reason phrase.
     BadStatusLine,
-    /// The head is longer than the limit.
+    /// The head exceeds the size limit.
     HeadTooLarge,
-    /// More header lines than the limit.
+    /// The number of headers exceeds the limit.
     TooManyHeaders,
-    /// The head did not end in time.
+    /// The head was not received in time.
     HeadTimeout,
-    /// More than one Host.
+    /// More than one `Host` header.
     DuplicateHost,
-    /// HTTP/1.1 without a Host.
+    /// An HTTP/1.1 request without a `Host` header.
     MissingHost,
-    /// Host is not a host and port.
+    /// `Host` is not a valid host with an optional port.
     BadHost,
-    /// More than one Content-Length, equal or not.
+    /// More than one `Content-Length` header, even if the values are equal.
     DuplicateContentLength,
-    /// Content-Length is not plain decimal digits.
+    /// `Content-Length` is not a plain decimal number.
     BadContentLength,
-    /// Content-Length beside Transfer-Encoding.
+    /// Both `Content-Length` and `Transfer-Encoding` are present.
     LengthAndChunked,
-    /// Transfer-Encoding is anything but `chunked`, once, in HTTP/1.1.
+    /// `Transfer-Encoding` is not a single `chunked`, or the version is not HTTP/1.1.
     BadTransferEncoding,
-    /// A body where the method or the status has none.
+    /// A body on a message that must not have one.
     UnexpectedBody,
-    /// Expect is anything but `100-continue`, once.
+    /// `Expect` is not a single `100-continue`.
     BadExpect,
-    /// A chunk's size line, its data's end or an extension.
+    /// An invalid chunk size, extension or terminator.
     BadChunk,
-    /// A trailer that may not be one, or too many of them.
+    /// A forbidden trailer, or too many trailers.
     BadTrailer,
-    /// More 1xx answers than the limit.
+    /// The number of 1xx responses exceeds the limit.
     TooManyInterim,
-    /// 101 to a request that asked for no upgrade.
+    /// A 101 response to a request that did not ask for an upgrade.
     UnsolicitedUpgrade,
-    /// An answer that no request waits for.
+    /// A response without an outstanding request.
     UnsolicitedResponse,
-    /// TLS, where HTTP is spoken without it.
+    /// TLS on a cleartext HTTP port.
     Tls,
-    /// A header of the PROXY protocol, which nobody reads here.
+    /// A PROXY protocol header, which is not accepted here.
     ProxyHeader,
-    /// The first bytes are of another protocol.
+    /// The first bytes belong to another protocol.
     NotHttp,
 }
 
 impl RejectReason {
-    /// Every refusal, in the order of their numbers.
+    /// All variants, in discriminant order.
     pub const ALL: [Self; 32] = [
         Self::BareLf,
         Self::BareCr,
@@ -109,7 +110,7 @@ impl RejectReason {
         Self::NotHttp,
     ];
 
-    /// The name in metrics and audit records.
+    /// Returns the label used in metrics and audit records.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -148,7 +149,7 @@ impl RejectReason {
         }
     }
 
-    /// The status that a client gets.
+    /// Returns the status code sent to the client.
     #[must_use]
     pub fn status(self) -> http::StatusCode {
         match self {
@@ -158,8 +159,8 @@ impl RejectReason {
         }
     }
 
-    /// The body that a client gets (`application/problem+json`). It says what kind of fault, never which byte: that is
-    /// for the audit record.
+    /// Returns the generic `application/problem+json` body. It names only the class of error,
+    /// leaving details to the audit record.
     #[must_use]
     pub fn body(self) -> &'static str {
         match self.status() {
@@ -180,7 +181,7 @@ impl RejectReason {
     }
 }
 
-/// The whole answer to a refused request, as bytes: the connection closes after it.
+/// Serializes the complete response to a rejected request, including `Connection: close`.
 #[must_use]
 pub fn rejection_response(reason: RejectReason) -> Vec<u8> {
     let (status, body) = (reason.status(), reason.body());

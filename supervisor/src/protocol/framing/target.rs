@@ -1,14 +1,14 @@
-//! The request target: one of four forms, and only the one that the method wants.
+//! Request target validation. The target must use the form that its method requires (RFC 9112,
+//! section 3.2).
 
 use super::RejectReason;
 use super::line::classify_bad_byte;
 
-/// What an absolute target may begin with.
+/// Schemes allowed in an absolute-form target.
 const SCHEMES: [&[u8]; 2] = [b"http://", b"https://"];
-/// How some clients ask a proxy for a WebSocket.
+/// Schemes that some WebSocket clients send to a proxy.
 const WEBSOCKET_SCHEMES: [&[u8]; 2] = [b"ws://", b"wss://"];
 
-/// The form of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TargetForm {
     Origin,
@@ -17,7 +17,7 @@ pub(super) enum TargetForm {
     Asterisk,
 }
 
-/// Checks a target of `method`. `ws`: whether `ws://` and `wss://` are accepted.
+/// Validates `target` for `method`. `allow_ws` permits `ws://` and `wss://`.
 pub(super) fn check_target(method: &[u8], target: &[u8], allow_ws: bool) -> Result<TargetForm, RejectReason> {
     if method == b"CONNECT" {
         check_bytes(target)?;
@@ -43,8 +43,8 @@ fn strip_scheme<'a>(target: &'a [u8], scheme: &[u8]) -> Option<&'a [u8]> {
     prefix.eq_ignore_ascii_case(scheme).then_some(rest)
 }
 
-/// Visible ASCII without a fragment. Quotes, brackets, backslash and the like stand for themselves here; the path canonicaliser
-/// judges them.
+/// Requires visible ASCII without a fragment. Quotes, brackets, backslashes and the like pass here
+/// and are left to path canonicalization.
 fn check_bytes(target: &[u8]) -> Result<(), RejectReason> {
     let valid = target.iter().fold(true, |valid, &byte| valid & (byte > b' ' && byte < 0x7f && byte != b'#'));
     if valid {
@@ -54,8 +54,10 @@ fn check_bytes(target: &[u8]) -> Result<(), RejectReason> {
     Err(reason.unwrap_or(if target.contains(&b'#') { RejectReason::FragmentInTarget } else { RejectReason::BadTarget }))
 }
 
-/// Whether `text` is `host` or `host:port`: a name or IPv4 address of letters, digits, `-`, `.` and `_`, or an IPv6
-/// address in brackets. No user part, no escapes, no zone.
+/// Returns whether `text` is `host` or `host:port`.
+///
+/// The host consists of letters, digits, `-`, `.` and `_`, or is a bracketed IPv6 address.
+/// Userinfo, percent-encoding and zone IDs are not allowed.
 pub(super) fn is_authority(text: &[u8], require_port: bool) -> bool {
     let host_end = if text.first() == Some(&b'[') {
         let Some(close) = text.iter().position(|&byte| byte == b']') else { return false };

@@ -1,29 +1,29 @@
-//! Targets as the `http` crate takes them: its URIs hold no `"`, `<`, `>` and no backtick, which clients send as they are.
+//! Escapes target characters that the `http` crate rejects in a URI but that clients send
+//! unencoded: `"`, `<`, `>` and the backtick.
 //!
-//! Between the gates, the letter 128 above it in Unicode stands for each of them. No target that passes a gate has
-//! letters beyond ASCII, so such a letter means nothing else. The gate in front of hyper's server puts them in, the
-//! gate behind hyper's client writes the characters back; in between, [`on_the_wire`] says what a URI means.
+//! Between the gates, each is represented by the Unicode code point 128 above it. This is
+//! unambiguous because the gate only accepts ASCII targets. The gate in front of hyper's server
+//! escapes them, and the gate behind hyper's client restores them. In between, use
+//! [`unescape_target`] to get the real value.
 
 use std::borrow::Cow;
 
 use super::RejectReason;
 use super::line::split_start_line;
 
-/// Characters that the URIs of the `http` crate do not hold.
+/// Characters that `http::Uri` rejects.
 const ESCAPED_CHARS: [char; 4] = ['"', '<', '>', '`'];
-/// Longest URI of the `http` crate.
+/// Maximum length of an `http::Uri`.
 const MAX_LEN: usize = 65_534;
 
-/// Whether a target has such characters, and so needs another spelling.
-///
-/// # Errors
-/// The target is too long for a URI.
+/// Returns whether `target` contains characters that must be escaped. Fails if the escaped target
+/// is too long for a URI.
 pub(super) fn needs_escaping(target: &[u8]) -> Result<bool, RejectReason> {
     let count = target.iter().filter(|&&byte| matches!(byte, b'"' | b'<' | b'>' | b'`')).count();
     if target.len() + count > MAX_LEN { Err(RejectReason::HeadTooLarge) } else { Ok(count > 0) }
 }
 
-/// A target in the spelling of a URI.
+/// Escapes `target` so that it parses as an `http::Uri`.
 #[must_use]
 pub fn escape_target(target: &str) -> Cow<'_, str> {
     if !target.contains(ESCAPED_CHARS) {
@@ -33,20 +33,20 @@ pub fn escape_target(target: &str) -> Cow<'_, str> {
     Cow::Owned(target.chars().map(ch).collect())
 }
 
-/// A head whose target is in the spelling of a URI.
+/// Returns a copy of `head` with its request target escaped.
 pub(super) fn escape_head(head: &[u8]) -> Vec<u8> {
-    // The gate has read both from this line: it has a target, and that is ASCII.
+    // The gate has already verified that this line has an ASCII target.
     let Some((method, target, rest)) = split_start_line(head) else { return head.to_vec() };
     let target = String::from_utf8_lossy(target);
     [method, escape_target(&target).as_bytes(), rest].join(&b' ')
 }
 
-/// A head, or its first line, with the target as it is sent.
+/// Restores the target in a head or request line to its wire form.
 pub(super) fn unescape_head(head: &[u8]) -> Vec<u8> {
     unescape_target(&String::from_utf8_lossy(head)).into_owned().into_bytes()
 }
 
-/// A URI, or the target in it, as it is sent.
+/// Restores an escaped URI or target to its wire form.
 #[must_use]
 pub fn unescape_target(uri: &str) -> Cow<'_, str> {
     if uri.is_ascii() {
@@ -75,7 +75,7 @@ mod tests {
     fn borrows_when_nothing_to_escape() {
         assert!(matches!(escape_target("/a{b}|^?c=[d]"), Cow::Borrowed(_)));
         assert!(matches!(unescape_target("/a{b}|^?c=[d]"), Cow::Borrowed(_)));
-        // Letters that stand for nothing stay, and are refused by whoever reads them.
+        // Other non-ASCII characters are left unchanged and rejected downstream.
         assert_eq!(unescape_target("/caf\u{e9}"), "/caf\u{e9}");
     }
 }

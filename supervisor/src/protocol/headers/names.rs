@@ -1,11 +1,11 @@
-//! Names of headers, and the spellings in which apps read them as the same.
+//! Header name classification, including the variant spellings that apps treat as equivalent.
 
 use std::sync::OnceLock;
 
 use http::{HeaderName, header};
 use nova_engine::never::NormalizedName;
 
-/// Headers that belong to one connection, whatever `Connection` says.
+/// Headers that are hop-by-hop even if `Connection` does not list them.
 pub(super) static HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -16,18 +16,23 @@ pub(super) static HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
     HeaderName::from_static("http2-settings"),
 ];
 
-/// The spelling of a header's name in which it is judged.
+/// Returns the normalized form of `name` that is used for matching.
 pub(super) fn normalize(name: &HeaderName) -> NormalizedName<'_> {
     NormalizedName::new(name.as_str())
 }
 
-/// Headers by which apps learn who calls, from where and for which path: only the supervisor may set them, and a proxy that the port
-/// trusts. Proxies in front of us set the path ones in good faith, so those are removed rather than refused; of `Script-Name` and
-/// `Path-Info` servers such as gunicorn make the path that the app sees. Sorted by what is in front of the `*`, which stands for any rest;
-/// no entry covers another one.
+/// Headers that apps trust for the caller's identity, address or original path. Only the supervisor
+/// and a port's trusted proxies may set them.
 ///
-/// A name that clients use to say who they are is not among them, however near it is: `X-Auth-Token`, `X-Auth-Key`,
-/// `CF-Access-Client-Id`, `X-Goog-Api-Key`, `Fastly-Key` go to hosts outside.
+/// Proxies in front of us set the path headers legitimately, so these are stripped rather than
+/// rejected. Servers such as gunicorn derive the app's path from `Script-Name` and `Path-Info`.
+///
+/// A trailing `*` matches any suffix. Entries are sorted by the text before it, and no entry
+/// matches another.
+///
+/// Headers that carry a client's own credentials to external hosts are deliberately absent, despite
+/// their similar names: `X-Auth-Token`, `X-Auth-Key`, `CF-Access-Client-Id`, `X-Goog-Api-Key`,
+/// `Fastly-Key`.
 #[rustfmt::skip]
 const IDENTITY_HEADERS: [&str; 136] = [
     "-wsru", "ali-cdn-real-ip", "cdn-real-ip", "cdn-src-ip", "cf-access-authenticated-*", "cf-access-jwt-assertion",
@@ -53,29 +58,32 @@ const IDENTITY_HEADERS: [&str; 136] = [
     "x-vercel-forwarded-for", "x-vercel-ip-*", "x-vercel-proxied-for", "x-vouch-*", "x-webauth-*", "x-webobjects-*",
 ];
 
-/// Names that the site has added.
+/// Additional identity headers from the configuration.
 static EXTRA_IDENTITY_HEADERS: OnceLock<Vec<String>> = OnceLock::new();
 
-/// Adds names, or their begins with a `*`, to those that only the supervisor may set, for the whole process. To be called once, before
-/// anything is served.
+/// Registers additional identity headers for the whole process. A trailing `*` matches any suffix.
+///
+/// Call this once, before serving any traffic.
 pub fn register_identity_headers(names: &[String]) {
-    // Only a test calls this twice, with the same names.
+    // Only tests call this twice, with the same names.
     let _ = EXTRA_IDENTITY_HEADERS.set(names.iter().map(|name| name.to_ascii_lowercase()).collect());
 }
 
-/// Whether this is such a header, by its [`spelling`].
+/// Returns whether the normalized `name` is an identity header.
 pub(super) fn is_identity(name: &str) -> bool {
     let matches_entry = |entry: &str| match entry.strip_suffix('*') {
         Some(prefix) => name.starts_with(prefix),
         None => name == entry,
     };
-    // If an entry covers the name, it is the last one that does not sort behind it.
+    // The only candidate is the last entry that does not sort after `name`.
     let end = IDENTITY_HEADERS.partition_point(|entry| entry.trim_end_matches('*') <= name);
     let candidate = end.checked_sub(1).and_then(|index| IDENTITY_HEADERS.get(index));
-    candidate.is_some_and(|entry| matches_entry(entry)) || EXTRA_IDENTITY_HEADERS.get().is_some_and(|extra| extra.iter().any(|entry| matches_entry(entry)))
+    candidate.is_some_and(|entry| matches_entry(entry))
+        || EXTRA_IDENTITY_HEADERS.get().is_some_and(|extra| extra.iter().any(|entry| matches_entry(entry)))
 }
 
-/// Headers between a client and its proxy, and `Proxy`, of which CGI makes the variable that names the proxy to use.
+/// Returns whether `name` is a `Proxy-*` header or `Proxy`, which CGI exposes as `HTTP_PROXY`
+/// (httpoxy).
 pub(super) fn is_proxy_header(name: &str) -> bool {
     name == "proxy" || name.starts_with("proxy-")
 }

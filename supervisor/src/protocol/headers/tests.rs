@@ -1,14 +1,11 @@
-//! What crosses and what does not.
+//! Tests for header sanitization.
 
 use proptest::prelude::*;
 
 use super::*;
 
 fn map(fields: &[(&'static str, &'static str)]) -> HeaderMap {
-    fields
-        .iter()
-        .map(|&(name, value)| (name.parse::<HeaderName>().expect("a name"), HeaderValue::from_static(value)))
-        .collect()
+    fields.iter().map(|&(name, value)| (name.parse::<HeaderName>().unwrap(), HeaderValue::from_static(value))).collect()
 }
 
 fn names(headers: &HeaderMap) -> Vec<&str> {
@@ -60,7 +57,7 @@ fn strips_spoofed_identity_headers() {
         "Proxy-Authorization",
         "proxy_authorization",
         "Proxy",
-        // Of proxies that log people in.
+        // Set by authenticating proxies.
         "X-WEBAUTH-USER",
         "X_WebAuth_Role",
         "X-Auth-Request-User",
@@ -85,7 +82,7 @@ fn strips_spoofed_identity_headers() {
         "X-Consumer-Username",
         "X-Userinfo",
         "Shib-Session-ID",
-        // Of content networks and load balancers.
+        // Set by CDNs and load balancers.
         "CF-Connecting-IP",
         "CF-Connecting-IPv6",
         "X-Envoy-External-Address",
@@ -104,10 +101,7 @@ fn strips_spoofed_identity_headers() {
     ];
     for name in spoofed {
         for _ in 0..2 {
-            headers.append(
-                name.parse::<HeaderName>().expect("a name"),
-                HeaderValue::from_static("spiffe://td/t/t/w/admin"),
-            );
+            headers.append(name.parse::<HeaderName>().unwrap(), HeaderValue::from_static("spiffe://td/t/t/w/admin"));
         }
     }
     headers.insert(header::ACCEPT, HeaderValue::from_static("*/*"));
@@ -222,7 +216,7 @@ fn reduces_te_to_trailers() {
     for (value, expected) in [("trailers", Some("trailers")), ("gzip, Trailers", Some("trailers")), ("gzip", None)] {
         let mut headers = map(&[("te", value)]);
         strip_request_headers(&mut headers);
-        assert_eq!(headers.get(header::TE).map(|te| te.to_str().expect("text")), expected, "{value}");
+        assert_eq!(headers.get(header::TE).map(|te| te.to_str().unwrap()), expected, "{value}");
     }
 }
 
@@ -281,7 +275,8 @@ fn recognizes_only_websocket_upgrades() {
     assert!(is_websocket_upgrade(&headers));
 }
 
-/// A name as a server sees it that makes one variable of all spellings, written down apart from the code under test.
+/// Normalizes a name like a server that maps all spellings to one variable. Independent of the code
+/// under test.
 fn folded(name: &HeaderName) -> String {
     name.as_str().chars().map(|ch| if ch.is_ascii_alphanumeric() { ch } else { '-' }).collect()
 }
@@ -294,7 +289,7 @@ fn is_reserved(name: &HeaderName) -> bool {
         || ["forwarded", "spiffe-id", "x-real-ip", "client-ip", "proxy", "connection", "upgrade"].contains(&&*name)
 }
 
-/// Names near those of ours: with other separators, other case, a letter more or less.
+/// Generates near misses of reserved names, with varied separators and case.
 fn name_variant() -> impl Strategy<Value = HeaderName> {
     let base = prop::sample::select(vec![
         "x-forwarded-client-cert",
@@ -322,7 +317,7 @@ fn name_variant() -> impl Strategy<Value = HeaderName> {
                 _ => ch,
             })
             .collect();
-        HeaderName::from_bytes(variant.as_bytes()).expect("token letters only")
+        HeaderName::from_bytes(variant.as_bytes()).unwrap()
     })
 }
 
@@ -336,7 +331,7 @@ proptest! {
         let spoofed = HeaderValue::from_static("claimed");
         let mut headers: HeaderMap = names.into_iter().map(|name| (name, spoofed.clone())).collect();
         for name in connection_tokens {
-            headers.append(header::CONNECTION, HeaderValue::from_str(name.as_str()).expect("a value"));
+            headers.append(header::CONNECTION, HeaderValue::from_str(name.as_str()).unwrap());
         }
         let (mut response, mut trailers) = (headers.clone(), headers.clone());
         strip_request_headers(&mut headers);

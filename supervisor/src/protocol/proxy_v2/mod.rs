@@ -1,15 +1,16 @@
-//! The PROXY protocol, version 2: what a port that carries bytes tells its app of the caller, in front of the first byte.
+//! PROXY protocol v2 encoder. On a TCP port, the header precedes the payload and describes the
+//! caller to the app.
 //!
 //! ```text
 //! signature (12) | 0x21 | family | length u16 | source, destination: addresses, then ports | TLVs
 //! TLV: type u8 | length u16 | value
-//!   0x01 ALPN, 0x02 SNI                    what the client asked for, if it did
-//!   0x20 SSL: flags u8 | verify u32 = 0    0x01 TLS, 0x06 with a certificate of the client, which was verified
-//!        0x21 version | 0x22 CN | 0x28 the client's certificate, DER
+//!   0x01 ALPN, 0x02 SNI                    if present
+//!   0x20 SSL: flags u8 | verify u32 = 0    0x01 TLS, 0x06 verified client certificate
+//!        0x21 version | 0x22 CN | 0x28 client certificate, DER
 //!   0xE7 the caller's SPIFFE ID
 //! ```
-//! The order and the content are those of Ghostunnel's `tls-full`, so that an app behind it reads the same here; 0xE7 is
-//! ours and comes last. A port without TLS sends the addresses alone.
+//! Order and content match Ghostunnel's `tls-full` mode, so apps written for it work unchanged.
+//! 0xE7 is our own extension and comes last. Ports without TLS send only the addresses.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -19,7 +20,8 @@ const PROXY: u8 = 0x21;
 const TCP4: u8 = 0x11;
 const TCP6: u8 = 0x21;
 
-/// The whole header of a connection that is the proxy's own, as a health check is: command LOCAL, no addresses.
+/// The complete header for connections that the proxy originates, such as health checks: command
+/// LOCAL, no addresses.
 pub const LOCAL: [u8; 16] = *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
 const ALPN: u8 = 0x01;
@@ -28,40 +30,45 @@ const SSL: u8 = 0x20;
 const SSL_VERSION: u8 = 0x21;
 const SSL_CN: u8 = 0x22;
 const SSL_CLIENT_CERT: u8 = 0x28;
-/// In the range for sites (0xE0 to 0xEF); no other use of this number is known.
+/// From the range reserved for custom use (0xE0 to 0xEF). No other use of this type is known.
 const SPIFFE_ID: u8 = 0xE7;
 
 const CLIENT_SSL: u8 = 0x01;
-/// On this connection and in this session: there is no resumption, so both are true.
+/// `PP2_CLIENT_CERT_CONN | PP2_CLIENT_CERT_SESS`. Both apply because sessions are never resumed.
 const CLIENT_CERT: u8 = 0x02 | 0x04;
 
-/// What is known of a caller's TLS.
+/// Details of the caller's TLS session.
 #[derive(Debug, Clone, Copy)]
 pub struct TlsInfo<'a> {
-    /// As people write it: `TLS 1.3`.
+    /// The protocol version as text, such as `TLS 1.3`.
     pub version: &'a str,
-    /// What both sides agreed on; empty if nothing.
+    /// The negotiated ALPN protocol, or empty.
     pub alpn: &'a [u8],
-    /// Name that the client asked for; empty if none.
+    /// The SNI host name, or empty.
     pub server_name: &'a str,
-    /// The client's verified certificate, DER.
+    /// The verified client certificate, in DER.
     pub certificate: Option<&'a [u8]>,
-    /// Common name in it; empty if it has none.
+    /// The certificate's common name, or empty.
     pub common_name: &'a str,
-    /// The identity in it.
+    /// The certificate's SPIFFE ID.
     pub spiffe_id: Option<&'a str>,
 }
 
-/// More than the format can say: 65,535 bytes behind its length.
+/// The header would exceed the format's limit of 65,535 bytes after the length field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the client's certificate is too long for a PROXY header")]
 pub struct HeaderTooLongError;
 
-/// The header for a connection from `source` that arrived at `destination`.
+/// Encodes the header for a connection from `source` to `destination`.
 ///
 /// # Errors
-/// [`TooLong`], with a certificate that no real caller has.
-pub fn encode_header(source: SocketAddr, destination: SocketAddr, tls: Option<&TlsInfo<'_>>) -> Result<Vec<u8>, HeaderTooLongError> {
+///
+/// Fails if the client certificate is too large to fit.
+pub fn encode_header(
+    source: SocketAddr,
+    destination: SocketAddr,
+    tls: Option<&TlsInfo<'_>>,
+) -> Result<Vec<u8>, HeaderTooLongError> {
     let (family, mut body) = encode_addresses(source, destination);
     if let Some(tls) = tls {
         if !tls.alpn.is_empty() {
@@ -129,13 +136,13 @@ mod tests {
 
     fn ghostunnel_vector(name: &str) -> Vec<u8> {
         let line = GHOSTUNNEL.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        hex::decode(line.expect("a line of that name")).expect("hex")
+        hex::decode(line.unwrap()).unwrap()
     }
 
     fn encode(v6: bool, tls: Option<&TlsInfo<'_>>) -> Vec<u8> {
         let (from, to) =
             if v6 { ("[fd00::21]:40000", "[fd00::70]:443") } else { ("10.64.3.21:40000", "10.64.3.70:443") };
-        encode_header(from.parse().expect("an address"), to.parse().expect("an address"), tls).expect("short enough")
+        encode_header(from.parse().unwrap(), to.parse().unwrap(), tls).unwrap()
     }
 
     fn plain() -> TlsInfo<'static> {
@@ -150,7 +157,10 @@ mod tests {
         assert_eq!(encode(false, None), ghostunnel_vector("conn_v4"));
         assert_eq!(encode(true, None), ghostunnel_vector("conn_v6"));
         assert_eq!(encode(false, Some(&mtls)), ghostunnel_vector("mtls_cn_v4"));
-        assert_eq!(encode(true, Some(&TlsInfo { certificate: Some(&without_cn), ..plain() })), ghostunnel_vector("mtls_v6"));
+        assert_eq!(
+            encode(true, Some(&TlsInfo { certificate: Some(&without_cn), ..plain() })),
+            ghostunnel_vector("mtls_v6")
+        );
         assert_eq!(encode(false, Some(&TlsInfo { alpn: b"h2", ..mtls })), ghostunnel_vector("mtls_alpn_v4"));
         assert_eq!(encode(false, Some(&TlsInfo { version: "TLS 1.2", ..with_sni })), ghostunnel_vector("tls12_v4"));
     }
@@ -163,15 +173,15 @@ mod tests {
         let with_id = encode(false, Some(&TlsInfo { spiffe_id: Some("spiffe://nova.test/t/t/w/x"), ..mtls }));
         let tail = [&[0xE7, 0, 26][..], b"spiffe://nova.test/t/t/w/x"].concat();
         assert_eq!(with_id[16..], [&without_id[16..], &tail].concat());
-        assert_eq!(with_id[14..16], u16::try_from(with_id.len() - 16).expect("short").to_be_bytes());
+        assert_eq!(with_id[14..16], u16::try_from(with_id.len() - 16).unwrap().to_be_bytes());
     }
 
     #[test]
     fn handles_mapped_and_mixed_families() {
-        let addr = |text: &str| text.parse::<SocketAddr>().expect("an address");
+        let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
         let mapped = encode_header(addr("[::ffff:10.64.3.21]:40000"), addr("10.64.3.70:443"), None);
-        assert_eq!(mapped.expect("short"), ghostunnel_vector("conn_v4"));
-        let mixed = encode_header(addr("10.64.3.21:1"), addr("[fd00::70]:2"), None).expect("short");
+        assert_eq!(mapped.unwrap(), ghostunnel_vector("conn_v4"));
+        let mixed = encode_header(addr("10.64.3.21:1"), addr("[fd00::70]:2"), None).unwrap();
         assert_eq!((mixed[13], mixed.len()), (TCP6, 52));
     }
 
@@ -182,14 +192,15 @@ mod tests {
             let tls = TlsInfo { certificate: Some(&certificate), ..plain() };
             encode_header(([10, 0, 0, 1], 1).into(), ([10, 0, 0, 2], 2).into(), Some(&tls))
         };
-        // 12 bytes of addresses, 3 of the SSL TLV's head, 5 of its own, 10 of its version, 3 of the certificate's head.
+        // Overhead: addresses (12), SSL TLV header (3) and fixed fields (5), version TLV (10),
+        // certificate TLV header (3).
         assert_eq!(with_cert_len(65_502).map(|header| header.len()), Ok(16 + 65_535));
         for length in [65_503, 65_536, 70_000] {
             assert_eq!(with_cert_len(length), Err(HeaderTooLongError), "{length}");
         }
     }
 
-    /// Type and value of each TLV in `bytes`; what is left over is an error.
+    /// Parses `bytes` into (type, value) pairs. Panics on trailing bytes.
     fn read_tlvs(mut bytes: &[u8]) -> Vec<(u8, Vec<u8>)> {
         let mut tlvs = Vec::new();
         while let [kind, high, low, rest @ ..] = bytes {
@@ -216,14 +227,14 @@ mod tests {
                 common_name: &common_name, spiffe_id: spiffe_id.as_deref(),
             };
             let bytes = encode_header(([10, 0, 0, 1], ports.0).into(), ([10, 0, 0, 2], ports.1).into(), Some(&tls))
-                .expect("short");
+                .unwrap();
             prop_assert_eq!(usize::from(u16::from_be_bytes([bytes[14], bytes[15]])), bytes.len() - 16);
             let tlvs = read_tlvs(&bytes[28..]);
             let value = |kind: u8| tlvs.iter().find(|(tlv_type, _)| *tlv_type == kind).map(|(_, value)| value.clone());
             prop_assert_eq!(value(0x01).unwrap_or_default(), alpn.clone());
             prop_assert_eq!(value(0x02).unwrap_or_default(), server_name.as_bytes());
             prop_assert_eq!(value(0xE7), spiffe_id.as_ref().map(|id| id.as_bytes().to_vec()));
-            let ssl = value(0x20).expect("always there");
+            let ssl = value(0x20).unwrap();
             prop_assert_eq!(ssl[0], if certificate.is_some() { 7 } else { 1 });
             let inner = read_tlvs(&ssl[5..]);
             let sub_tlv = |kind: u8| inner.iter().find(|(tlv_type, _)| *tlv_type == kind).map(|(_, value)| value.clone());

@@ -1,4 +1,4 @@
-//! One HTTP exchange: the permitted request to the other side, its answer back.
+//! Forwards one permitted HTTP request upstream and relays the response.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,57 +9,62 @@ use http_body_util::Full;
 use hyper::body::Body;
 use hyper::ext::ReasonPhrase;
 
-use crate::audit::{Entry, Record, SentRecord, AttemptRecord};
-use crate::conn::body::{UpstreamBody, ForwardedBody, InFlight, RequestBodyMeter, ResponseBody, RequestBody, is_bodiless};
+use crate::audit::{AttemptRecord, Entry, Record, SentRecord};
+use crate::conn::body::{
+    ForwardedBody, InFlight, RequestBody, RequestBodyMeter, ResponseBody, UpstreamBody, is_bodiless,
+};
 use crate::conn::{InterimResponses, into_raw_stream};
 use crate::credentials::Secret;
-use crate::dial::{InterimHandler, HttpUpstream, ConnectionRequirements, SendMarker, Pool, PooledUpstream, SendFailure, send};
+use crate::dial::{
+    ConnectionRequirements, HttpUpstream, InterimHandler, Pool, PooledUpstream, SendFailure, SendMarker, send,
+};
 use crate::endpoint::quota::UpstreamQuota;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::{MessageLimits, RejectReason, check_response};
 use crate::protocol::headers::{is_websocket_upgrade, set_websocket, strip_response_headers};
 use crate::reason::Reason;
 
-/// For a status of HTTP/2 that nobody knows: hyper would make up a phrase.
+/// Reason phrase for unknown status codes received over HTTP/2, for which hyper would write a
+/// placeholder.
 const EMPTY_REASON_PHRASE: ReasonPhrase = ReasonPhrase::from_static(b"");
 
-/// A permitted request that is ready to go.
+/// A permitted request, ready to be forwarded.
 pub struct ForwardRequest {
-    /// Re-made from parsed values: canonical target, cleaned headers.
+    /// The request, rebuilt from parsed values with a canonical target and sanitized headers.
     pub request: Request<RequestBody>,
-    /// Counts the request's body.
     pub meter: Rc<RequestBodyMeter>,
-    /// The connections that may carry the request.
+    /// The upstream connections that may carry the request.
     pub pool: Rc<Pool>,
-    /// What the caller's connection may open.
+    /// Limits the upstream connections that the client's connection may open.
     pub quota: Rc<UpstreamQuota>,
-    /// What the connection is busy with.
+    /// In-flight request state of the client's connection.
     pub in_flight: Rc<InFlight>,
-    /// The secret that is in the request, and must not be in the answer.
+    /// The secret injected into the request, which must not appear in the response.
     pub secret: Option<Arc<Secret>>,
 }
 
-/// What came of a request that asked to change the protocol.
+/// The outcome of an upgrade request.
 pub enum UpgradeOutcome {
-    /// An answer like others: the app declined.
+    /// The upstream declined with an ordinary response.
     Declined(Response<ResponseBody>),
-    /// The other side speaks the new protocol from here on. The record is still open.
+    /// The upstream switched protocols. The audit record is still open.
     Switched {
-        /// The 101 for the caller.
         response: Response<ResponseBody>,
-        /// The other side, with what came behind the 101.
+        /// The upstream connection, including any bytes received after the 101.
         upstream: PrefixedStream,
-        /// The request's record.
         record: SentRecord,
     },
 }
 
-/// Sends the request on an idle connection or on one that `open` makes, and gives the answer with its body still to come.
-/// A request of which nothing was sent is tried once more, on a fresh connection. So is one without a body that the
-/// other side has refused without processing it, on another connection.
+/// Sends the request on a pooled connection, or on a new one from `open`, and returns the response
+/// with a streaming body.
+///
+/// A request is retried once on a new connection if none of it was sent. A request without a body
+/// is also retried once, on another connection, if the upstream rejected it unprocessed.
 ///
 /// # Errors
-/// The record and the reason, when there is no answer. The record knows whether anything has reached the other side.
+/// Returns the audit record and the reason if there is no valid response. The record notes whether
+/// any of the request was sent.
 pub async fn forward(
     forward: ForwardRequest,
     record: Record,
@@ -69,10 +74,10 @@ pub async fn forward(
     Ok(state.into_response(response))
 }
 
-/// The same for a request that asks to change the protocol to `websocket`, and was granted it.
+/// Like [`forward`], for a request that was permitted to upgrade to WebSocket.
 ///
 /// # Errors
-/// As [`forward`].
+/// See [`forward`].
 pub async fn upgrade(
     forward: ForwardRequest,
     record: Record,
@@ -83,22 +88,23 @@ pub async fn upgrade(
         return Ok(UpgradeOutcome::Declined(state.into_response(response)));
     }
     match into_raw_stream(hyper::upgrade::on(&mut response)).await {
-        Some(upstream) => Ok(UpgradeOutcome::Switched { response: switching_protocols(response), upstream, record: state.record }),
+        Some(upstream) => {
+            Ok(UpgradeOutcome::Switched { response: switching_protocols(response), upstream, record: state.record })
+        }
         None => Err((AttemptRecord::Sent(state.fail(Reason::UpstreamClosed)), Reason::UpstreamClosed)),
     }
 }
 
-/// What the request may be answered with.
+/// Whether a 101 response is acceptable.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ExchangeKind {
     Plain,
     Websocket,
 }
 
-/// What belongs to an answer until its end.
+/// State that must live until the response body ends.
 struct ResponseState {
     upstream: HttpUpstream,
-    /// The request was HEAD.
     is_head: bool,
     quota: Rc<UpstreamQuota>,
     meter: Rc<RequestBodyMeter>,
@@ -119,7 +125,8 @@ impl ResponseState {
     fn into_response(mut self, response: Response<UpstreamBody>) -> Response<ResponseBody> {
         let is_bodiless = self.is_head || is_bodiless(response.status());
         if is_bodiless && declares_body(response.headers()) {
-            // Some servers send the body all the same, and late.
+            // Some servers send the body anyway, and late, so do not share the connection with
+            // other clients.
             self.upstream.pin_to(&self.quota);
         }
         let lease = PooledUpstream::new(self.upstream, self.pool);
@@ -128,15 +135,16 @@ impl ResponseState {
     }
 }
 
-/// Exists while there is no answer. If the exchange is cut or the caller leaves, its drop writes that to the record.
+/// Drop guard held while awaiting the response. If the exchange is aborted or the client
+/// disconnects, it notes that in the audit record.
 struct PendingGuard<'a> {
     record: &'a mut Record,
     in_flight: &'a InFlight,
-    /// Tells whether the request has left on the current connection.
+    /// Tracks whether the request was sent on the current connection.
     marker: Option<SendMarker>,
-    /// The request has left on an earlier connection, and may have been acted on.
+    /// Whether the request was sent on an earlier connection and may have been processed.
     was_sent: bool,
-    /// Counts how much of the body has left. `None` when the wait is over.
+    /// Counts the body bytes sent. `None` once the wait is over.
     meter: Option<&'a RequestBodyMeter>,
 }
 
@@ -145,7 +153,7 @@ impl PendingGuard<'_> {
         self.was_sent || self.marker.as_ref().is_some_and(SendMarker::was_sent)
     }
 
-    /// The request is tried on `upstream` now.
+    /// Starts tracking an attempt on `upstream`.
     fn start_attempt(&mut self, upstream: &HttpUpstream) {
         self.was_sent = self.was_sent();
         self.marker = Some(upstream.send_marker());
@@ -170,13 +178,18 @@ async fn exchange(
     let is_head = request.method() == Method::HEAD;
     let on_interim = interim_handler(&meter, in_flight.interims(), secret.as_ref());
     let (result, was_sent) = {
-        let mut pending =
-            PendingGuard { record: &mut record, in_flight: &in_flight, marker: None, was_sent: false, meter: Some(&meter) };
+        let mut pending = PendingGuard {
+            record: &mut record,
+            in_flight: &in_flight,
+            marker: None,
+            was_sent: false,
+            meter: Some(&meter),
+        };
         let result = send_with_retries((request, on_interim), &meter, (&pool, &quota), &mut pending, open).await;
         pending.meter = None;
         (result, pending.was_sent())
     };
-    // Without an answer, or after a refusal, a body that is held back is not sent.
+    // After a failure or an error status, a body waiting for `100 Continue` is not sent.
     meter.on_response(!result.as_ref().is_ok_and(|(response, _)| response.status().as_u16() < 400));
     let (response, upstream) = match result {
         Ok(result) => result,
@@ -185,18 +198,26 @@ async fn exchange(
     let mut record = record.into_sent();
     let validated = validate_response(response, kind, pool.limits(), &mut record).and_then(|response| {
         let phrase = response.extensions().get::<ReasonPhrase>().map_or(&b""[..], ReasonPhrase::as_bytes);
-        let leaks_secret = |secret: &Arc<Secret>| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase);
+        let leaks_secret =
+            |secret: &Arc<Secret>| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase);
         let leaks_secret = secret.as_ref().is_some_and(leaks_secret);
         if leaks_secret { Err(Reason::CredentialEchoed) } else { Ok(response) }
     });
     match validated {
-        Ok(response) => Ok((response, ResponseState { upstream, is_head, quota, meter, record, pool, in_flight, secret })),
+        Ok(response) => {
+            Ok((response, ResponseState { upstream, is_head, quota, meter, record, pool, in_flight, secret }))
+        }
         Err(reason) => Err(record_failure(AttemptRecord::Sent(record), reason, &meter, &in_flight)),
     }
 }
 
-fn record_failure(mut record: AttemptRecord, reason: Reason, meter: &RequestBodyMeter, in_flight: &InFlight) -> (AttemptRecord, Reason) {
-    // If the request's body was given up here, that is the reason, whatever the other side made of it.
+fn record_failure(
+    mut record: AttemptRecord,
+    reason: Reason,
+    meter: &RequestBodyMeter,
+    in_flight: &InFlight,
+) -> (AttemptRecord, Reason) {
+    // A locally aborted request body is the root cause, however the upstream reacted.
     let reason = match (meter.is_timed_out(), meter.has_bad_chunks()) {
         (true, _) => Reason::BodyTimeout,
         (_, true) => Reason::CredentialUnavailable,
@@ -208,8 +229,13 @@ fn record_failure(mut record: AttemptRecord, reason: Reason, meter: &RequestBody
     (record, reason)
 }
 
-/// Hears of interim answers: 100 lets a body go that is held back, the others are for the caller.
-fn interim_handler(meter: &RequestBodyMeter, interims: &InterimResponses, secret: Option<&Arc<Secret>>) -> impl InterimHandler {
+/// Returns the callback for interim responses. A 100 releases a withheld request body, and the
+/// others are relayed to the client.
+fn interim_handler(
+    meter: &RequestBodyMeter,
+    interims: &InterimResponses,
+    secret: Option<&Arc<Secret>>,
+) -> impl InterimHandler {
     let (continue_signal, interims, secret) = (meter.continue_signal(), interims.clone(), secret.cloned());
     move |status: StatusCode, headers: &HeaderMap| {
         if status == StatusCode::CONTINUE {
@@ -226,7 +252,7 @@ fn interim_handler(meter: &RequestBodyMeter, interims: &InterimResponses, secret
         interim.headers.clone_from(headers);
         strip_response_headers(&mut interim.headers);
         interim.headers.remove(header::CONTENT_LENGTH);
-        // No gate has seen the interim answers of HTTP/2.
+        // HTTP/2 interim responses have not been validated by a gate.
         if check_response(&interim, &MessageLimits::default()).is_ok() {
             interims.push(Response::from_parts(interim, ()));
         }
@@ -248,7 +274,8 @@ async fn send_with_retries(
         let is_fresh = pooled.is_none();
         let mut upstream = match pooled.take() {
             Some(upstream) => upstream,
-            // Boxed: dialling is rare and its state is large, and hyper copies the future of every request into its place.
+            // Boxed because dialing is rare, its future is large, and hyper moves every request's
+            // future.
             None => match Box::pin(pool.open(requirements, open(pending.record))).await {
                 Ok(upstream) => upstream,
                 Err(reason) => return Err(if downgraded { Reason::UpstreamMalformed } else { reason }),
@@ -256,8 +283,9 @@ async fn send_with_retries(
         };
         record_address(&upstream, pending.record);
         pending.start_attempt(&upstream);
-        let sent = send(&mut upstream, request, &on_interim, (meter, pending.in_flight.response_timeout()), !is_fresh).await;
-        // The next try takes no pooled connection that is older than this.
+        let sent =
+            send(&mut upstream, request, &on_interim, (meter, pending.in_flight.response_timeout()), !is_fresh).await;
+        // A retry must not use a connection pooled before this point.
         requirements.newer_than = Some(Instant::now());
         match sent {
             Ok(response) => return Ok((response, upstream)),
@@ -290,7 +318,8 @@ fn with_detail(record: &mut Record, reason: Reason, detail: &'static str) -> Rea
     reason
 }
 
-/// Writes down where the connection leads: an earlier call may have opened it.
+/// Records the upstream address, which is not yet known if an earlier request opened the
+/// connection.
 fn record_address(upstream: &HttpUpstream, record: &mut Entry) {
     if let Some(addr) = upstream.addr() {
         record.set_dialed_addr(addr);
@@ -303,7 +332,7 @@ fn validate_response(
     limits: &MessageLimits,
     record: &mut Entry,
 ) -> Result<Response<UpstreamBody>, Reason> {
-    // A change that was not granted would take its bytes out of HTTP, and nobody would have decided on them.
+    // An upgrade that was not permitted would let traffic bypass HTTP authorization.
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && !(kind == ExchangeKind::Websocket && is_websocket_upgrade(response.headers()))
     {
@@ -321,18 +350,22 @@ fn validate_response(
     Ok(Response::from_parts(head, body))
 }
 
-/// Whether an answer announces a body. Those to HEAD and some others do so without having one.
+/// Returns whether the headers declare a body. Some responses, such as those to HEAD, declare one
+/// without having it.
 fn declares_body(headers: &HeaderMap) -> bool {
     let length = headers.get(header::CONTENT_LENGTH);
     length.is_some_and(|length| length != "0") || headers.contains_key(header::TRANSFER_ENCODING)
 }
 
-fn client_response(response: Response<UpstreamBody>, body: impl FnOnce(UpstreamBody) -> ForwardedBody) -> Response<ResponseBody> {
+fn client_response(
+    response: Response<UpstreamBody>,
+    body: impl FnOnce(UpstreamBody) -> ForwardedBody,
+) -> Response<ResponseBody> {
     let (mut head, incoming) = response.into_parts();
     strip_response_headers(&mut head.headers);
     head.version = http::Version::HTTP_11;
     if head.status == StatusCode::NO_CONTENT {
-        // RFC 9110, section 8.6. Some clients would wait for the announced bytes.
+        // RFC 9110 section 8.6. Some clients would wait for the declared length.
         head.headers.remove(header::CONTENT_LENGTH);
     }
     if head.status.canonical_reason().is_none() {
@@ -341,7 +374,7 @@ fn client_response(response: Response<UpstreamBody>, body: impl FnOnce(UpstreamB
     Response::from_parts(head, ResponseBody::Forwarded(Box::new(body(incoming))))
 }
 
-/// The 101 for the caller, re-made as other answers are.
+/// Builds the 101 response for the client, with sanitized headers.
 fn switching_protocols(mut response: Response<UpstreamBody>) -> Response<ResponseBody> {
     let headers = response.headers_mut();
     strip_response_headers(headers);

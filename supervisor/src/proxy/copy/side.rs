@@ -1,4 +1,4 @@
-//! One side of a copy, and what its writes have said of it.
+//! One side of a bidirectional copy, and its write-failure state.
 
 use std::io;
 use std::time::Duration;
@@ -8,33 +8,35 @@ use tokio::time::{Instant, sleep};
 
 use crate::net::stream::{PrefixedStream, Stream};
 
-/// What a side said before it took no more is for the other one. If that takes nothing of it for so long, it is not waited for.
+/// After a write to one peer fails, data received from it is still flushed to the other. Give up
+/// after this long without progress.
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks at what the kernel has not delivered yet.
+/// Interval for polling the kernel's count of undelivered bytes.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A connection that bytes are copied from and to.
+/// One of the two connections in a bidirectional copy.
 pub struct CopySide {
-    /// Read of it already, and not passed on yet.
+    /// Bytes already read from `stream` but not yet forwarded.
     pub prefix: Bytes,
-    /// The connection.
     pub stream: Stream,
-    /// Why it takes no more.
+    /// The error that ended writing to this side.
     pub(super) write_error: Option<io::ErrorKind>,
-    /// It was reset: what it said last is followed by a reset, even if it reads like an end.
+    /// Whether the peer reset the connection. The reset must be propagated after its remaining
+    /// data, even though reads report EOF.
     pub(super) is_reset: bool,
 }
 
 impl CopySide {
-    /// Notes that a write has failed. Nothing more is written then.
+    /// Records a failed write. Nothing more is written to this side.
     pub fn on_write_error(&mut self, error: &io::Error) {
         self.write_error = Some(error.kind());
-        // The kernel tells of a reset only once, here, and reads end as if all were well. It says BrokenPipe where the end did
-        // come first. TLS has an end of its own.
+        // The kernel reports a reset only once, to this write, and later reads return a clean EOF.
+        // `BrokenPipe` means that a FIN did come first. TLS has its own `close_notify`.
         self.is_reset = error.kind() != io::ErrorKind::BrokenPipe && self.stream.plaintext().is_some();
     }
 
-    /// Waits until the other end has got all that was written, or takes nothing of it for too long.
+    /// Waits until the peer has received everything written, or makes no progress for
+    /// `FLUSH_TIMEOUT`.
     pub(super) async fn until_delivered(&self) {
         let (mut remaining, mut last_progress) = (u32::MAX, Instant::now());
         while last_progress.elapsed() < FLUSH_TIMEOUT {

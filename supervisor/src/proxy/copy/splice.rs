@@ -1,8 +1,9 @@
-//! Long streams from TCP to a guest go through a pipe of the kernel's: their bytes are never copied into this process, which
-//! takes a fraction of the CPU. In the other direction a pipe costs more than it spares (measured), and TLS needs the bytes.
+//! Zero-copy forwarding of bulk TCP data to a guest with `splice(2)`, at a fraction of the CPU cost
+//! of copying. In the opposite direction a pipe was measured to cost more than it saves, and TLS
+//! needs the bytes in user space.
 //!
-//! A pipe is taken when a read has filled a whole buffer, and given back when the source has nothing more at the moment; so a
-//! tunnel in which little is said, or nothing, holds none.
+//! A pipe is acquired when a read fills the whole buffer and released as soon as the source would
+//! block, so idle and low-volume tunnels hold none.
 
 use std::cell::RefCell;
 use std::io;
@@ -21,23 +22,24 @@ use tokio::io::{AsyncWrite, Interest};
 
 use crate::net::stream::Stream;
 
-/// Size of a pipe in bytes: four buffers of the copy; more gains nothing.
+/// Pipe capacity in bytes, four times the copy buffer. Larger pipes are no faster.
 const PIPE_SIZE: usize = 256 * 1024;
-/// Most pipes of a thread; a stream without one is copied. This bounds what the kernel holds for us: 16 MiB a thread.
+/// Bounds kernel memory to 16 MiB per thread. A stream that gets no pipe falls back to copying.
 const MAX_PIPES_PER_THREAD: usize = 64;
-/// Most pipes of the process. Their descriptors come out of the eighth of `state::budget` that is for everything else:
-/// a quarter of it at most, however many threads there are.
+/// Process-wide pipe limit. The descriptor budget reserves an eighth of `RLIMIT_NOFILE` for
+/// miscellaneous use, and pipes may take a quarter of that regardless of the thread count.
 static MAX_PIPES: LazyLock<usize> = LazyLock::new(|| {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     usize::try_from(limit / (8 * 4 * 2)).unwrap_or(usize::MAX)
 });
 static OPEN_PIPES: AtomicUsize = AtomicUsize::new(0);
 
-/// A pipe, and how much is in it. Dropped empty it goes back to its thread, else it is closed.
+/// A pipe and its fill level. On drop it returns to the thread's pool if empty, and is closed
+/// otherwise.
 pub(super) struct Pipe {
     fds: Option<PipeFds>,
     len: usize,
-    /// For a guest with records: the head of the record that these bytes belong to was written.
+    /// For framed guest channels, whether the frame header for the buffered bytes has been written.
     is_announced: bool,
 }
 
@@ -47,10 +49,10 @@ struct PipeFds {
     _reservation: PipeReservation,
 }
 
-/// A pipe's place among those of the process.
+/// A reservation against the process-wide pipe limit.
 struct PipeReservation;
 
-/// The pipes of a thread that nobody uses, and how many there are together.
+/// A thread's idle pipes, and its total number of pipes.
 #[derive(Default)]
 struct PipePool {
     free: Vec<PipeFds>,
@@ -61,13 +63,14 @@ thread_local! {
     static PIPES: RefCell<PipePool> = RefCell::default();
 }
 
-/// Whether bytes may go this way without passing through this process.
+/// Returns whether data can be spliced from `from` to `to`.
 pub(super) fn can_splice(from: &Stream, to: &Stream) -> bool {
     matches!((from, to), (Stream::Tcp(_) | Stream::Dialled(..), Stream::Guest(..)))
 }
 
 impl Pipe {
-    /// An empty pipe, unless this thread has as many as it may, or the system gives none of this size.
+    /// Acquires an empty pipe. Returns `None` if a limit is reached or the kernel denies a pipe of
+    /// this size.
     pub(super) fn acquire() -> Option<Self> {
         let fds = PIPES.with_borrow_mut(|pipes| {
             if let Some(free) = pipes.free.pop() {
@@ -80,12 +83,11 @@ impl Pipe {
         Some(Self { fds: Some(fds), len: 0, is_announced: false })
     }
 
-    /// Whether nothing is in it.
     pub(super) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Fills an empty pipe with what the source has now. Returns how much that is, 0 at the source's end.
+    /// Fills the empty pipe from the source. Returns the number of bytes moved, or 0 at EOF.
     pub(super) fn poll_fill(&mut self, cx: &mut Context<'_>, from: &Stream, to: &Stream) -> Poll<io::Result<usize>> {
         let (Stream::Tcp(tcp) | Stream::Dialled(tcp, _), Some(fds)) = (from, &self.fds) else {
             return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
@@ -98,7 +100,7 @@ impl Pipe {
         Poll::Ready(Ok(self.len))
     }
 
-    /// Moves bytes from the pipe to the guest. Returns how many.
+    /// Moves bytes from the pipe to the guest and returns their number.
     pub(super) fn poll_drain(&mut self, cx: &mut Context<'_>, to: &mut Stream) -> Poll<io::Result<usize>> {
         let (Stream::Guest(guest, _), Some(fds)) = (to, &self.fds) else {
             return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
@@ -131,7 +133,7 @@ impl Pipe {
 impl Drop for Pipe {
     fn drop(&mut self) {
         let Some(fds) = self.fds.take() else { return };
-        // Fails only when the thread ends, and its pipes with it.
+        // Fails only during thread exit, which closes all of the thread's pipes.
         let _ = PIPES.try_with(|pipes| {
             let mut pipes = pipes.borrow_mut();
             if self.len == 0 {
@@ -144,7 +146,8 @@ impl Drop for Pipe {
 }
 
 impl PipeFds {
-    /// Fails above the system's soft limit for pipes, where none of this size is given: then the stream is copied.
+    /// Creates a pipe. `F_SETPIPE_SZ` fails above the soft limit for pipe memory, and the stream
+    /// then falls back to copying.
     fn new() -> io::Result<Self> {
         let reservation = PipeReservation::acquire().ok_or(io::ErrorKind::QuotaExceeded)?;
         let (read, write) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC)?;
@@ -171,7 +174,7 @@ fn splice_nonblocking(from: impl AsFd, to: impl AsFd, max_len: usize) -> io::Res
     Ok(splice(from, None, to, None, max_len, flags)?)
 }
 
-/// Repeats `io` until it is done or has to wait.
+/// Retries `io` until it completes or must wait for readiness.
 fn poll_io(
     cx: &mut Context<'_>,
     ready: impl Fn(&mut Context<'_>) -> Poll<io::Result<()>>,

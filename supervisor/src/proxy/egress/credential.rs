@@ -1,5 +1,7 @@
-//! The last step before a permitted request is sent: it gets the credential of its permit. A request whose permit has
-//! no credential must not have a placeholder in its head, wherever it goes.
+//! Credential injection, the last step before a permitted request is sent.
+//!
+//! A request whose permit grants no credential is rejected if its head contains a placeholder,
+//! regardless of destination.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,18 +15,21 @@ use super::GuestConnection;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::conn::body::{BufferBodyError, RequestBody};
-use crate::credentials::{BodyAction, InjectionError, Injection, Secret, find_in_head};
+use crate::credentials::{BodyAction, Injection, InjectionError, Secret, find_in_head};
 use crate::proxy::copy::ForwardRequest;
 use crate::reason::Reason;
 
 /// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Gives the head its credential, and says what is to be done with the body. The head is as it will be sent; nothing but
-/// [`complete`] may change it afterwards.
+/// Injects the permit's credential into the request head and returns the processing that the body
+/// still needs.
+///
+/// `head` must be final. Only [`complete_injection`] may modify it afterwards.
 ///
 /// # Errors
-/// Why the request must not be sent; the record has the detail.
+///
+/// Returns the denial reason and adds the detail to `record`.
 pub(super) fn inject(
     permit: &Permit,
     head: &mut Parts,
@@ -33,7 +38,7 @@ pub(super) fn inject(
 ) -> Result<(RequestBody, BodyAction), Reason> {
     let Some(injection) = injection_for(permit) else {
         let Some(name) = find_in_head(head) else { return Ok((body, BodyAction::Pass)) };
-        // Only declared names go into the record, none that an app makes up.
+        // Log only declared credential names, never one invented by the app.
         if permit.policy().data().credentials.contains_key(&name) {
             record.set_credential(&name);
         }
@@ -46,10 +51,11 @@ pub(super) fn inject(
     injected.map_err(|error| reject(error, record))
 }
 
-/// Reads the whole body, then replaces the placeholders in it, or signs it.
+/// Buffers the body if necessary, then substitutes its placeholders or signs it.
 ///
 /// # Errors
-/// Why the request must not be sent; the record has the detail.
+///
+/// Returns the denial reason and adds the detail to `record`.
 pub(super) async fn complete_injection(
     guest: &GuestConnection,
     permit: &Permit,
@@ -62,14 +68,16 @@ pub(super) async fn complete_injection(
     };
     let (mut head, body) = forward.request.into_parts();
     let (bytes, buffer_permit) = buffer_body(guest, body, record).await?;
-    // The policy may have changed while the body was read.
+    // The policy may have changed while the body was being read.
     if !guest.egress.decider.still_allows(permit) {
         return Err(Reason::PolicyRevoked);
     }
-    // A signature holds the time at which it is sent.
+    // Signatures include the send time, so refresh it.
     let injection = Injection { now: SystemTime::now(), ..injection };
     let bytes = match body_action {
-        BodyAction::Substitute(kind) => injection.substitute_body(&mut head, kind, bytes, guest.spec.limits.max_buffered_body_bytes),
+        BodyAction::Substitute(kind) => {
+            injection.substitute_body(&mut head, kind, bytes, guest.spec.limits.max_buffered_body_bytes)
+        }
         _ => injection.sign(&mut head, &bytes).map(|()| bytes.into()),
     };
     let bytes = bytes.map_err(|error| reject(error, record))?;
@@ -77,7 +85,8 @@ pub(super) async fn complete_injection(
     Ok(ForwardRequest { request: Request::from_parts(head, body), ..forward })
 }
 
-/// The secret that must not be in the answer. Asks for an answer without compression, in which it could not be found.
+/// Returns the secret that the response must not echo, and disables response compression, which
+/// would hide it.
 pub(super) fn prepare_leak_check(permit: &Permit, head: &mut Parts) -> Option<Arc<Secret>> {
     let secret = permit.credential().and_then(|(credential, form)| credential.injected_secret(form))?;
     if head.headers.contains_key(header::ACCEPT_ENCODING) {
@@ -91,14 +100,16 @@ fn injection_for(permit: &Permit) -> Option<Injection<'_>> {
     permit.credential().map(|(credential, form)| Injection { credential, form, now: SystemTime::now() })
 }
 
-/// Reads the whole body. An endpoint holds a few at a time, so that one app cannot fill the node's memory; others wait.
+/// Buffers the whole body. A per-endpoint semaphore limits concurrent buffers so that one app
+/// cannot exhaust the node's memory.
 async fn buffer_body(
     guest: &GuestConnection,
     mut body: RequestBody,
     record: &mut Record,
 ) -> Result<(Vec<u8>, OwnedSemaphorePermit), Reason> {
     let semaphore = Arc::clone(&guest.endpoint.buffered_bodies);
-    // A body that has a place must go on within this time, so waiting for a place takes no longer either.
+    // A permit holder must make progress within this time, so the same timeout bounds the wait for
+    // a permit.
     let buffer_permit = tokio::time::timeout(guest.spec.limits.body_timeout, semaphore.acquire_owned()).await;
     let buffer_permit = buffer_permit.map_err(|_| Reason::BodyTimeout)?.map_err(|_| Reason::EndpointNotReady)?;
     match body.read(guest.spec.limits.max_buffered_body_bytes).await {
@@ -119,6 +130,9 @@ fn reject(error: InjectionError, record: &mut Record) -> Reason {
     match error {
         InjectionError::Placeholder => Reason::CredentialNotGranted,
         InjectionError::BodySize => Reason::BodyTooLarge,
-        InjectionError::Form | InjectionError::HeadSize | InjectionError::BodyEncoding | InjectionError::ChunkSignatures => Reason::CredentialUnavailable,
+        InjectionError::Form
+        | InjectionError::HeadSize
+        | InjectionError::BodyEncoding
+        | InjectionError::ChunkSignatures => Reason::CredentialUnavailable,
     }
 }

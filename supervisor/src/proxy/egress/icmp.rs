@@ -1,10 +1,11 @@
-//! Pings of a guest. Its relay says whom the app pings; the supervisor pings in its place, with bytes of its own.
+//! ICMP echo for guests. The relay reports the target, and the supervisor sends the ping itself
+//! with its own payload.
 //!
 //! ```text
-//! request -> decide(opaque, icmp) -> place and rate of the rule -> dial::ping -> reply
+//! request -> decide(opaque, icmp) -> reservation and rule's rate limit -> dial::ping -> reply
 //! ```
 //!
-//! One audit record each. A ping that is refused or stays without an answer is silence to the app.
+//! Each ping has one audit record. The app gets no reply to a ping that is denied or times out.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,18 +23,18 @@ use crate::audit::Record;
 use crate::authz::{Permit, until_revoked};
 use crate::conn::CloseWatcher;
 use crate::dial::PendingPing;
-use crate::endpoint::{MAX_OUTSTANDING_PINGS, PingPermit, EndpointStage};
+use crate::endpoint::{EndpointStage, MAX_OUTSTANDING_PINGS, PingPermit};
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 
-/// The only type of ICMP message that is carried.
+/// The only supported ICMP message type.
 const ECHO: &str = "echo";
-/// A connection on which no ping comes for this long is closed; the relay opens another one with the next.
+/// Closes a connection without pings for this long. The relay reconnects for the next one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Longest time for a guest to take a reply, which is nine bytes long.
+/// Timeout for writing a nine-byte reply to the guest.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves the pings of one connection until it ends.
+/// Serves pings on one connection until it closes.
 pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
     let mut stage = guest.endpoint.watch_stage();
     let mut requests = RequestReader::default();
@@ -47,7 +48,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
                     break Reason::Reset;
                 }
             }
-            // Further requests stay in the socket until there is room.
+            // Backpressure: further requests stay in the socket buffer until a ping completes.
             request = requests.next(&mut stream), if in_flight.len() < MAX_OUTSTANDING_PINGS => match request {
                 Ok(Some(echo)) => in_flight.push(ping(&guest, echo)),
                 Ok(None) => break Reason::Done,
@@ -61,7 +62,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
     guest.set_close_reason(close_reason);
 }
 
-/// Pings once; the echo if it was answered.
+/// Sends one ping and returns `echo` if a reply arrives.
 async fn ping(guest: &GuestConnection, echo: Echo) -> Option<Echo> {
     guest.wait_for_audit_budget().await;
     if decide_and_ping(guest, echo, guest.open_record()).await.is_ok() {
@@ -72,7 +73,7 @@ async fn ping(guest: &GuestConnection, echo: Echo) -> Option<Echo> {
 }
 
 async fn decide_and_ping(guest: &GuestConnection, echo: Echo, mut record: Record) -> Result<(), Reason> {
-    // This is what the record says if the endpoint ends before the answer comes.
+    // Default close reason, in case the endpoint closes before the reply arrives.
     record.set_close_reason(Reason::Aborted);
     let sent = authorize_and_send(guest, IpAddr::V4(echo.destination), &mut record).await;
     let (permit, _reservation, pending) = sent.inspect_err(|reason| record.set_close_reason(*reason))?;
@@ -119,7 +120,7 @@ async fn send_reply(stream: &mut Stream, echo: Echo) -> io::Result<()> {
     tokio::time::timeout(SEND_TIMEOUT, sending).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// The part of the next message that was read.
+/// Buffers a partially read echo request.
 #[derive(Default)]
 struct RequestReader {
     bytes: [u8; MESSAGE_LEN],
@@ -127,7 +128,7 @@ struct RequestReader {
 }
 
 impl RequestReader {
-    /// The next request; none at the end. Loses nothing when it is dropped before it is done.
+    /// Reads the next request, or returns `None` at end of stream. Cancel safe.
     async fn next(&mut self, stream: &mut Stream) -> io::Result<Option<Echo>> {
         while self.read < MESSAGE_LEN {
             match stream.read(&mut self.bytes[self.read..]).await? {

@@ -1,12 +1,15 @@
-//! The app's own TLS, answered in the place of the host that it asked for. Only where a rule says `tls: intercept`.
+//! TLS interception: terminates the app's TLS on behalf of the destination, for rules with
+//! `tls: intercept`.
 //!
 //! ```text
-//! ClientHello, whole, names no other host     -> leaf of the pod's CA -> handshake -> first byte -> HTTP inside
-//!      \ else: sni_mismatch          \ not covered: intercept_needs_restart   \ refused: client_rejected_ca
+//! complete ClientHello, SNI matches or absent -> leaf from pod CA -> handshake -> first byte ->
+//! inner HTTP
+//!      \ else: sni_mismatch          \ not covered: intercept_needs_restart   \ rejected:
+//!      client_rejected_ca
 //! ```
-//! From its whole ClientHello to the end of the handshake, but for a second at most, a tunnel holds one of the
-//! endpoint's places (`max_handshakes`). If all are taken, the tunnel waits, and after 30 s it is reset
-//! (`limit_connections`). Nothing is signed for a tunnel without a place.
+//! Once its ClientHello is complete, a tunnel holds one of the endpoint's handshake permits
+//! (`max_handshakes`) until the handshake ends, for at most one second. If none is free, it waits
+//! up to 30 s and is then reset (`limit_connections`). Nothing is signed without a permit.
 
 use std::io;
 use std::time::Duration;
@@ -26,43 +29,51 @@ use crate::protocol::client_hello::HelloOutcome;
 use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2};
 
-/// Longest time for the ClientHello, and again for the handshake.
+/// Timeout applied separately to the ClientHello and to the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for a place.
+/// Timeout for acquiring a handshake permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// An app that takes longer for the handshake gives its place to others, and goes on.
+/// A handshake that takes longer than this releases its permit and continues without it.
 const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
-/// Detail of `limit_connections`: which limit is reached.
+/// Audit detail for `limit_connections`, naming the limit that was reached.
 const HANDSHAKE_LIMIT_DETAIL: &str = "handshakes";
-/// Longest time for an app to take an alert.
+/// Timeout for writing an alert to the app.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an app may take from the handshake to its first request.
+/// Timeout between the end of the handshake and the app's first request.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Protocols that the supervisor speaks inside the app's TLS.
+/// Protocols offered to the app.
 const ALPN: &[&[u8]] = &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0];
 
-/// The detail in the audit log for an app that does not trust our certificate: the sign of that, and what to do.
+/// Builds the audit detail for an app that rejects our certificate: the symptom, followed by the
+/// remedy.
 macro_rules! rejected {
     ($sign:literal) => {
         concat!(
             $sign,
-            ": the app pins its certificate or does not trust the pod's CA of now; restart it if it read its store before \
-             the CA came, else use tls: passthrough, or call http://"
+            ": the app pins its certificate or does not trust the pod's current CA; restart it if it loaded \
+             its trust store before the CA was installed, otherwise use tls: passthrough or an http:// URL"
         )
     };
 }
 
-/// Why there is nothing to serve.
+/// A failure to intercept a tunnel.
 struct InterceptError {
     reason: Reason,
     detail: &'static str,
-    /// The name in the ClientHello, if it is not the tunnel's host.
+    /// The ClientHello's server name, if it differs from the tunnel's host.
     sni: String,
 }
 
-/// Answers the app's TLS in the place of `host`. The stream that it returns holds at least one byte of plaintext.
-/// `None`: the tunnel is over, and `record` says why.
-pub(super) async fn terminate(guest: &GuestConnection, client: PrefixedStream, host: &Host, record: &mut Record) -> Option<PrefixedStream> {
+/// Terminates the app's TLS on behalf of `host`. The returned stream has at least one byte of
+/// plaintext buffered.
+///
+/// On failure, closes the tunnel, stores the reason in `record` and returns `None`.
+pub(super) async fn terminate(
+    guest: &GuestConnection,
+    client: PrefixedStream,
+    host: &Host,
+    record: &mut Record,
+) -> Option<PrefixedStream> {
     record.mark_intercepted();
     let (first, stream) = client.into_parts();
     let error = match accept_tls(guest, first.to_vec(), stream, host).await {
@@ -70,7 +81,7 @@ pub(super) async fn terminate(guest: &GuestConnection, client: PrefixedStream, h
         Err(error) => error,
     };
     match error.reason {
-        // No denial: the rule allows the tunnel, and the supervisor would have served it.
+        // Not a denial: the rule allows the tunnel, and the supervisor was willing to serve it.
         Reason::ClientRejectedCa | Reason::Reset => record.fail(error.reason),
         reason => {
             record.deny(reason);
@@ -84,9 +95,16 @@ pub(super) async fn terminate(guest: &GuestConnection, client: PrefixedStream, h
     None
 }
 
-async fn accept_tls(guest: &GuestConnection, mut first: Vec<u8>, mut stream: Stream, host: &Host) -> Result<PrefixedStream, InterceptError> {
+async fn accept_tls(
+    guest: &GuestConnection,
+    mut first: Vec<u8>,
+    mut stream: Stream,
+    host: &Host,
+) -> Result<PrefixedStream, InterceptError> {
     let timed_out = |_| failure(Reason::HandshakeTimeout);
-    let hello = timeout(HANDSHAKE_TIMEOUT, client_hello::read_client_hello(&mut stream, &mut first)).await.map_err(timed_out)?;
+    let hello = timeout(HANDSHAKE_TIMEOUT, client_hello::read_client_hello(&mut stream, &mut first))
+        .await
+        .map_err(timed_out)?;
     let Ok(permit) = timeout(PERMIT_TIMEOUT, guest.endpoint.acquire_interception()).await else {
         stream.abort().await;
         return Err(detailed_failure(Reason::LimitConnections, HANDSHAKE_LIMIT_DETAIL));
@@ -110,11 +128,13 @@ async fn handshake(
 ) -> Result<Box<TlsStream<PrefixedStream>>, InterceptError> {
     let config = match hello {
         HelloOutcome::Parsed(Some(name)) if name == host.as_str() => leaf_config(guest, host),
-        // The name selects nothing here: the upstream connection is always made to the tunnel's host.
+        // SNI is optional here because the upstream connection always goes to the tunnel's host.
         HelloOutcome::Parsed(None) => leaf_config(guest, host),
-        HelloOutcome::Parsed(Some(sni)) => Err(InterceptError { sni, ..detailed_failure(Reason::SniMismatch, client_hello::DIFFERENT_SNI) }),
+        HelloOutcome::Parsed(Some(sni)) => {
+            Err(InterceptError { sni, ..detailed_failure(Reason::SniMismatch, client_hello::DIFFERENT_SNI) })
+        }
         HelloOutcome::Rejected(alert) => {
-            // The app is refused, whether or not it gets the alert.
+            // Best effort: the handshake fails whether or not the alert is delivered.
             let send_alert = async {
                 stream.write_all(&alert).await?;
                 stream.flush().await
@@ -145,13 +165,17 @@ async fn handshake(
 fn leaf_config(guest: &GuestConnection, host: &Host) -> Result<std::sync::Arc<rustls::ServerConfig>, InterceptError> {
     let ca = trust::signing_ca(guest, host.as_str()).map_err(|(reason, detail)| detailed_failure(reason, detail))?;
     guest.egress.leaves.config(&ca, host.as_str(), ALPN).map_err(|error| {
-        tracing::error!(%error, "a leaf cannot be made");
+        tracing::error!(%error, "failed to issue leaf certificate");
         failure(Reason::InterceptNeedsRestart)
     })
 }
 
-/// Waits for the first plaintext. An app that pins certificates checks ours after the handshake, and closes silently.
-async fn read_first_bytes(guest: &GuestConnection, mut tls: Box<TlsStream<PrefixedStream>>) -> Result<PrefixedStream, InterceptError> {
+/// Waits for the first plaintext. An app that pins certificates checks ours after the handshake and
+/// then closes silently.
+async fn read_first_bytes(
+    guest: &GuestConnection,
+    mut tls: Box<TlsStream<PrefixedStream>>,
+) -> Result<PrefixedStream, InterceptError> {
     let mut first = vec![0; 4096];
     let reading = timeout(FIRST_BYTE_TIMEOUT, tls.read(&mut first));
     let reason = match unless_drained(&guest.endpoint, reading).await {
@@ -159,7 +183,9 @@ async fn read_first_bytes(guest: &GuestConnection, mut tls: Box<TlsStream<Prefix
             first.truncate(read);
             return Ok(PrefixedStream::new(first.into(), Stream::Intercepted(tls)));
         }
-        Some(Ok(Ok(_))) => return Err(detailed_failure(Reason::ClientRejectedCa, rejected!("closed without a request"))),
+        Some(Ok(Ok(_))) => {
+            return Err(detailed_failure(Reason::ClientRejectedCa, rejected!("closed without a request")));
+        }
         Some(Ok(Err(error))) => return Err(InterceptError::from_handshake(&error)),
         Some(Err(_)) => Reason::IdleTimeout,
         None => Reason::Draining,
@@ -177,7 +203,7 @@ fn detailed_failure(reason: Reason, detail: &'static str) -> InterceptError {
 }
 
 impl InterceptError {
-    /// Why the handshake failed with a client that has seen our certificate.
+    /// Classifies a handshake error from a client that has seen our certificate.
     fn from_handshake(error: &io::Error) -> Self {
         let rejected = |detail| detailed_failure(Reason::ClientRejectedCa, detail);
         match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
@@ -191,7 +217,7 @@ impl InterceptError {
                 _ => failure(Reason::HandshakeFailed),
             },
             Some(_) => failure(Reason::HandshakeFailed),
-            // The connection itself: nothing was wrong with the TLS before it ended.
+            // A transport error: the connection closed without any TLS error.
             None => rejected(rejected!("closed after our certificate")),
         }
     }

@@ -1,4 +1,5 @@
-//! What a guest asks for: hello, then one of the ways out, all decided at the same point.
+//! Egress proxy. Each guest connection starts with a hello that selects a mode, and all modes share
+//! one decision point.
 //!
 //! ```text
 //!                    /-- HTTP absolute form: per request  path -> decide(request) -> dial -> forward
@@ -7,12 +8,14 @@
 //!       \- dependency --------------/   only L7 rules: decide(connect), then HTTP inside, per request as above
 //!       \- unix: as proxy
 //!       \- icmp: per ping  decide(opaque) -> rate -> dial::ping
-//!        \ presence: held open; its end means that the guest is gone
-//!         \ trust: held open; the CAs of the pod, whose leaves answer TLS in tunnels of rules that intercept
+//!         \ presence: held open; closes when the guest exits
+//!          \ trust: held open; delivers the pod's CAs, which issue the leaves for TLS interception
 //! ```
-//! The caller is the endpoint whose link the connection came over. Nothing that the guest sends changes that.
+//! The caller is always the endpoint that owns the link the connection arrived on. Nothing the
+//! guest sends can change that.
 //!
-//! An app on the node itself says no hello: the socket that it calls on stands for one, `unix` or `dependency`.
+//! A node-local app sends no hello. The socket it connects to implies the kind, `unix` or
+//! `dependency`.
 
 mod credential;
 mod http;
@@ -33,14 +36,14 @@ use nova_daemon::guest::{self, ReceiveHelloError};
 use nova_daemon::unix::UnixStream;
 use nova_engine::input::Direction;
 use nova_proto::framed::Channel;
-use nova_proto::hello::HelloKind as HelloKind;
+use nova_proto::hello::HelloKind;
 use nova_proto::ids::PodUid;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 
-use crate::audit::{AuditSink, RecordKind, Record, Verdict};
+use crate::audit::{AuditSink, Record, RecordKind, Verdict};
 use crate::authz::Decider;
-use crate::conn::{Accepted, Caller, RegistrationGuard, ConnectionInfo, ConnectionRegistry, until_close_deadline};
+use crate::conn::{Accepted, Caller, ConnectionInfo, ConnectionRegistry, RegistrationGuard, until_close_deadline};
 use crate::dial::Dialer;
 use crate::endpoint::{Admission, Endpoint, EndpointSpec, EndpointStage};
 use crate::identity::PodCaIssuer;
@@ -52,21 +55,23 @@ use crate::proxy::serve::{WorkerContext, drain_grace_period};
 use crate::reason::Reason;
 use crate::tls::LeafCache;
 
-/// How long a call waits for the first SVID of its endpoint. SPIRE's agent looks for new entries every 5 s.
+/// How long a connection waits for its endpoint's first SVID. The SPIRE agent polls for new entries
+/// every 5 s.
 const FIRST_SVID_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it waits for an endpoint that has served before.
+/// How long a connection waits for a previously serving endpoint to become ready again.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a presence connection does. A relay sends calls to whoever has held one for longer, and the other instance may serve them.
+/// How long a presence connection waits for readiness. Short because the relay sends traffic to any
+/// instance that holds one for longer, while the other instance may be able to serve it.
 const PRESENCE_READY_TIMEOUT: Duration = Duration::from_millis(100);
-/// How often the SVID of a guest that is there is looked at.
+/// Interval between SVID expiry checks while a presence connection is open.
 const SVID_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A proxy connection on which the app says nothing for this long is closed.
+/// How long a proxy connection may stay silent before its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a guest's relay may take to learn from the end of its presence connection that it has to go to the other instance. What
-/// it opens until then is served here.
+/// Time allowed for the relay to notice that its presence connection closed and switch to the other
+/// instance. Connections opened meanwhile are still served here.
 const RELAY_FAILOVER_DELAY: Duration = Duration::from_millis(500);
 
-/// Says of a guest, by pod and generation, whether it is there.
+/// Sends guest presence changes as (pod, generation, is present).
 pub type PresenceSender = mpsc::UnboundedSender<(PodUid, u64, bool)>;
 
 /// The egress service of one data-plane thread.
@@ -81,31 +86,34 @@ pub struct Egress {
     leaves: LeafCache,
 }
 
-/// One connection of a guest, shared by its requests and tunnels.
+/// State of one guest connection, shared by its requests and tunnels.
 struct GuestConnection {
     egress: Rc<Egress>,
     endpoint: Arc<Endpoint>,
     spec: Arc<EndpointSpec>,
-    /// The connection's record and its place under the cap, held until its last tunnel ends.
+    /// The connection's audit record and admission, held until its last tunnel closes.
     conn: crate::conn::Identified,
-    /// The socket that the app called on, if it runs on the node itself.
+    /// The socket that a node-local app connected to. `None` for a guest.
     app_socket: Option<EgressSocket>,
-    /// How the last request or tunnel of the connection ended.
+    /// The close reason of the most recent request or tunnel.
     close_reason: Cell<Reason>,
-    #[allow(dead_code, reason = "keeps the connection listed")]
+    #[allow(dead_code, reason = "keeps the connection registered")]
     registration: RegistrationGuard,
 }
 
 impl Egress {
-    /// The service for this thread.
+    /// Creates the egress service for the current thread.
     #[must_use]
     pub fn new(worker: WorkerContext, presence_tx: PresenceSender, pod_cas: Arc<PodCaIssuer>) -> Self {
         let WorkerContext { decider, dialer, audit, policy, registry } = worker;
         Self { decider, dialer, audit, policy, registry, presence_tx, pod_cas, leaves: LeafCache::default() }
     }
 
-    /// Serves one guest connection that has its place, from accept to close; `turn` is how long it waits under the
-    /// endpoint's rate. Steps that do not watch the endpoint themselves (a hello, a dial) end with it as well.
+    /// Serves an admitted guest connection until it closes. `rate_delay` is the wait imposed by the
+    /// endpoint's connection rate limit.
+    ///
+    /// Steps that do not watch the endpoint themselves, such as reading the hello or dialing, are
+    /// also aborted when it closes.
     pub async fn serve(
         self: Rc<Self>,
         admission: Admission,
@@ -123,13 +131,21 @@ impl Egress {
         }
     }
 
-    async fn serve_connection(self: Rc<Self>, admission: Admission, rate_delay: Duration, stream: UnixStream, app_socket: Option<EgressSocket>) {
+    async fn serve_connection(
+        self: Rc<Self>,
+        admission: Admission,
+        rate_delay: Duration,
+        stream: UnixStream,
+        app_socket: Option<EgressSocket>,
+    ) {
         let mut accepted = Accepted::from_admission(admission, &self.audit, Direction::Egress);
         let endpoint = Arc::clone(&accepted.endpoint);
         let link = endpoint.link_from_guest();
         let (kind, target, stream) = match &app_socket {
             Some(EgressSocket::Proxy) => (HelloKind::Unix, String::new(), Channel::new(stream, false)),
-            Some(EgressSocket::Dependency(target)) => (HelloKind::Dependency, target.clone(), Channel::new(stream, false)),
+            Some(EgressSocket::Dependency(target)) => {
+                (HelloKind::Dependency, target.clone(), Channel::new(stream, false))
+            }
             None => match guest::receive(stream, accepted.spec.guest.boot_token).await {
                 Ok((hello, stream)) => {
                     endpoint.first_contact.mark_connected();
@@ -147,7 +163,7 @@ impl Egress {
         if !is_ready && kind != HelloKind::Presence {
             return accepted.record.deny(Reason::EndpointNotReady);
         }
-        // The wait comes after the hello, since a presence connection does not wait.
+        // Delay only after the hello, because presence connections are exempt from the rate limit.
         if kind == HelloKind::Presence {
             endpoint.refund_connection();
         } else if !rate_delay.is_zero() {
@@ -156,27 +172,35 @@ impl Egress {
         accepted.record.verdict(Verdict::Allow, Reason::Connect, &Arc::default(), &Arc::default());
         let stream = Stream::Guest(Box::new(stream), link);
         match kind {
-            // Nothing was refused: the relay asks again.
+            // Not a denial: the relay will retry.
             HelloKind::Presence if !is_ready => accepted.record.set_close_reason(Reason::EndpointNotReady),
             HelloKind::Presence => self.serve_presence(&endpoint, accepted, stream).await,
             HelloKind::Trust => trust::serve(&self, accepted, stream).await,
-            HelloKind::Proxy => serve_proxy(self.register(accepted, "proxy", app_socket), stream, http::HttpMode::Proxy).await,
-            HelloKind::Dependency => serve_dependency(self.register(accepted, &target, app_socket), stream, &target).await,
-            HelloKind::Unix => serve_proxy(self.register(accepted, "egress socket", app_socket), stream, http::HttpMode::Socket).await,
+            HelloKind::Proxy => {
+                serve_proxy(self.register(accepted, "proxy", app_socket), stream, http::HttpMode::Proxy).await
+            }
+            HelloKind::Dependency => {
+                serve_dependency(self.register(accepted, &target, app_socket), stream, &target).await
+            }
+            HelloKind::Unix => {
+                serve_proxy(self.register(accepted, "egress socket", app_socket), stream, http::HttpMode::Socket).await
+            }
             HelloKind::Icmp => icmp::serve(self.register(accepted, "pings", app_socket), stream).await,
             _ => accepted.record.deny(Reason::Unsupported),
         }
     }
 
-    /// Whether the endpoint can serve this now, or soon.
+    /// Returns whether the endpoint can serve a connection of this kind, waiting briefly if it is
+    /// still starting.
     async fn is_ready(&self, endpoint: &Endpoint, kind: HelloKind) -> bool {
         let guest_may_reconnect = endpoint.stage() == EndpointStage::Waiting && endpoint.awaits_guest();
         if kind == HelloKind::Trust {
-            // The app starts in a few seconds, with its CA or for good without. An SVID may take longer, and the CA needs none.
+            // The app starts within seconds and never gets its CA if it is not there by then. The
+            // CA does not depend on the SVID, which may take longer.
             return !guest_may_reconnect && endpoint.stage() < EndpointStage::Closed;
         }
         if !guest_may_reconnect {
-            // A guest may be up a moment before its SVID is there.
+            // A guest may boot shortly before its SVID arrives.
             let timeout = match kind {
                 HelloKind::Presence => PRESENCE_READY_TIMEOUT,
                 _ if endpoint.is_new() => FIRST_SVID_TIMEOUT,
@@ -192,7 +216,12 @@ impl Egress {
         }
     }
 
-    fn register(self: Rc<Self>, accepted: Accepted, description: &str, app_socket: Option<EgressSocket>) -> Rc<GuestConnection> {
+    fn register(
+        self: Rc<Self>,
+        accepted: Accepted,
+        description: &str,
+        app_socket: Option<EgressSocket>,
+    ) -> Rc<GuestConnection> {
         let registration = self.registry.register(ConnectionInfo {
             decision_id: accepted.record.decision_id().to_owned(),
             direction: Direction::Egress,
@@ -213,7 +242,7 @@ impl Egress {
         })
     }
 
-    /// Waits until the guest's calls are better left to the other instance.
+    /// Resolves when the guest's traffic should be handed over to the other instance.
     async fn wait_for_handover(&self, endpoint: &Endpoint) {
         let (mut policy, mut handed_over) = (self.policy.watch(), endpoint.defers_to_peer.subscribe());
         let mut credentials = endpoint.peer_has_credentials.subscribe();
@@ -222,24 +251,25 @@ impl Egress {
                 _ = policy.changed() => {}
                 _ = handed_over.changed() => {}
                 _ = credentials.changed() => {}
-                // Nobody tells of an SVID that ends.
+                // SVID expiry has no notification, so poll for it.
                 () = tokio::time::sleep(SVID_POLL_INTERVAL) => {}
             }
         }
     }
 
-    /// Holds the connection while the guest lives and its calls are served here. A presence that ends on this side is no loss.
+    /// Holds a presence connection open while the guest is alive and this instance serves it.
+    /// Closing it from this side is not reported as a lost guest.
     async fn serve_presence(&self, endpoint: &Endpoint, mut accepted: Accepted, mut stream: Stream) {
         let mut stage = endpoint.watch_stage();
         let was_draining = *stage.borrow() >= EndpointStage::Draining;
         let (pod, generation) = (accepted.spec.pod_uid.clone(), accepted.spec.generation);
-        // Fails only when the control service is gone, and with it the process.
+        // Fails only if the control service has stopped, in which case the process is exiting.
         let report_presence = |is_present| drop(self.presence_tx.send((pod.clone(), generation, is_present)));
         if endpoint.awaits_guest() {
             report_presence(true);
         }
         let disconnected = async {
-            // The guest should send nothing here. What it sends all the same is dropped.
+            // The guest should not send anything here. Discard it if it does.
             let mut discard = vec![0; 4096];
             while !matches!(stream.read(&mut discard).await, Ok(0) | Err(_)) {}
         };
@@ -253,7 +283,8 @@ impl Egress {
         }
         drop(stream);
         if !was_draining {
-            // Still counted as open, so the drain does not end, and the guest's socket does not go.
+            // The connection still counts as open, which holds up the drain and keeps the guest's
+            // socket available.
             let timeout = RELAY_FAILOVER_DELAY.min(drain_grace_period(endpoint));
             let _ = tokio::time::timeout(timeout, stage.wait_for(|stage| *stage >= EndpointStage::Closed)).await;
         }
@@ -261,29 +292,29 @@ impl Egress {
 }
 
 impl GuestConnection {
-    /// Notes how a request or tunnel of the connection ended.
+    /// Records the close reason of a request or tunnel.
     fn set_close_reason(&self, reason: Reason) {
         self.close_reason.set(reason);
     }
 
-    /// Notes that something on this connection was allowed.
+    /// Records that a request or tunnel on this connection was allowed.
     fn mark_active(&self) {
         self.conn.record.mark_served();
     }
 
-    /// To be awaited before a denial is told: see [`AuditSink::throttle`].
+    /// Applies the audit log's denial rate limit. Await this before sending a denial.
     async fn throttle_denial(&self) {
         self.egress.audit.throttle_denial(&self.spec.pod_uid).await;
     }
 
-    /// To be awaited before a request or tunnel of the connection is decided: see [`AuditSink::turn`].
+    /// Waits for the endpoint's audit log budget. Await this before deciding a request or tunnel.
     async fn wait_for_audit_budget(&self) {
         self.egress.audit.throttle(&self.spec, None).await;
     }
 
-    /// Opens a record for a request or tunnel of this connection.
+    /// Opens an audit record for a request or tunnel on this connection.
     fn open_record(&self) -> Record {
-        // As the endpoint is now: what it may use can change while a connection lives.
+        // Use the current spec, which may have changed since the connection was accepted.
         Record::open(&self.egress.audit, RecordKind::Request, Direction::Egress, &self.endpoint.spec())
     }
 }
@@ -294,8 +325,11 @@ impl Drop for GuestConnection {
     }
 }
 
-/// Waits for the first bytes of an app. `None` a moment after its endpoint began to drain: they may be on their way, but an app that
-/// sends nothing must not hold up the drain. A connection that came during the drain is waited for, since the app may need it to finish.
+/// Awaits `first`, the app's first bytes, or returns `None` shortly after the endpoint starts
+/// draining.
+///
+/// The grace period covers bytes in flight without letting a silent app hold up the drain.
+/// Connections opened during the drain are exempt, since the app may need them to finish its work.
 async fn unless_drained<T>(endpoint: &Endpoint, first: impl Future<Output = T>) -> Option<T> {
     let mut stage = endpoint.watch_stage();
     let is_draining = *stage.borrow() >= EndpointStage::Draining;
@@ -310,11 +344,14 @@ async fn unless_drained<T>(endpoint: &Endpoint, first: impl Future<Output = T>) 
     }
 }
 
-/// HTTP and SOCKS5 share the proxy port; the first byte tells them apart: no HTTP method starts with 5.
+/// Serves HTTP or SOCKS5 on the proxy port. The first byte distinguishes them, since no HTTP method
+/// starts with 0x05.
 async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: http::HttpMode) {
     let mut first = vec![0; 4096];
     let reading = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.read(&mut first));
-    let Some(read) = unless_drained(&guest.endpoint, reading).await else { return guest.set_close_reason(Reason::Draining) };
+    let Some(read) = unless_drained(&guest.endpoint, reading).await else {
+        return guest.set_close_reason(Reason::Draining);
+    };
     let read = match read {
         Ok(Ok(read @ 1..)) => read,
         Ok(Ok(_)) => return guest.set_close_reason(Reason::Done),
@@ -330,7 +367,8 @@ async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: http:
     }
 }
 
-/// A fixed dependency: one of the endpoint's own list, decided like any other destination.
+/// Serves a connection to one of the endpoint's declared dependencies. It is authorized like any
+/// other destination.
 async fn serve_dependency(guest: Rc<GuestConnection>, stream: Stream, target: &str) {
     guest.wait_for_audit_budget().await;
     let mut record = guest.open_record();

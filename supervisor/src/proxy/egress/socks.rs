@@ -1,4 +1,5 @@
-//! SOCKS5 (RFC 1928): CONNECT only, no authentication. A user name that an app offers is nobody's identity.
+//! SOCKS5 server (RFC 1928). Supports only CONNECT, without authentication. A user name offered by
+//! an app is never treated as an identity.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,10 +11,10 @@ use crate::net::stream::PrefixedStream;
 use crate::protocol::socks5::{COMMAND_NOT_SUPPORTED, GENERAL_FAILURE, ParseStatus, VERSION};
 use crate::reason::{PublicReason, Reason};
 
-/// The whole negotiation must be over by then.
+/// Timeout for the whole negotiation.
 const NEGOTIATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the end of a refused connection may take.
+/// Timeout for shutting down a rejected connection.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NO_AUTHENTICATION: u8 = 0;
@@ -60,7 +61,8 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream
     }
 }
 
-/// Reads greeting and request. `Err(Some(code))` is answered, `Err(None)` only closed.
+/// Reads the greeting and the request. An error holds the reply code to send, or `None` to close
+/// without a reply.
 async fn negotiate(stream: &mut PrefixedStream) -> Result<(String, u16), Option<u8>> {
     let acceptable = read_message(stream, crate::protocol::socks5::parse_greeting).await?;
     let method = if acceptable { NO_AUTHENTICATION } else { NO_ACCEPTABLE_METHOD };
@@ -73,8 +75,11 @@ async fn negotiate(stream: &mut PrefixedStream) -> Result<(String, u16), Option<
     read_message(stream, crate::protocol::socks5::parse_request).await
 }
 
-/// Reads one message, and nothing of what follows it.
-async fn read_message<T>(stream: &mut PrefixedStream, parse: impl Fn(&[u8]) -> ParseStatus<T>) -> Result<T, Option<u8>> {
+/// Reads exactly one message, without consuming any bytes after it.
+async fn read_message<T>(
+    stream: &mut PrefixedStream,
+    parse: impl Fn(&[u8]) -> ParseStatus<T>,
+) -> Result<T, Option<u8>> {
     let mut bytes = Vec::new();
     loop {
         match parse(&bytes) {
@@ -89,15 +94,15 @@ async fn read_message<T>(stream: &mut PrefixedStream, parse: impl Fn(&[u8]) -> P
     }
 }
 
-/// Writes a reply and ends this side in good order, so that no reset overtakes it.
+/// Sends an error reply and shuts down gracefully, so that a reset cannot overtake the reply.
 async fn reject(stream: &mut PrefixedStream, code: u8) {
     if send_reply(stream, code).await {
-        // The app has its reply; whether it also sees the end does not matter.
+        // Best effort: the reply has already been sent.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, stream.shutdown()).await;
     }
 }
 
-/// Writes a reply with an empty bound address; false when the app is gone.
+/// Sends a reply with an unspecified bound address. Returns `false` if the app has disconnected.
 async fn send_reply(stream: &mut PrefixedStream, code: u8) -> bool {
     let reply = [VERSION, code, 0, 1, 0, 0, 0, 0, 0, 0];
     stream.write_all(&reply).await.is_ok() && stream.flush().await.is_ok()

@@ -1,9 +1,12 @@
-//! Tells a guest which CAs to trust, when it asks and whenever they change, and makes the CAs of its pod.
+//! Creates a pod's interception CAs and sends them to its guest, on request and whenever they
+//! change.
 //!
 //! ```text
-//! hello --> all CAs that count --> the guest's byte: installed --> a change --> all CAs that count --> ...
-//!                                                                   rules name more, half of a life is over, another intermediate
+//! hello --> all valid CAs --> guest acknowledges with one byte --> change --> all valid CAs --> ...
 //! ```
+//!
+//! The CAs change when rules add names, when a CA reaches half of its lifetime, and when the
+//! intermediate changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,20 +25,21 @@ use crate::identity::{IdentityError, PodCa, TrustSnapshot};
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 
-/// A guest that does not take the answer in time asks again.
+/// Write timeout. A guest that does not read the update in time reconnects.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time for a guest to install the CAs that it was sent.
+/// Timeout for the guest to install the CAs and acknowledge them.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Shortest and longest time between two looks at the clock.
+/// Minimum and maximum interval between checks for a time-based CA change.
 const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
 
-/// Why no CA of ours signs for a name, for the record's detail.
+/// Audit details explaining why no pod CA can sign for a name.
 const CA_NOT_REQUESTED: &str = "ca_not_asked";
 const CA_NOT_COVERING: &str = "ca_not_covering";
 const CA_NOT_INSTALLED: &str = "ca_not_installed";
 
-/// Tells the guest of an endpoint which CAs to trust, for as long as it listens and the endpoint does not drain. Without a policy
-/// that knows the workload nothing is answered: the guest asks again.
+/// Streams CA updates to a guest until it disconnects or the endpoint drains.
+///
+/// Nothing is sent unless the policy includes the workload. The guest then retries.
 pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: Stream) {
     let (endpoint, spec) = (Arc::clone(&accepted.endpoint), Arc::clone(&accepted.spec));
     let mut stage = endpoint.watch_stage();
@@ -47,7 +51,7 @@ pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: S
     };
     accepted.record.add_bytes(0, bytes_sent);
     match result {
-        // The connection ends in good order, so the guest asks again and gets the next answer.
+        // Shut down gracefully, so that the guest reconnects for the next update.
         Ok(reason) => {
             accepted.record.set_close_reason(reason);
             let _ = tokio::time::timeout(WRITE_TIMEOUT, stream.shutdown()).await;
@@ -59,7 +63,8 @@ pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: S
     }
 }
 
-/// Sends all CAs to trust, and again whenever they change. Returns how the connection ended, or why there is no answer.
+/// Sends the full CA set initially and on every change. Returns the close reason, or a denial
+/// reason if nothing could be sent.
 async fn send_updates(
     egress: &Egress,
     endpoint: &Endpoint,
@@ -81,7 +86,8 @@ async fn send_updates(
                 }
                 last_sent = Some(current.pem().to_owned());
             }
-            // Nothing new. Or there is no answer now, and the guest keeps what it was sent before.
+            // Either nothing changed, or the CAs are unavailable and the guest keeps its previous
+            // set.
             Ok(_) => {}
             Err(_) if last_sent.is_some() => {}
             Err(reason) => return Err(reason),
@@ -89,7 +95,7 @@ async fn send_updates(
         let mut unexpected = [0];
         tokio::select! {
             () = watcher.changed(endpoint) => {}
-            // The guest sends a byte only after it was sent CAs.
+            // The guest may only send a byte to acknowledge an update.
             read = stream.read(&mut unexpected) => {
                 return Ok(if matches!(read, Ok(1..)) { Reason::Malformed } else { Reason::Done });
             }
@@ -97,7 +103,7 @@ async fn send_updates(
     }
 }
 
-/// Sends the CAs and waits until the guest says whether it installed them. `Err`: how the connection ended.
+/// Sends the CAs and returns whether the guest installed them. An error holds the close reason.
 async fn send_and_confirm(stream: &mut Stream, bytes: &[u8]) -> Result<bool, Reason> {
     let sending = async {
         stream.write_all(bytes).await?;
@@ -120,7 +126,7 @@ async fn send_and_confirm(stream: &mut Stream, bytes: &[u8]) -> Result<bool, Rea
     }
 }
 
-/// What may change the CAs that the guest shall trust.
+/// Watches for events that may change a guest's CA set.
 struct CaWatcher {
     policy: watch::Receiver<u64>,
     pod_cas: watch::Receiver<u64>,
@@ -133,10 +139,13 @@ impl CaWatcher {
 
     /// Resolves when the CAs may have changed.
     async fn changed(&mut self, endpoint: &Endpoint) {
-        let due = endpoint.pod_ca.next_change().map(|due| due.duration_since(SystemTime::now()).unwrap_or(POLL_INTERVAL_BOUNDS.1));
+        let due = endpoint
+            .pod_ca
+            .next_change()
+            .map(|due| due.duration_since(SystemTime::now()).unwrap_or(POLL_INTERVAL_BOUNDS.1));
         let delay = due.unwrap_or(POLL_INTERVAL_BOUNDS.1).clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1);
         tokio::select! {
-            // Both live as long as the process.
+            // Both senders live as long as the process.
             _ = self.policy.changed() => {}
             _ = self.pod_cas.changed() => {}
             () = tokio::time::sleep(delay) => {}
@@ -144,7 +153,7 @@ impl CaWatcher {
     }
 }
 
-/// All CAs that the guest shall trust.
+/// Returns all CAs that the guest should trust, renewing them if necessary.
 fn current_cas(egress: &Egress, endpoint: &Endpoint, spec: &EndpointSpec) -> Result<TrustSnapshot, Reason> {
     let workload = spec.workload.id.as_str();
     let policy = egress.policy.load().ok_or(Reason::NoPolicy)?;
@@ -155,10 +164,11 @@ fn current_cas(egress: &Egress, endpoint: &Endpoint, spec: &EndpointSpec) -> Res
     Ok(endpoint.pod_ca.snapshot(SystemTime::now()))
 }
 
-/// The CA that signs for `host` in the pod of this guest, or why there is none.
+/// Returns the pod CA that can sign for `host`, or the reason and audit detail if there is none.
 ///
-/// A CA that signed itself must be one that the guest was sent. Below a root that the guest trusts, there may be a new
-/// CA at any time: for names that are new in the rules, or after a restart of the supervisor.
+/// A self-signed CA is usable only if it was sent to the guest. Under an operator root that the
+/// guest already trusts, a CA can be issued at any time, such as when rules add names or after a
+/// supervisor restart.
 pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodCa>, (Reason, &'static str)> {
     let (cell, egress) = (&guest.endpoint.pod_ca, &guest.egress);
     let found = cell.signer(host, SystemTime::now());
@@ -182,7 +192,8 @@ fn renew(egress: &Egress, endpoint: &Endpoint, policy: &Policy, workload: &str) 
     endpoint.pod_ca.renew(&egress.pod_cas, workload, &names, SystemTime::now()).map_err(|error| log_ca_error(&error))
 }
 
-/// Every name, or `*.` and suffix, for which a rule of `workload` lets the supervisor answer TLS.
+/// Returns the names and `*.suffix` patterns for which the rules of `workload` allow TLS
+/// interception.
 fn intercepted_names(policy: &Policy, workload: &str) -> BTreeSet<String> {
     let targets = policy.data().targets.get(workload).into_iter().flat_map(|rules| rules.values().flatten());
     let names = targets.flat_map(|target| match target {
@@ -192,11 +203,11 @@ fn intercepted_names(policy: &Policy, workload: &str) -> BTreeSet<String> {
         EgressTarget::External { host, intercept: true, .. } => vec![host.clone()],
         _ => Vec::new(),
     });
-    // No certificate of ours is for an address, and no TLS client names one.
+    // Leaves are never issued for IP addresses, which are not valid in SNI.
     names.filter(|name| name.parse::<std::net::IpAddr>().is_err()).collect()
 }
 
 fn log_ca_error(error: &IdentityError) -> Reason {
-    tracing::error!(%error, "the CA of a pod cannot be made");
+    tracing::error!(%error, "failed to create pod CA");
     Reason::InterceptNeedsRestart
 }

@@ -1,4 +1,4 @@
-//! Callers of a workload: accept, identify, decide, dial, copy, audit.
+//! Inbound connections to a workload: accept, authenticate, authorize, dial, copy, audit.
 //!
 //! ```text
 //! tcp  --------------------------------\                 /-- raw:  decide(opaque)  -> guest, byte copy
@@ -6,7 +6,7 @@
 //! mtls -- handshake, exactly one peer --/                 \-- http: per request gate -> path -> decide(request) -> guest
 //! tls  -- handshake, no certificate ----/
 //! ```
-//! A caller without any grant is refused at `decide(connect)`, before a byte of its protocol is parsed.
+//! A caller with no grant is denied at `decide(connect)`, before any application data is parsed.
 
 mod http;
 mod origin;
@@ -26,7 +26,8 @@ use tokio::net::TcpStream;
 use crate::audit::AuditSink;
 use crate::authz::Decider;
 use crate::conn::{
-    Accepted, Caller, CloseWatcher, Identified, ConnectionInfo, PeerWatcher, ConnectionRegistry, until_closed, until_close_deadline, until_port_close_deadline,
+    Accepted, Caller, CloseWatcher, ConnectionInfo, ConnectionRegistry, Identified, PeerWatcher, until_close_deadline,
+    until_closed, until_port_close_deadline,
 };
 use crate::dial::{Dialer, UpstreamProtocol};
 use crate::endpoint::port::{OpenPort, PortStage};
@@ -40,7 +41,7 @@ use crate::proxy::serve::WorkerContext;
 use crate::reason::Reason;
 use crate::tls::{Certificates, PeerIdentity, PeerVerifier};
 
-/// The ingress service of one data-plane thread.
+/// The inbound proxy for one data-plane thread.
 pub struct Ingress {
     decider: Rc<Decider>,
     dialer: Rc<Dialer>,
@@ -51,19 +52,18 @@ pub struct Ingress {
     tls: tls::TlsTerminator,
 }
 
-/// What identifies callers to the supervisor, and the supervisor to callers.
+/// Trust material and certificates used to authenticate inbound connections.
 #[derive(Clone)]
 pub struct AuthnContext {
-    /// Client certificates of `mtls` ports.
+    /// Verifier for client certificates on `mtls` ports.
     pub verifier: Arc<PeerVerifier>,
-    /// Server certificates that `tls` ports may name.
+    /// Server certificates available to `tls` ports.
     pub certificates: Arc<Certificates>,
     /// Issuers of bearer tokens on `tls` ports.
     pub tokens: Arc<TokenIssuers>,
 }
 
 impl Ingress {
-    /// The service for this thread.
     #[must_use]
     pub fn new(worker: WorkerContext, authn: AuthnContext) -> Self {
         let WorkerContext { decider, dialer, audit, policy, registry } = worker;
@@ -71,15 +71,17 @@ impl Ingress {
         Self { decider, dialer, audit, policy, registry, authn, tls }
     }
 
-    /// What ends a connection before its two sides do.
+    /// Returns a watcher for drain, port removal, peer certificate expiry and policy changes.
     fn close_watcher(&self, conn: &Identified, port: &OpenPort) -> CloseWatcher {
         let verifier = &self.authn.verifier;
         let peer = conn.caller.identity.clone().map(|identity| PeerWatcher::new(identity, Arc::clone(verifier)));
         CloseWatcher::new(&conn.endpoint, &self.policy).with_port(port).with_peer(peer)
     }
 
-    /// Serves one connection, from accept to close. Steps that do not watch the endpoint themselves (a dial) end with
-    /// it, or with the port, as well.
+    /// Serves one connection from accept to close.
+    ///
+    /// The drain deadlines of the endpoint and the port are enforced here too, so that they also
+    /// cancel steps such as dialing that do not watch for them.
     pub async fn serve(self: Rc<Self>, endpoint: Arc<Endpoint>, port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
         let watched_port = port.clone();
         tokio::select! {
@@ -90,8 +92,10 @@ impl Ingress {
         }
     }
 
-    /// Carries a connection once it has its place. Its memory counts from then on, and is taken then: one that waits holds
-    /// next to nothing, however many do.
+    /// Waits for admission, then serves the connection.
+    ///
+    /// The future is boxed and charged to the memory budget only after admission, so queued
+    /// connections stay small.
     async fn admit(self: Rc<Self>, endpoint: &Arc<Endpoint>, port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
         let Some(accepted) = Accepted::new(endpoint, &self.audit, Direction::Ingress, peer_addr).await else {
             return Stream::Tcp(tcp).abort().await;
@@ -100,7 +104,13 @@ impl Ingress {
         account.run(Box::pin(self.serve_admitted(accepted, port, tcp, peer_addr))).await;
     }
 
-    async fn serve_admitted(self: Rc<Self>, mut accepted: Accepted, open_port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
+    async fn serve_admitted(
+        self: Rc<Self>,
+        mut accepted: Accepted,
+        open_port: OpenPort,
+        tcp: TcpStream,
+        peer_addr: SocketAddr,
+    ) {
         let (port, endpoint) = (&open_port.spec, Arc::clone(&accepted.endpoint));
         accepted.record.set_dest(port.name.as_str(), port.port);
         let is_closed = endpoint.stage() == EndpointStage::Closed || open_port.stage() == PortStage::Closed;
@@ -108,7 +118,7 @@ impl Ingress {
             accepted.record.deny(Reason::EndpointNotReady);
             return Stream::Tcp(tcp).abort().await;
         }
-        // Options that only tune: a socket on which they fail is dead and shows it at once.
+        // Best effort: these options only fail on a dead socket, which the next I/O call reports.
         let _ = outbound::set_socket_options(&tcp);
         let (stream, identity) = if port.mode.properties().tls {
             let handshake = self.tls.accept(&endpoint, port, tcp, peer_addr, &mut accepted.record);
@@ -135,11 +145,21 @@ impl Ingress {
         self.authorize_and_proxy(conn, open_port, stream, peer_addr).await;
     }
 
-    async fn authorize_and_proxy(&self, mut conn: Identified, open_port: OpenPort, stream: Stream, peer_addr: SocketAddr) {
+    async fn authorize_and_proxy(
+        &self,
+        mut conn: Identified,
+        open_port: OpenPort,
+        stream: Stream,
+        peer_addr: SocketAddr,
+    ) {
         let port = &open_port.spec;
         let peer = policy_peer(&conn.caller);
-        let input =
-            Input::ingress_connect(conn.spec.workload.id.as_str(), port.name.as_str(), &peer, peer_addr.ip().to_canonical());
+        let input = Input::ingress_connect(
+            conn.spec.workload.id.as_str(),
+            port.name.as_str(),
+            &peer,
+            peer_addr.ip().to_canonical(),
+        );
         let permit = match self.decider.decide(input, &mut conn.record) {
             Ok(permit) => permit,
             Err(_) => return stream.abort().await,
@@ -171,7 +191,7 @@ fn policy_peer(caller: &Caller) -> Peer {
         },
         (Some(ca), Some(id), None) => Peer::External { ca: ca.as_str().into(), id: id.clone() },
         (None, Some(id), _) => Peer::Local(id.clone()),
-        // Cannot happen: `identify` gives no such identity. No rule would fit it either.
+        // Unreachable: `identify` never returns such an identity, and no rule would match it.
         (_, None, _) => Peer::Anonymous,
     }
 }

@@ -1,4 +1,5 @@
-//! Tells the app where a call comes from: the caller's address, behind what a trusted proxy says of its own callers.
+//! Forwarding headers (`X-Forwarded-For`, `X-Forwarded-Proto`, `Forwarded`) that report the client
+//! address to the app.
 
 use std::net::IpAddr;
 
@@ -10,23 +11,24 @@ use crate::protocol::headers::XFF;
 
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// What the app is told about the origin of one connection's requests.
+/// Forwarding header values for one connection.
 pub(super) struct ForwardedHeaders {
-    /// The address of the connection.
+    /// The peer's IP address.
     address: HeaderValue,
-    /// The same as an element of `Forwarded` (RFC 7239).
+    /// The peer's IP address as a `Forwarded` element (RFC 7239).
     element: HeaderValue,
-    /// Whether the caller speaks TLS, as apps that build links or redirect must know.
+    /// `https` or `http`. Apps need the original scheme to build links and redirects.
     scheme: HeaderValue,
-    /// Headers that the caller may set, because the port trusts it.
+    /// Headers that the peer may set because it is a trusted proxy for this port.
     trusted_headers: Vec<HeaderName>,
 }
 
 impl ForwardedHeaders {
-    /// The origin of a caller on a port that trusts `proxies`.
+    /// Computes the values for `caller` on a port that trusts `proxies`.
     pub(super) fn new(caller: &Caller, is_tls: bool, proxies: &[TrustedProxy]) -> Self {
         let ip = caller.addr.map(|addr| addr.ip().to_canonical());
-        let identity = caller.identity.as_ref().filter(|peer| peer.ca.is_none()).and_then(|peer| peer.spiffe_id.as_ref());
+        let identity =
+            caller.identity.as_ref().filter(|peer| peer.ca.is_none()).and_then(|peer| peer.spiffe_id.as_ref());
         let matches_caller = |proxy: &&TrustedProxy| match &proxy.from {
             ProxyPeer::Range(range) => ip.is_some_and(|ip| range.contains(&ip)),
             ProxyPeer::Identity(id) => identity == Some(id),
@@ -48,15 +50,17 @@ impl ForwardedHeaders {
         }
     }
 
-    /// Headers that the caller may set.
+    /// Returns the headers that the peer is trusted to set.
     pub(super) fn trusted_headers(&self) -> &[HeaderName] {
         &self.trusted_headers
     }
 
-    /// Adds the caller's address, behind what a trusted proxy has said. Call it after the headers were cleaned.
+    /// Appends the peer's address after any values from a trusted proxy.
+    ///
+    /// Untrusted headers must already have been stripped.
     pub(super) fn apply(&self, headers: &mut HeaderMap) {
         append_to_list(headers, &XFF, &self.address);
-        // What a trusted proxy says here is about its own caller, so it stays.
+        // Keep a trusted proxy's value, which describes the original client.
         headers.entry(X_FORWARDED_PROTO).or_insert_with(|| self.scheme.clone());
         if headers.contains_key(header::FORWARDED) {
             append_to_list(headers, &header::FORWARDED, &self.element);
@@ -64,7 +68,7 @@ impl ForwardedHeaders {
     }
 }
 
-/// Puts `last` at the end of a list that may stand in several fields, and leaves one.
+/// Appends `last` to a list-valued header, merging repeated fields into one.
 fn append_to_list(headers: &mut HeaderMap, name: &HeaderName, last: &HeaderValue) {
     let mut existing = headers.get_all(name).iter().filter(|value| !value.is_empty()).peekable();
     if existing.peek().is_none() {
@@ -77,7 +81,7 @@ fn append_to_list(headers: &mut HeaderMap, name: &HeaderName, last: &HeaderValue
         joined.extend_from_slice(b", ");
     }
     joined.extend_from_slice(last.as_bytes());
-    // Parts of valid values make a valid value.
+    // Concatenating valid header values cannot produce an invalid one.
     headers.insert(name, HeaderValue::from_bytes(&joined).unwrap_or(last.clone()));
 }
 
@@ -88,10 +92,10 @@ mod tests {
 
     fn forward(peer_ip: &str, fields: &[(&'static str, &'static str)]) -> Vec<String> {
         let proxies = [
-            TrustedProxy::new("10.0.8.0/24", []).expect("a range"),
-            TrustedProxy::new("2001:db8::/32", ["forwarded", "x-forwarded-for", "x-real-ip"]).expect("a range"),
+            TrustedProxy::new("10.0.8.0/24", []).unwrap(),
+            TrustedProxy::new("2001:db8::/32", ["forwarded", "x-forwarded-for", "x-real-ip"]).unwrap(),
         ];
-        let addr = Some(std::net::SocketAddr::new(peer_ip.parse().expect("an address"), 1));
+        let addr = Some(std::net::SocketAddr::new(peer_ip.parse().unwrap(), 1));
         let origin = ForwardedHeaders::new(&Caller { identity: None, addr }, false, &proxies);
         let mut headers = HeaderMap::new();
         for (name, value) in fields {
@@ -100,7 +104,7 @@ mod tests {
         strip_request_headers_except(&mut headers, origin.trusted_headers());
         origin.apply(&mut headers);
         let mut lines: Vec<_> =
-            headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().expect("text"))).collect();
+            headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
         lines.sort();
         lines
     }
@@ -118,12 +122,15 @@ mod tests {
     fn keeps_only_trusted_proxy_headers() {
         assert_eq!(forward("10.0.9.1", &CLIENT_HEADERS), ["x-forwarded-for: 10.0.9.1", "x-forwarded-proto: http"]);
         let list = "x-forwarded-for: 203.0.113.9, 198.51.100.2, 198.51.100.3";
-        assert_eq!(forward("10.0.8.1", &CLIENT_HEADERS), [format!("{list}, 10.0.8.1"), "x-forwarded-proto: https".to_owned()]);
+        assert_eq!(
+            forward("10.0.8.1", &CLIENT_HEADERS),
+            [format!("{list}, 10.0.8.1"), "x-forwarded-proto: https".to_owned()]
+        );
         let hop_by_hop = [("connection", "close, X-Forwarded-For"), ("x-forwarded-for", "203.0.113.9")];
         assert_eq!(
             forward("10.0.8.1", &hop_by_hop),
             ["x-forwarded-for: 203.0.113.9, 10.0.8.1", "x-forwarded-proto: http"],
-            "whoever calls the proxy cannot have it taken away"
+            "the proxy's client must not be able to strip the header via `Connection`"
         );
         assert_eq!(forward("::ffff:10.0.8.1", &[]), ["x-forwarded-for: 10.0.8.1", "x-forwarded-proto: http"]);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Byte copy between a caller and the app.
+//! Opaque TCP proxying between a caller and the app.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,10 +20,11 @@ use crate::proxy::copy;
 use crate::proxy::copy::CopyLimits;
 use crate::reason::Reason;
 
-/// A header is a few hundred bytes at the front of an empty connection: a guest that does not take them is stuck.
+/// Timeout for writing the PROXY protocol header. It is a few hundred bytes on a new connection, so
+/// the write only blocks if the guest is stuck.
 const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decides the stream as opaque, dials the app and copies until one side ends.
+/// Authorizes the connection as an opaque stream, dials the app and copies in both directions.
 pub(super) async fn proxy(
     ingress: &Ingress,
     mut conn: Identified,
@@ -39,14 +40,15 @@ pub(super) async fn proxy(
     };
     conn.record.mark_served();
     let mut close_watcher = ingress.close_watcher(&conn, port);
-    let (mut guest, link) = match ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, Some(peer_addr)).await {
-        Ok(opened) => opened,
-        Err(error) => {
-            conn.record.fail(error.reason);
-            conn.record.set_detail(error.detail);
-            return stream.abort().await;
-        }
-    };
+    let (mut guest, link) =
+        match ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, Some(peer_addr)).await {
+            Ok(opened) => opened,
+            Err(error) => {
+                conn.record.fail(error.reason);
+                conn.record.set_detail(error.detail);
+                return stream.abort().await;
+            }
+        };
     if port.spec.proxy_v2
         && let Err(reason) = send_proxy_header(&mut guest, &stream, peer_addr, &conn.caller).await
     {
@@ -61,15 +63,21 @@ pub(super) async fn proxy(
         down: BandwidthLimiter::new(&conn.endpoint, Flow::FromGuest),
         idle: conn.spec.limits.stream_idle_timeout,
     };
-    let outcome = copy::copy_bidirectional(stream.into(), Stream::Guest(Box::new(guest), link).into(), bounds, revoked).await;
+    let outcome =
+        copy::copy_bidirectional(stream.into(), Stream::Guest(Box::new(guest), link).into(), bounds, revoked).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);
 }
 
-/// Tells the app who calls, before the first byte of either side.
-async fn send_proxy_header(guest: &mut GuestStream, client: &Stream, peer_addr: SocketAddr, caller: &Caller) -> Result<(), Reason> {
+/// Sends the PROXY protocol v2 header to the app, ahead of any payload.
+async fn send_proxy_header(
+    guest: &mut GuestStream,
+    client: &Stream,
+    peer_addr: SocketAddr,
+    caller: &Caller,
+) -> Result<(), Reason> {
     let header = build_proxy_header(client, peer_addr, caller).map_err(|error| {
-        tracing::warn!(%peer_addr, %error, "the app cannot be told who calls");
+        tracing::warn!(%peer_addr, %error, "failed to build PROXY protocol header");
         Reason::Unsupported
     })?;
     let write = async {
@@ -88,7 +96,7 @@ fn build_proxy_header(client: &Stream, peer_addr: SocketAddr, caller: &Caller) -
             (tcp, Some(session))
         }
         Stream::Intercepted(_) | Stream::Dialled(..) | Stream::TlsClient(..) | Stream::Guest(..) => {
-            return Err(io::Error::other("not a caller's connection"));
+            return Err(io::Error::other("not an inbound connection"));
         }
     };
     let certificate = session.and_then(|session| session.peer_certificates()?.first());

@@ -1,8 +1,11 @@
-//! Terminates TLS: on `mtls` ports with the workload's SVID, on `tls` ports with that or with the certificate they name.
+//! TLS termination for inbound connections.
+//!
+//! `mtls` ports present the workload's SVID. `tls` ports present either the SVID or a named
+//! certificate.
 //!
 //! ```text
-//! accepted --> silent: no whole ClientHello yet, first to go --> in line --> handshake: holds a place while it goes on
-//!               10 s                                              30 s        10 s, after a pause of the client without the place
+//! accepted --> awaiting ClientHello --> queued for a permit --> handshake
+//!              10 s, evictable          30 s                    10 s, permit released after 1 s
 //! ```
 
 use std::cell::RefCell;
@@ -28,24 +31,23 @@ use crate::tls::{
     SvidCell, TlsVersions, peer_identity, port_config, quickack,
 };
 
-/// A caller that has not sent a whole ClientHello by then is gone.
+/// Time allowed to receive a complete ClientHello.
 const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a ClientHello may wait for its turn.
+/// Maximum wait for a handshake permit.
 const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
-/// From its turn to the end of the handshake.
+/// Time allowed to finish the handshake once it has a permit.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A client that takes longer for the handshake gives its place to others, and goes on.
+/// Time after which a slow handshake releases its permit and continues without one.
 const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
 
-/// The place of a silent caller was needed for another one.
+/// Audit detail: the stalled connection was evicted to admit another.
 const DETAIL_SILENT: &str = "silent";
-/// The ClientHello waited too long for its turn.
+/// Audit detail: timed out waiting for a handshake permit.
 const DETAIL_HANDSHAKES: &str = "handshakes";
 
-/// Why there is no TLS.
 enum TlsAcceptError {
     Failed(HandshakeError),
-    /// Which limit is reached.
+    /// A limit was reached. Holds the audit detail that identifies it.
     Limit(&'static str),
 }
 
@@ -61,7 +63,8 @@ impl From<io::Error> for TlsAcceptError {
     }
 }
 
-/// What a configuration depends on: the endpoint by its address, and what the port says.
+/// Cache key for a server configuration: the endpoint's pointer address and the port's TLS
+/// settings.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct ConfigKey {
     endpoint: usize,
@@ -71,10 +74,9 @@ struct ConfigKey {
     http: bool,
 }
 
-/// A configuration, and the endpoint that it was made for.
 type EndpointConfig = (Weak<Endpoint>, Arc<ServerConfig>);
 
-/// Server configurations of one thread, made once per endpoint and kind of port.
+/// Per-thread TLS acceptor that caches one [`ServerConfig`] per endpoint and port settings.
 pub(super) struct TlsTerminator {
     verifier: Arc<PeerVerifier>,
     certificates: Arc<Certificates>,
@@ -86,7 +88,10 @@ impl TlsTerminator {
         Self { verifier, certificates, configs: RefCell::default() }
     }
 
-    /// Does the handshake; gives the caller's identity if the port wants a certificate. `None`: refused, as recorded.
+    /// Performs the handshake and returns the stream, along with the peer's identity on `mtls`
+    /// ports.
+    ///
+    /// On failure, writes the denial to `record` and returns `None`.
     pub(super) async fn accept(
         &self,
         endpoint: &Arc<Endpoint>,
@@ -98,13 +103,15 @@ impl TlsTerminator {
         let config = match self.config(endpoint, port) {
             Ok(config) => config,
             Err(error) => {
-                tracing::error!(%error, "no TLS configuration for an endpoint");
+                tracing::error!(%error, "failed to build TLS configuration for endpoint");
                 record.deny(Reason::HandshakeFailed);
                 return None;
             }
         };
-        // Boxed so that the state of the handshake is not part of the connection's future for the rest of its life.
-        match Box::pin(self.handshake(endpoint, config, port.mode.properties().client_certificate, tcp, peer_addr.ip())).await {
+        // Boxed so that the handshake state does not enlarge the long-lived connection future.
+        match Box::pin(self.handshake(endpoint, config, port.mode.properties().client_certificate, tcp, peer_addr.ip()))
+            .await
+        {
             Ok(accepted) => Some(accepted),
             Err(TlsAcceptError::Failed(failure)) => {
                 record.deny(failure.reason());
@@ -141,7 +148,8 @@ impl TlsTerminator {
                 run_evictable(endpoint, source, HANDSHAKE_TIMEOUT - MAX_PERMIT_HOLD, handshake).await?
             }
         };
-        // Without it a client that uses Nagle waits 40 ms for our acknowledgement: we send no ticket that would carry it.
+        // No session ticket is sent that could carry the ACK, so without `TCP_QUICKACK` a client
+        // using Nagle's algorithm stalls for the 40 ms delayed ACK.
         let _ = quickack(tls.get_ref().0);
         let identity = mutual.then(|| peer_identity(tls.get_ref().1, &self.verifier)).transpose()?;
         Ok((Stream::TlsServer(Box::new(tls)), identity))
@@ -157,16 +165,18 @@ impl TlsTerminator {
             http: port.protocol != Protocol::Tcp,
         };
         let mut configs = self.configs.borrow_mut();
-        // As long as its weak reference is here, no other endpoint can have this address.
+        // The cached `Weak` keeps the allocation alive, so no other endpoint can reuse this
+        // address.
         if let Some((_, config)) = configs.get(&key) {
             return Ok(Arc::clone(config));
         }
         let alpn: &[&[u8]] = if key.http { &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0] } else { &[] };
-        let client_auth = if key.mutual { ClientAuth::Required(Arc::clone(&self.verifier)) } else { ClientAuth::Anonymous };
+        let client_auth =
+            if key.mutual { ClientAuth::Required(Arc::clone(&self.verifier)) } else { ClientAuth::Anonymous };
         let config = match &key.certificate {
             None => port_config(Arc::<SvidCell>::clone(&endpoint.svid), client_auth, versions, alpn)?,
             Some(name) => {
-                let missing = || rustls::Error::General(format!("[[certificates]] has none named {name:?}"));
+                let missing = || rustls::Error::General(format!("no [[certificates]] entry named {name:?}"));
                 let cell = Arc::clone(self.certificates.get(name).ok_or_else(missing)?);
                 port_config(cell, client_auth, versions, alpn)?
             }
@@ -177,8 +187,11 @@ impl TlsTerminator {
     }
 }
 
-/// Chooses the ALPN on a `tcp` port, whose protocol the supervisor does not speak: the client's first offer, since some
-/// clients give up when none is agreed on. A client that also offers HTTP/1.1 gets that, as from a server without ALPN.
+/// Selects an ALPN protocol for a `tcp` port, whose application protocol the supervisor does not
+/// know.
+///
+/// Picks the client's first offer, because some clients abort if nothing is negotiated. HTTP/1.1
+/// wins if offered, matching the behavior of a server without ALPN.
 fn select_alpn(config: Arc<ServerConfig>, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
     let Some(mut offers) = hello.alpn().filter(|_| config.alpn_protocols.is_empty()) else { return config };
     let Some(first) = offers.next() else { return config };
@@ -188,17 +201,21 @@ fn select_alpn(config: Arc<ServerConfig>, hello: &ClientHello<'_>) -> Arc<Server
     Arc::new(config)
 }
 
-/// Waits for a whole ClientHello.
-async fn read_client_hello(endpoint: &Endpoint, tcp: TcpStream, source: IpAddr) -> Result<StartHandshake<TcpStream>, TlsAcceptError> {
+/// Reads a complete ClientHello.
+async fn read_client_hello(
+    endpoint: &Endpoint,
+    tcp: TcpStream,
+    source: IpAddr,
+) -> Result<StartHandshake<TcpStream>, TlsAcceptError> {
     let read = async {
-        // No memory is taken for a caller that sends nothing.
+        // Avoid allocating buffers for a client that sends nothing.
         tcp.readable().await?;
         LazyConfigAcceptor::new(Acceptor::default(), tcp).await
     };
     run_evictable(endpoint, source, CLIENT_HELLO_TIMEOUT, read).await
 }
 
-/// Waits for a caller until its time is over, or its place is needed for another caller.
+/// Runs `step` until it completes, times out, or the connection is evicted to admit another.
 async fn run_evictable<T>(
     endpoint: &Endpoint,
     source: IpAddr,
@@ -228,7 +245,7 @@ mod tests {
 
     fn port(mode: Mode) -> Port {
         Port {
-            name: PortName::new("https").expect("a name"),
+            name: PortName::new("https").unwrap(),
             port: 8443,
             target: PortTarget::Tcp(80),
             mode,
@@ -242,13 +259,15 @@ mod tests {
 
     #[test]
     fn evicts_configs_of_removed_endpoint() {
-        let trust = TrustBundles::new(TrustDomain::new("nova.test").expect("a domain"), Arc::default());
+        let trust = TrustBundles::new(TrustDomain::new("nova.test").unwrap(), Arc::default());
         let verifier = PeerVerifier::new(Arc::new(TrustCell::from_pointee(trust)));
         let terminators = [(); 2].map(|()| TlsTerminator::new(Arc::clone(&verifier), Arc::default()));
         let serve = |endpoint: &Arc<Endpoint>| {
-            for (terminator, mode) in terminators.iter().flat_map(|terminator| [(terminator, Mode::Mtls), (terminator, Mode::Tls)]) {
-                let first = terminator.config(endpoint, &port(mode)).expect("a configuration");
-                assert!(Arc::ptr_eq(&first, &terminator.config(endpoint, &port(mode)).expect("a configuration")));
+            for (terminator, mode) in
+                terminators.iter().flat_map(|terminator| [(terminator, Mode::Mtls), (terminator, Mode::Tls)])
+            {
+                let first = terminator.config(endpoint, &port(mode)).unwrap();
+                assert!(Arc::ptr_eq(&first, &terminator.config(endpoint, &port(mode)).unwrap()));
             }
         };
         let removed = endpoint("a", "10.0.0.1", 3);

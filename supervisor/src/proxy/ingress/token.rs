@@ -1,13 +1,15 @@
-//! The bearer token of a request on a `tls` port (RFC 6750): verified, and a part of what is decided.
+//! Bearer token authentication (RFC 6750) on `tls` ports.
 //!
-//! ```text
-//! no rule of the port asks for a token     it is the app's own business: passed on unseen
-//! no token                                 decided without one; 401 where a rule would let one with a token in
-//! a token that is not good                 401, whatever else would let the request in
-//! a good one                               its issuer, subject and the claims that rules ask for are decided on
-//! ```
-//! What was decided holds for the exchange: a token that ends while an answer is on its way cuts nothing. The next request
-//! on the connection is decided anew. A WebSocket has no next request, so it ends with its token.
+//! | Case | Outcome |
+//! |---|---|
+//! | No rule for the port uses tokens | Forwarded to the app without inspection |
+//! | No token | Authorized without one; 401 if a token might have been accepted |
+//! | Invalid token | 401, even if another rule would allow the request |
+//! | Valid token | The issuer, subject and claims used by rules become policy input |
+//!
+//! A decision lasts for the whole exchange, so token expiry does not abort a response in progress.
+//! The next request is authorized again. A WebSocket has no next request, so it is closed when its
+//! token expires.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -26,24 +28,25 @@ use crate::endpoint::EndpointSpec;
 use crate::jwt::{TokenError, TokenIssuers, VerifiedToken};
 use crate::reason::Reason;
 
-/// The scheme of bearer tokens.
 const BEARER_SCHEME: &str = "bearer";
 
-/// The last good token of a connection, with its digest. Clients send the same one again and again.
+/// A verified token and its SHA-256 digest, cached because clients reuse one token for many
+/// requests.
 type CachedToken = ([u8; 32], Rc<VerifiedToken>);
 
-/// What a connection's port does about tokens.
+/// Per-connection bearer token authenticator.
 pub(super) struct BearerAuth {
     issuers: Arc<TokenIssuers>,
     spec: Arc<EndpointSpec>,
-    /// Whether tokens are read: on a port without client certificates, a token may say who calls.
+    /// Whether the port accepts tokens, which identify callers in the absence of client
+    /// certificates.
     enabled: bool,
     strip: bool,
     cached: RefCell<Option<CachedToken>>,
 }
 
 impl BearerAuth {
-    /// For connections to the port that `connect` is about.
+    /// Creates an authenticator for the port that `connect_permit` covers.
     pub(super) fn new(issuers: &Arc<TokenIssuers>, spec: &Arc<EndpointSpec>, connect_permit: &Permit) -> Self {
         let port = connect_permit.input().port().and_then(|name| spec.workload.port(name));
         Self {
@@ -55,7 +58,8 @@ impl BearerAuth {
         }
     }
 
-    /// Decides a request with its token, and takes the token away if the app must not see it.
+    /// Authorizes a request with its token, and strips `Authorization` if the port is configured to
+    /// hide it from the app.
     pub(super) fn decide(
         &self,
         ingress: &Ingress,
@@ -63,7 +67,7 @@ impl BearerAuth {
         input: Input,
         record: &mut Record,
     ) -> Result<Permit, Reason> {
-        // `peek` leaves the reference count alone that all threads share.
+        // `peek` avoids contention on the reference count shared by all threads.
         let policy = self.enabled.then(|| ingress.policy.peek());
         let policy = policy.as_ref().and_then(|policy| policy.as_deref());
         let rules = policy.and_then(|policy| port_rules(policy, &input)).filter(|port| !port.jwt.is_empty());
@@ -85,7 +89,7 @@ impl BearerAuth {
         ingress.decider.decide(input, record)
     }
 
-    /// When the last good token ends, which is that of the request that was decided last.
+    /// Returns the expiry of the most recently verified token, which belongs to the latest request.
     pub(super) fn token_expiry(&self) -> Option<SystemTime> {
         self.cached.borrow().as_ref().map(|(_, verified)| verified.expires_at)
     }
@@ -103,13 +107,16 @@ impl BearerAuth {
     }
 }
 
-/// The rules of the port that the request came to.
+/// Returns the rules for the request's port.
 fn port_rules<'p>(policy: &'p Policy, input: &Input) -> Option<&'p IngressPort> {
     policy.data().ingress.get(input.workload())?.get(input.port()?)
 }
 
-/// The bearer token of a request. Other schemes are ignored: they may be the app's own. But if an app might read a
-/// token behind the word `bearer` anywhere in the field, the field must be one whole token, or the request is refused.
+/// Extracts the bearer token from the `Authorization` header.
+///
+/// Other schemes are ignored, since the app may handle them. But if the word `bearer` appears
+/// anywhere that an app might parse as a token, the field must be exactly one well-formed token or
+/// the request is rejected.
 fn extract_bearer_token(headers: &HeaderMap) -> Result<Option<&str>, TokenError> {
     let mut fields = headers.get_all(header::AUTHORIZATION).iter();
     let Some(field) = fields.next() else { return Ok(None) };
@@ -122,20 +129,31 @@ fn extract_bearer_token(headers: &HeaderMap) -> Result<Option<&str>, TokenError>
     let text = HeaderValue::to_str(field).map_err(|_| TokenError::Malformed)?;
     let (scheme, token) = text.split_once(' ').ok_or(TokenError::Malformed)?;
     let token = token.trim_start_matches(' ');
-    // RFC 6750, section 2.1: one token, and nothing beside it.
+    // RFC 6750, section 2.1: a single token with nothing after it.
     let is_single_token = !token.is_empty() && token.bytes().all(is_token_byte);
-    if scheme.eq_ignore_ascii_case(BEARER_SCHEME) && is_single_token { Ok(Some(token)) } else { Err(TokenError::Malformed) }
+    if scheme.eq_ignore_ascii_case(BEARER_SCHEME) && is_single_token {
+        Ok(Some(token))
+    } else {
+        Err(TokenError::Malformed)
+    }
 }
 
-/// Whether a word begins with `bearer`, in any case: also in a list, behind other credentials or a tab, or grown together with its token.
+/// Returns whether any word in `field` starts with `bearer`, ignoring case.
+///
+/// This also matches inside a list, after other credentials or a tab, or with no separator before
+/// the token.
 fn mentions_bearer(field: &[u8]) -> bool {
-    // Within base64, as in Basic credentials, the letters stand by chance.
+    // The letters can occur by chance inside base64, such as Basic credentials.
     let is_word_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);
-    let starts_word = |offset: usize| !offset.checked_sub(1).and_then(|before| field.get(before)).is_some_and(is_word_byte);
-    field.windows(BEARER_SCHEME.len()).enumerate().any(|(offset, word)| word.eq_ignore_ascii_case(BEARER_SCHEME.as_bytes()) && starts_word(offset))
+    let starts_word =
+        |offset: usize| !offset.checked_sub(1).and_then(|before| field.get(before)).is_some_and(is_word_byte);
+    field
+        .windows(BEARER_SCHEME.len())
+        .enumerate()
+        .any(|(offset, word)| word.eq_ignore_ascii_case(BEARER_SCHEME.as_bytes()) && starts_word(offset))
 }
 
-/// Whether a token may have this byte.
+/// Returns whether `byte` may appear in a `b64token`.
 fn is_token_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte)
 }
@@ -147,7 +165,7 @@ fn deny(record: &mut Record, error: TokenError) -> Reason {
     reason
 }
 
-/// Turns `no_grant` into `token_missing`: with a token, a rule of the port might let the request in.
+/// Maps `no_grant` to `token_missing`, since a rule might allow the request if it had a token.
 fn map_missing_token(decision: Result<Permit, Reason>, record: &mut Record) -> Result<Permit, Reason> {
     decision.map_err(|reason| {
         if reason != Reason::NoGrant {
@@ -169,7 +187,7 @@ mod tests {
     use super::*;
 
     fn extract(fields: &[&[u8]]) -> Result<Option<String>, TokenError> {
-        let value = |field: &&[u8]| (header::AUTHORIZATION, HeaderValue::from_bytes(field).expect("a value"));
+        let value = |field: &&[u8]| (header::AUTHORIZATION, HeaderValue::from_bytes(field).unwrap());
         let headers = fields.iter().map(value).fold(HeaderMap::new(), |mut headers, (name, value)| {
             headers.append(name, value);
             headers

@@ -1,16 +1,21 @@
-//! How the app learns who calls: `X-Forwarded-Client-Cert` as Envoy forms it.
+//! The `X-Forwarded-Client-Cert` header, in Envoy's format, which gives the app the caller's
+//! identity.
 
 use http::HeaderValue;
 
 use crate::conn::Identified;
 use crate::identity::PeerIdentity;
 
-/// Longest header, in bytes. Servers take 8 KiB for a line, or for the whole head, and the caller's own fields need room beside it.
+/// Maximum header length in bytes. Servers commonly allow 8 KiB per line or for the whole header
+/// section, and the caller's own headers also need room.
 const MAX_HEADER_LEN: usize = 4096;
 
-/// `By;Hash;URI` for a caller with a SPIFFE ID: all three are canonical, so nothing needs quoting. For a caller that an
-/// external CA names otherwise it is `By;Hash;Subject;URI;DNS`, without those that the caller lacks. If that is longer
-/// than [`MOST`], the subject or the last names are left out: an app that looks for a missing name lets nobody in.
+/// Builds the header value, or returns `None` for an anonymous caller.
+///
+/// A SPIFFE caller gets `By;Hash;URI`, all of which are canonical and need no quoting. A caller
+/// named by an external CA gets `By;Hash;Subject;URI;DNS`, without any absent elements. To stay
+/// within [`MAX_HEADER_LEN`], the subject or trailing DNS names are omitted. This fails closed: an
+/// app that requires an omitted name denies the caller.
 pub(super) fn header(conn: &Identified) -> Option<HeaderValue> {
     let peer = conn.caller.identity.as_ref()?;
     HeaderValue::from_str(&format_xfcc(conn.spec.workload.spiffe_id.as_str(), peer)).ok()
@@ -24,7 +29,8 @@ fn format_xfcc(by: &str, peer: &PeerIdentity) -> String {
     let subject = subject.map(|subject| format!(";Subject=\"{}\"", escape(subject))).unwrap_or_default();
     let subject_fits = prefix.len() + id.len() + subject.len() <= MAX_HEADER_LEN;
     let mut value = format!("{prefix}{}{id}", if subject_fits { &subject } else { "" });
-    // A host is lower-case letters, digits, dots and hyphens: nothing that a parser could take for the next part.
+    // Hosts contain only lowercase letters, digits, dots and hyphens, so they cannot inject a
+    // delimiter.
     for name in names.into_iter().flat_map(|names| &names.dns) {
         let element = format!(";DNS={name}");
         if value.len() + element.len() > MAX_HEADER_LEN {
@@ -35,7 +41,7 @@ fn format_xfcc(by: &str, peer: &PeerIdentity) -> String {
     value
 }
 
-/// Inside of quotes only the quote and the backslash are special.
+/// Escapes backslashes and double quotes for use in a quoted string.
 fn escape(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"")
 }
@@ -67,7 +73,7 @@ mod tests {
     #[test]
     fn escapes_delimiters_in_subject() {
         let peer = peer(CertificateNames {
-            dns: vec![Host::parse("gw.partner.example").expect("a host")],
+            dns: vec![Host::parse("gw.partner.example").unwrap()],
             cn: Some("gw".to_owned()),
             subject: Some(r#"CN=gw\";URI=spiffe://evil/x"#.to_owned()),
         });
@@ -78,16 +84,24 @@ mod tests {
     #[test]
     fn truncates_at_element_boundary() {
         let label = "x".repeat(60);
-        let name = |n: usize| Host::parse(&format!("n{n}.{label}.{label}.{label}.example")).expect("a host");
+        let name = |n: usize| Host::parse(&format!("n{n}.{label}.{label}.{label}.example")).unwrap();
         let peer_with_many_names = |subject_len: usize| {
-            peer(CertificateNames { dns: (0..64).map(name).collect(), cn: None, subject: Some(r#"""#.repeat(subject_len)) })
+            peer(CertificateNames {
+                dns: (0..64).map(name).collect(),
+                cn: None,
+                subject: Some(r#"""#.repeat(subject_len)),
+            })
         };
         let header = format_xfcc("spiffe://t/a", &peer_with_many_names(8));
         assert!((MAX_HEADER_LEN - 300..=MAX_HEADER_LEN).contains(&header.len()), "{}", header.len());
-        let last = header.rsplit(";DNS=").next().expect("names");
+        let last = header.rsplit(";DNS=").next().unwrap();
         assert!(header.contains(";Subject=") && last.starts_with('n') && last.ends_with(".example"), "{last}");
-        // A subject without room is left out before any name.
+        // An oversized subject is dropped before any DNS name.
         let header = format_xfcc("spiffe://t/a", &peer_with_many_names(2047));
-        assert!(header.starts_with("By=spiffe://t/a;Hash=ab;DNS=n0.") && header.len() <= MAX_HEADER_LEN, "{}", header.len());
+        assert!(
+            header.starts_with("By=spiffe://t/a;Hash=ab;DNS=n0.") && header.len() <= MAX_HEADER_LEN,
+            "{}",
+            header.len()
+        );
     }
 }

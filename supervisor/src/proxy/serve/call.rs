@@ -1,4 +1,4 @@
-//! The state of an exchange while it goes on.
+//! State of an in-progress HTTP exchange.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
@@ -9,42 +9,46 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::Notify;
 
 use super::{ProtocolViolation, ProxySide};
-use crate::audit::{SentRecord, AttemptRecord};
+use crate::audit::{AttemptRecord, SentRecord};
 use crate::authz::Permit;
 use crate::conn::body::{InFlight, RequestBodyMeter};
 use crate::credentials;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::io::GatedIo;
-use crate::protocol::framing::{RejectionDiagnostic, GateHandle};
+use crate::protocol::framing::{GateHandle, RejectionDiagnostic};
 use crate::reason::Reason;
 
-/// The request ends without an answer: its caller has gone in the middle of it, or reads the end itself. A connection of HTTP/1 ends
-/// with it, and a stream of HTTP/2 is reset.
+/// Ends a request without a response, because the client disconnected mid-request or should observe
+/// the abort directly.
+///
+/// This closes an HTTP/1 connection or resets an HTTP/2 stream.
 #[derive(Debug, thiserror::Error)]
-#[error("the request ends without an answer")]
+#[error("request ended without a response")]
 pub struct NoResponse;
 
-/// The exchange of an HTTP/2 stream, or one exchange after the other of an HTTP/1 connection.
+/// State for one HTTP/2 stream, or for the successive exchanges of an HTTP/1 connection.
 #[derive(Default)]
 pub struct CallState {
     permit: RefCell<Option<Permit>>,
-    /// Whether an answer is on its way.
+    /// Tracks whether a response is in progress.
     pub(super) in_flight: Rc<InFlight>,
-    /// The connection must end: each answer from now on is its last.
+    /// Whether the connection must close after the next response.
     is_closing: Cell<bool>,
-    /// Knows why bytes were refused; `None` for HTTP/2.
+    /// Source of HTTP/1 parse errors. `None` for HTTP/2.
     gate: Option<GateHandle>,
-    /// The gate refused the body of a request, and that request's record says so.
+    /// Whether a rejected request body has already been written to that request's audit record.
     violation_recorded: Cell<bool>,
-    /// Tells a stream of HTTP/2 to end.
+    /// Signals an HTTP/2 stream to abort.
     pub(super) abort_signal: Notify,
-    /// Set when the other side has left HTTP: what goes on once the caller has its 101.
+    /// Set once the upstream has switched protocols. Taken after the 101 has been sent to the
+    /// client.
     pub(super) pending_upgrade: RefCell<Option<PendingUpgrade>>,
-    /// The caller's connection, when its last request asked to leave HTTP and may not.
+    /// The client's connection, if its last request asked for an upgrade that was not granted.
     denied_upgrade: RefCell<Option<OnUpgrade>>,
 }
 
-/// The other side has switched; the caller's side comes when hyper has written the 101.
+/// An upgrade that the upstream has accepted. The client's half resolves once hyper has written the
+/// 101.
 pub(super) struct PendingUpgrade {
     pub(super) client: OnUpgrade,
     pub(super) upstream: PrefixedStream,
@@ -53,7 +57,7 @@ pub(super) struct PendingUpgrade {
 }
 
 impl PendingUpgrade {
-    /// Gives the WebSocket up before its caller could use it.
+    /// Aborts the WebSocket before the client has received it.
     pub(super) async fn abort(mut self, reason: Reason) {
         self.record.set_close_reason(reason);
         self.upstream.abort().await;
@@ -62,61 +66,76 @@ impl PendingUpgrade {
 
 impl CallState {
     pub(super) fn new(side: &impl ProxySide, gate: Option<GateHandle>) -> Self {
-        Self { in_flight: Rc::new(InFlight::with_response_rules(side.limits().response_body.clone())), gate, ..Self::default() }
+        Self {
+            in_flight: Rc::new(InFlight::with_response_rules(side.limits().response_body.clone())),
+            gate,
+            ..Self::default()
+        }
     }
 
-    /// A request was granted: it rests on this permit while it goes on.
+    /// Stores the current request's permit so that it can be re-evaluated on policy changes.
     pub fn set_permit(&self, permit: &Permit) {
         self.permit.replace(Some(permit.clone()));
     }
 
-    /// The next answer shall be the last one of its connection.
+    /// Marks the next response as the connection's last.
     pub(super) fn close_after_response(&self) {
         self.is_closing.set(true);
     }
 
-    /// Whether an answer that begins now shall say that it is the last one of its connection. A caller who reads that stops sending, so one
-    /// that says yes does not say it while the rest of its request is still to come.
+    /// Returns whether a response with `status` should carry `Connection: close`.
+    ///
+    /// A client stops sending when it sees that header, so an incomplete request body triggers it
+    /// only on an unsuccessful response.
     pub(super) fn should_close(&self, status: StatusCode) -> bool {
         self.is_closing.get() || !status.is_success() && self.gate.as_ref().is_some_and(GateHandle::awaits_request_body)
     }
 
-    /// A request asked to leave HTTP and may not: hyper hands its connection out instead of closing it.
+    /// Stores the handle for a denied upgrade. hyper hands such a connection over instead of
+    /// closing it.
     pub fn set_denied_upgrade(&self, on_upgrade: OnUpgrade) {
         self.denied_upgrade.replace(Some(on_upgrade));
     }
 
-    /// Ends a connection that hyper handed out although its caller may not leave HTTP: a plain drop could reset the last answer
-    /// away. Part of the connection's own task, which keeps its place until the descriptor is gone.
+    /// Gracefully closes a connection that hyper handed over for a denied upgrade.
+    ///
+    /// Simply dropping it could send a reset that discards the last response. This runs on the
+    /// connection's own task, which keeps its reservation until the file descriptor is closed.
     pub(super) async fn close_denied_upgrade(&self) {
         let Some(on_upgrade) = self.denied_upgrade.take() else { return };
         let Ok(upgraded) = on_upgrade.await else { return };
         if let Ok(parts) = upgraded.downcast::<TokioIo<GatedIo<PrefixedStream>>>() {
-            // An error is the caller's own doing, and the connection ends all the same.
+            // Errors are caused by the client, and the connection is closing anyway.
             let _ = parts.io.into_inner().close().await;
         }
     }
 
-    /// What the connection is busy with.
+    /// Returns the tracker for the in-progress exchange.
     #[must_use]
     pub fn in_flight(&self) -> Rc<InFlight> {
         Rc::clone(&self.in_flight)
     }
 
-    /// The permit that the current exchange rests on.
+    /// Returns the permit of the in-progress exchange, if any.
     pub(super) fn active_permit(&self) -> Option<Ref<'_, Permit>> {
         let permit = self.in_flight.is_active().then(|| self.permit.borrow())?;
         Ref::filter_map(permit, Option::as_ref).ok()
     }
 
-    /// Ends the exchange now, for this reason.
+    /// Aborts the exchange immediately.
     pub(super) fn abort(&self, reason: Reason) {
         self.in_flight.abort(reason);
         self.abort_signal.notify_one();
     }
 
-    /// Why a request did not go: its body broke off while it was read here, or it was refused.
-    pub(super) fn record_unsent(&self, record: &mut AttemptRecord, reason: Reason, meter: &RequestBodyMeter) -> Result<Reason, NoResponse> {
+    /// Records why a request was not forwarded: either its body failed while being buffered, or it
+    /// was denied.
+    pub(super) fn record_unsent(
+        &self,
+        record: &mut AttemptRecord,
+        reason: Reason,
+        meter: &RequestBodyMeter,
+    ) -> Result<Reason, NoResponse> {
         if meter.is_aborted() {
             return self.record_failure(record, reason, meter);
         }
@@ -125,10 +144,17 @@ impl CallState {
         Ok(reason)
     }
 
-    /// Whose fault a failed exchange is: a request whose body was refused or broke off on its way did not fail at the other
-    /// side. It is a denial only if nothing of it has got there.
-    pub(super) fn record_failure(&self, record: &mut AttemptRecord, reason: Reason, meter: &RequestBodyMeter) -> Result<Reason, NoResponse> {
-        // The gate reads ahead: what it refused may belong to a request that comes after this one.
+    /// Attributes a failed exchange to the client or the upstream, and records the result.
+    ///
+    /// A rejected or aborted request body is not an upstream failure. It counts as a denial only if
+    /// no part of the request reached the upstream.
+    pub(super) fn record_failure(
+        &self,
+        record: &mut AttemptRecord,
+        reason: Reason,
+        meter: &RequestBodyMeter,
+    ) -> Result<Reason, NoResponse> {
+        // The gate reads ahead, so its error may belong to a later pipelined request.
         let gate_error = self.gate.as_ref().and_then(GateHandle::diagnostic).filter(|_| meter.is_aborted()).cloned();
         let Some(error) = gate_error.or_else(|| meter.rejection().map(RejectionDiagnostic::for_trailers)) else {
             match reason {
@@ -153,10 +179,14 @@ impl CallState {
         Ok(Reason::Malformed)
     }
 
-    /// What the gate refused and no request's record says yet.
+    /// Returns the gate's error, unless a request's audit record already has it.
     pub(super) fn unrecorded_violation(&self) -> Option<ProtocolViolation> {
         let gate = self.gate.as_ref().filter(|_| !self.violation_recorded.get())?;
         let error = gate.diagnostic()?.clone();
-        Some(ProtocolViolation { detail: error.reason.as_str(), fault: Some(error), decision_id: gate.decision_id().map(str::to_owned) })
+        Some(ProtocolViolation {
+            detail: error.reason.as_str(),
+            fault: Some(error),
+            decision_id: gate.decision_id().map(str::to_owned),
+        })
     }
 }

@@ -1,6 +1,9 @@
-//! The last request of a kept connection. Its caller may be sending it in the moment in which the endpoint begins to drain: who closes
-//! an idle connection then costs a request that nobody answers. So it is answered, the answer says `Connection: close`, and only a
-//! connection that stays silent is closed without one.
+//! Graceful shutdown of keep-alive connections.
+//!
+//! A client may be sending a request just as the endpoint starts to drain, so closing an idle
+//! connection immediately could lose it. Instead, the next request is served with
+//! `Connection: close`, and the connection is closed without a response only if it stays idle for a
+//! grace period.
 
 use std::time::Duration;
 
@@ -9,23 +12,25 @@ use tokio::time::{Instant, sleep_until};
 use crate::conn::body::InFlight;
 use crate::endpoint::Endpoint;
 
-/// How long a request may still take to come after a drain began: its caller counts on the connection.
+/// How long to wait for one more request after a drain begins.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Looks at a connection in that time: nothing tells when an answer has ended.
+/// Number of idle checks per grace period. Polling is needed because the end of a response is not
+/// signaled.
 const POLLS_PER_PERIOD: u32 = 8;
 
-/// How long a caller of this endpoint has for a request once the endpoint drains. What is asked last needs time as well, so it is at
-/// most half of the drain.
+/// Returns how long a client has to send a final request once `endpoint` drains.
+///
+/// This is capped at half the drain timeout to leave time to serve that request.
 #[must_use]
 pub fn drain_grace_period(endpoint: &Endpoint) -> Duration {
     MAX_GRACE_PERIOD.min(endpoint.spec().drain_timeout / 2)
 }
 
-/// Watches a connection whose next answer will be its last.
+/// Idle timer for a connection that will close after its next response.
 pub(super) struct GracefulShutdown {
     poll_interval: Duration,
     next_poll: Instant,
-    /// Looks in a row at which nothing was on its way.
+    /// Consecutive polls that found no exchange in progress.
     idle_polls: u32,
 }
 
@@ -35,8 +40,10 @@ impl GracefulShutdown {
         Self { poll_interval, next_poll: Instant::now() + poll_interval, idle_polls: 0 }
     }
 
-    /// Resolves when no request came for the whole time. An answer that began before the drain did not say that it is the last: its
-    /// caller has the whole time after it. Cancel-safe.
+    /// Resolves once the connection has been idle for the whole grace period. Cancel-safe.
+    ///
+    /// A response that began before the drain lacks `Connection: close`, so the period restarts
+    /// when it ends.
     async fn wait_idle(&mut self, in_flight: &InFlight) {
         while self.idle_polls < POLLS_PER_PERIOD {
             sleep_until(self.next_poll).await;
@@ -46,7 +53,7 @@ impl GracefulShutdown {
     }
 }
 
-/// Resolves when a connection that has to end is silent; never for one that has not.
+/// Resolves when a closing connection has stayed idle. Never resolves if `shutdown` is `None`.
 pub(super) async fn until_idle(shutdown: &mut Option<GracefulShutdown>, in_flight: &InFlight) {
     match shutdown {
         Some(shutdown) => shutdown.wait_idle(in_flight).await,

@@ -1,4 +1,4 @@
-//! HTTP/1.1: one request after the other, behind the gate.
+//! The HTTP/1.1 server: hyper, behind the gate that validates message framing.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 
 use super::farewell::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
-use super::{CallState, ServeOutcome, NoResponse, ProxySide, forward, still_allows, upgrade};
+use super::{CallState, NoResponse, ProxySide, ServeOutcome, forward, still_allows, upgrade};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::reply::raw_gate_error_response;
 use crate::conn::{CloseWatcher, ConnectionEvent};
@@ -23,13 +23,16 @@ use crate::protocol::framing::io::GatedIo;
 use crate::protocol::headers::wants_trailers;
 use crate::reason::Reason;
 
-/// Serves a connection that speaks HTTP/1 and nothing else.
+/// Serves an HTTP/1 connection.
 pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watcher: CloseWatcher) -> ServeOutcome {
-    let io = GatedIo::server(stream, side.limits().request_head).with_close_delimited_hook(PrefixedStream::set_reset_on_drop).with_rejection_responder(raw_gate_error_response);
+    let io = GatedIo::server(stream, side.limits().request_head)
+        .with_close_delimited_hook(PrefixedStream::set_reset_on_drop)
+        .with_rejection_responder(raw_gate_error_response);
     let call = CallState::new(side, Some(io.handle()));
     let inserts = io.inserts();
     let close_reason = {
-        // hyper may drop a request before its answer is asked for, when it finds the end of the connection behind it.
+        // The guard is created outside the future because hyper may drop the future unpolled if it
+        // reads EOF right after the request.
         let service = service_fn(|request: Request<Incoming>| {
             let pending = UnservedGuard::new(side, &call, request.method());
             handle_request(side, &call, request, pending, &inserts)
@@ -52,7 +55,7 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
                 biased;
                 event = close_watcher.next() => match event {
                     ConnectionEvent::Draining if side.accepted_during_drain() => {}
-                    // From here on an answer is the last one, and says so.
+                    // The next response is the last and carries `Connection: close`.
                     ConnectionEvent::Draining => {
                         call.close_after_response();
                         shutdown = Some(GracefulShutdown::start(side.endpoint()));
@@ -70,7 +73,8 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
                     ConnectionEvent::PolicyChanged if side.is_still_allowed() && still_allows(side, &call) => {}
                     ConnectionEvent::PolicyChanged => break (Reason::PolicyRevoked, Reason::PolicyRevoked),
                 },
-                // An exchange that is open after a good end was left by the caller, so `done` is not what cut it.
+                // An exchange still open after a clean close was abandoned by the client, so it is
+                // not attributed to `graceful_reason`.
                 result = poll_fn(|cx| {
                     let result = connection.as_mut().poll(cx);
                     set_busy(call.in_flight.is_active());
@@ -78,14 +82,15 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
                 }) => {
                     break if result.is_ok() { (graceful_reason, Reason::Done) } else { (Reason::Reset, Reason::Reset) };
                 }
-                // After `serving`, which takes a request that has just come.
+                // Polled after `connection`, so that a request that has just arrived is picked up
+                // first.
                 () = until_idle(&mut shutdown, &call.in_flight) => {
                     shutdown = None;
                     connection.as_mut().graceful_shutdown();
                 }
             }
         };
-        // Before the bodies are dropped: their records say why they were cut.
+        // Must precede dropping the bodies, whose audit records include the abort reason.
         call.in_flight.abort(abort_reason);
         close_reason
     };
@@ -94,8 +99,10 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
             call.close_denied_upgrade().await;
             close_reason
         }
-        // A connection that must not take new requests starts no WebSocket either.
-        Some(pending_upgrade) if close_reason == Reason::Done => upgrade::proxy_upgraded(side, pending_upgrade, &mut close_watcher).await,
+        // A connection that is shutting down must not start a WebSocket.
+        Some(pending_upgrade) if close_reason == Reason::Done => {
+            upgrade::proxy_upgraded(side, pending_upgrade, &mut close_watcher).await
+        }
         Some(pending_upgrade) => {
             pending_upgrade.abort(close_reason).await;
             close_reason
@@ -104,7 +111,8 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
     ServeOutcome { reason: close_reason, violation: call.unrecorded_violation() }
 }
 
-/// An error ends the connection without an answer.
+/// Handles one request, adding `Connection: close` if needed. An error closes the connection
+/// without a response.
 async fn handle_request<S: ProxySide>(
     side: &S,
     call: &CallState,
@@ -141,7 +149,9 @@ async fn dispatch<S: ProxySide>(
     let on_upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let prepared = side.prepare(request, call);
     let prepared = match (prepared, on_upgrade) {
-        (Ok(allowed), Some(on_upgrade)) if allowed.is_upgrade() => return upgrade::forward_handshake(side, allowed, call, on_upgrade).await,
+        (Ok(allowed), Some(on_upgrade)) if allowed.is_upgrade() => {
+            return upgrade::forward_handshake(side, allowed, call, on_upgrade).await;
+        }
         (prepared, Some(on_upgrade)) => {
             call.set_denied_upgrade(on_upgrade);
             prepared
@@ -154,7 +164,7 @@ async fn dispatch<S: ProxySide>(
             let mut forwarding = pin!(forward(side, allowed, call));
             let response_future = poll_fn(|cx| {
                 let polled = forwarding.as_mut().poll(cx);
-                // A caller that speaks HTTP/1.0 knows no interim answers.
+                // HTTP/1.0 has no 1xx responses.
                 let send_interim = |interim| {
                     if is_http11 {
                         inserts.push_interim(&interim)
@@ -167,10 +177,12 @@ async fn dispatch<S: ProxySide>(
             if accepts_trailers {
                 response = with_trailers(response, inserts);
             }
-            // Behind a body that the other side does not take to its end hyper reads no further request.
-            let is_upstream_error = !response.status().is_success() && matches!(response.body(), ResponseBody::Forwarded(_));
+            // hyper cannot read another request if the upstream responds without consuming this
+            // request's body.
+            let is_upstream_error =
+                !response.status().is_success() && matches!(response.body(), ResponseBody::Forwarded(_));
             let is_early_response = is_upstream_error && !meter.is_done();
-            // Others wait for the place that this connection would keep until its caller has another request.
+            // When connections are queued for admission, do not hold a reservation while idle.
             if is_early_response || side.endpoint().is_crowded(side.flow()) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
@@ -183,8 +195,10 @@ async fn dispatch<S: ProxySide>(
     }
 }
 
-/// Adds trailers for a caller that reads them. An answer of HTTP/2 may have both trailers and a length: if it promises
-/// trailers, the caller gets these instead of the length.
+/// Forwards trailers to a client that accepts them.
+///
+/// An HTTP/2 response may have both trailers and a length, but HTTP/1.1 needs chunked encoding for
+/// trailers. If the response declares trailers, `Content-Length` is removed.
 fn with_trailers(mut response: Response<ResponseBody>, inserts: &InsertQueue) -> Response<ResponseBody> {
     response.body_mut().set_trailer_sink(inserts.clone());
     let has_both = [header::CONTENT_LENGTH, header::TRAILER].iter().all(|name| response.headers().contains_key(name));

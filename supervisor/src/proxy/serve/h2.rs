@@ -1,7 +1,9 @@
-//! HTTP/2: the streams of a connection, each decided on its own, all in the task of the connection.
+//! The HTTP/2 server. Each stream is authorized separately, and all streams run on the connection's
+//! task.
 //!
-//! What ends them: a drain sends GOAWAY and lets open streams finish; a bundle that no longer allows a stream resets that
-//! stream alone; one that no longer allows the pair, or the end of a drain, closes the connection.
+//! A drain sends GOAWAY and lets open streams finish. A policy update that revokes one stream
+//! resets only that stream. Revoking the connection itself, or reaching the drain deadline, closes
+//! the connection.
 
 use std::collections::HashMap;
 use std::pin::{Pin, pin};
@@ -18,36 +20,40 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::farewell::drain_grace_period;
 use super::unserved::{self, UnservedGuard};
-use super::{CallState, ServeOutcome, ProxySide, sniff, still_allows, stream};
+use super::{CallState, ProxySide, ServeOutcome, sniff, still_allows, stream};
 use crate::conn::body::InboundBody;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::limits::memory;
 use crate::net::stream::PrefixedStream;
-use crate::protocol::framing::{CountedIo, FloodKind, FloodSignal, PeerRole, RejectReason, RejectedStreams, StreamRejection};
+use crate::protocol::framing::{
+    CountedIo, FloodKind, FloodSignal, PeerRole, RejectReason, RejectedStreams, StreamRejection,
+};
 use crate::reason::Reason;
 
-/// Exchanges on a connection at a time: as many as Go's servers allow. Some clients, such as Java's, fail at one more instead of waiting.
+/// Matches the default of Go's HTTP/2 server. Some clients, such as Java's, fail instead of
+/// queueing when they reach the limit.
 const MAX_CONCURRENT_STREAMS: u32 = 250;
-/// Bytes that a caller may send on a stream before the other side has taken any of them.
+/// Per-stream receive window, in bytes.
 const STREAM_WINDOW: u32 = 256 * 1024;
-/// The same for all streams of a connection together: the most that waits in memory while the other side takes nothing.
+/// Per-connection receive window, in bytes. Bounds the data buffered while the upstream is not
+/// reading.
 const CONNECTION_WINDOW: u32 = 1024 * 1024;
-/// Bytes per stream that wait in memory for a caller that takes nothing.
+/// Maximum bytes buffered per stream for a client that is not reading.
 const MAX_SEND_BUFFER: usize = 64 * 1024;
-/// Most streams that the caller has reset before they were looked at.
+/// Maximum number of streams reset by the client before being accepted.
 const MAX_PENDING_RESETS: usize = 20;
-/// Most streams that we reset for faults of the caller.
+/// Maximum number of streams reset locally because of client errors.
 const MAX_LOCAL_RESETS: usize = 100;
-/// From the first byte to the end of preface and settings.
+/// Time allowed from the first byte to the end of the preface and SETTINGS.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a caller may take to leave after GOAWAY, also once its last stream has ended.
+/// Time allowed for the client to disconnect after GOAWAY, and again after its last stream ends.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the last frames of a connection may take on their way.
+/// Time allowed to flush a connection's final frames.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 type IncomingStream = (Request<RecvStream>, SendResponse<Bytes>);
 
-/// A connection of HTTP/2 and what is open on it.
+/// An HTTP/2 connection and its open streams.
 struct Http2Server<'a, S> {
     side: &'a S,
     conn: Frames<CountedIo<PrefixedStream>, Bytes>,
@@ -56,18 +62,22 @@ struct Http2Server<'a, S> {
     open_streams: FuturesUnordered<Pin<Box<dyn Future<Output = u32> + 'a>>>,
     calls: HashMap<u32, Rc<CallState>>,
     idle_timer: Pin<Box<Sleep>>,
-    /// The caller was asked to go, and nothing that it asks for after this moment is served.
+    /// Set once GOAWAY has been sent. Requests that arrive after this deadline are refused.
     goaway_deadline: Option<Instant>,
     has_request: bool,
-    /// The endpoint drains, and the first request is the last one.
+    /// Whether a drain began before any request arrived, making the first request the last.
     close_after_first_request: bool,
-    /// The caller has ended the connection.
+    /// Whether the client closed the connection.
     client_closed: bool,
-    /// The reason to record when the connection ends in good order.
+    /// The reason to record if the connection closes cleanly.
     graceful_reason: Reason,
 }
 
-pub(super) async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watcher: CloseWatcher) -> ServeOutcome {
+pub(super) async fn serve(
+    side: &impl ProxySide,
+    stream: PrefixedStream,
+    mut close_watcher: CloseWatcher,
+) -> ServeOutcome {
     let stream = CountedIo::new(stream, PeerRole::Client);
     let stream = if side.allows_socket_authority() { stream.with_socket_name_rewriting() } else { stream };
     let (flood_signal, rejected) = (stream.flood_signal(), stream.rejected_streams());
@@ -125,7 +135,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                 biased;
                 event = close_watcher.next() => match event {
                     ConnectionEvent::Draining if self.side.accepted_during_drain() => {}
-                    // A caller that is told to go before it could ask would have come for nothing.
+                    // Let a new client send its first request before it receives GOAWAY.
                     ConnectionEvent::Draining if !self.has_request => {
                         self.close_after_first_request = true;
                         self.idle_timer.as_mut().reset(Instant::now() + drain_grace_period(self.side.endpoint()));
@@ -140,7 +150,8 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                 },
                 flood = self.flood_signal.wait() => return flood_outcome(flood),
                 Some(id) = self.open_streams.next(), if !self.open_streams.is_empty() => self.on_stream_end(id),
-                // Before `accept`: whoever goes on asking without a pause must leave as well.
+                // Polled before `accept`, so that a steady flow of requests cannot postpone the
+                // shutdown.
                 () = self.idle_timer.as_mut(), if self.open_streams.is_empty() => {
                     if self.goaway_deadline.is_some() {
                         let was_idle = self.graceful_reason == Reason::Done;
@@ -156,13 +167,17 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                         return ServeOutcome::new(self.graceful_reason);
                     }
                 },
-                // Polled after `accept`, which hands out the streams that are requests: what is left never was one.
+                // Polled after `accept`, which marks the valid requests as delivered. Only rejected
+                // streams remain.
                 rejection = self.rejected.next() => self.record_rejected(rejection),
             }
         }
     }
 
-    /// Asks the caller to go. By itself h2 would take new streams until the caller answers a ping, which it may never do.
+    /// Sends GOAWAY and sets a deadline.
+    ///
+    /// On its own, h2 keeps accepting streams until the client acknowledges a PING, which it may
+    /// never do.
     fn go_away(&mut self, graceful_reason: Reason) {
         self.graceful_reason = graceful_reason;
         self.conn.graceful_shutdown();
@@ -181,9 +196,14 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         self.has_request = true;
         self.rejected.mark_delivered(id);
         let past_deadline = self.goaway_deadline.is_some_and(|deadline| deadline <= Instant::now());
-        let refuse_reason = if past_deadline { Some(self.graceful_reason) } else { memory::is_over_budget().then_some(Reason::LimitMemory) };
+        let refuse_reason = if past_deadline {
+            Some(self.graceful_reason)
+        } else {
+            memory::is_over_budget().then_some(Reason::LimitMemory)
+        };
         if let Some(reason) = refuse_reason {
-            // The client may try the request again: nothing was done with it.
+            // REFUSED_STREAM tells the client that the request was not processed and is safe to
+            // retry.
             respond.send_reset(Code::REFUSED_STREAM);
             return unserved::record_unserved(self.side, reason, request.method().as_str());
         }
@@ -197,12 +217,12 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         let pending = UnservedGuard::new(side, &call, request.method());
         self.open_streams.push(Box::pin(async move {
             if expects_no_body {
-                // After that time the request is taken for one with a body.
+                // On timeout, assume that the request has a body.
                 let _ = timeout(side.limits().request_head.head_timeout, request.body_mut().wait_for_start()).await;
             }
             side.audit().throttle(side.spec(), side.client_addr()).await;
             pending.disarm();
-            // Pinned where it is made: it is large, and handing it on would copy it.
+            // Pinned in place to avoid moving a large future.
             let exchange = pin!(async {
                 stream::serve(side, request, respond, &call, &body_drain).await;
                 !call.in_flight.is_aborted()
@@ -212,7 +232,8 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         }));
     }
 
-    /// Records a stream that h2 has refused by itself, for a fault in it or because there were too many.
+    /// Audits a stream that h2 rejected itself, because it was malformed or exceeded the stream
+    /// limit.
     fn record_rejected(&self, rejection: StreamRejection) {
         let mut record = self.side.new_record();
         let (reason, detail) = match rejection {
@@ -238,37 +259,41 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         }
     }
 
-    /// Cuts the streams whose own decision no longer holds.
+    /// Aborts the streams that the policy no longer allows.
     fn abort_revoked(&self) {
         for call in self.calls.values().filter(|call| !still_allows(self.side, call)) {
             call.abort(Reason::PolicyRevoked);
         }
     }
 
-    /// Says goodbye. Streams that are still open end with the connection, not one by one: a caller takes that as a server
-    /// that went away, and tries again elsewhere.
+    /// Sends a final GOAWAY and closes the connection.
+    ///
+    /// Open streams end with the connection rather than being reset individually, so the client
+    /// sees a server shutdown and retries elsewhere.
     async fn end(mut self, end: &ServeOutcome) {
         let abort_reason = if self.client_closed { Reason::Done } else { end.reason };
         for call in self.calls.values() {
-            // Before the bodies are dropped: their records say why they were cut.
+            // Must precede dropping the bodies, whose audit records include the abort reason.
             call.in_flight.abort(abort_reason);
         }
         let flooded = self.flood_signal.get().is_some();
         self.conn.abrupt_shutdown(if flooded { Code::ENHANCE_YOUR_CALM } else { Code::NO_ERROR });
         let flush = std::future::poll_fn(|cx| self.conn.poll_closed(cx));
-        // Whether the caller still reads it is its own affair.
+        // Best effort: the client may have stopped reading.
         let _ = timeout(FLUSH_TIMEOUT, flush).await;
         while let Some(rejection) = self.rejected.try_next() {
             self.record_rejected(rejection);
         }
-        // Once h2 has found the end of the connection it hands out no more requests, not even those that came before.
+        // After EOF, h2 yields no more requests, even those that it had already received.
         while self.rejected.next_dropped().is_some() {
             unserved::record_unserved(self.side, end.reason, "");
         }
     }
 }
 
-/// Whether such a request usually has no body. One with `Expect` is not waited for: its body comes after an answer.
+/// Returns whether a request like this usually has no body.
+///
+/// Returns `false` if it has `Expect`, since the body then arrives only after a response.
 fn usually_has_no_body(head: &request::Parts) -> bool {
     let has_body = [Method::POST, Method::PUT, Method::PATCH].contains(&head.method);
     !has_body && !head.headers.contains_key(header::EXPECT)
@@ -278,7 +303,8 @@ fn flood_outcome(flood: FloodKind) -> ServeOutcome {
     ServeOutcome { reason: Reason::Malformed, violation: Some(flood.as_str().into()) }
 }
 
-/// How a connection ended whose frames cannot go on. Faults of the caller are refusals: h2 has answered them with GOAWAY.
+/// Maps an h2 connection error to an outcome. Client protocol errors count as violations; h2 has
+/// already sent GOAWAY for them.
 fn error_outcome(error: &h2::Error) -> ServeOutcome {
     let error_code = error.reason().filter(|_| error.is_library());
     let detail = error_code.map(|code| match code {
@@ -289,5 +315,8 @@ fn error_outcome(error: &h2::Error) -> ServeOutcome {
         Code::STREAM_CLOSED => "h2_stream_closed",
         _ => "h2_protocol",
     });
-    ServeOutcome { reason: if detail.is_some() { Reason::Malformed } else { Reason::Reset }, violation: detail.map(Into::into) }
+    ServeOutcome {
+        reason: if detail.is_some() { Reason::Malformed } else { Reason::Reset },
+        violation: detail.map(Into::into),
+    }
 }

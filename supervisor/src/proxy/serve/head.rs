@@ -1,4 +1,4 @@
-//! Heads of requests: what is checked of them, and how they name their destination, whatever the direction.
+//! Request head validation and rewriting, shared by ingress and egress.
 
 use http::{HeaderValue, Method, Uri, Version, header, request};
 use nova_engine::input::Input;
@@ -9,15 +9,20 @@ use crate::audit::Record;
 use crate::conn::HttpLimits;
 use crate::conn::body::{BodyRules, InboundBody};
 use crate::dial::UpstreamProtocol;
-use crate::protocol::framing::{RejectionDiagnostic, MessageLimits, escape_target};
+use crate::protocol::framing::{MessageLimits, RejectionDiagnostic, escape_target};
 use crate::protocol::{framing, headers};
 use crate::reason::Reason;
 
-/// Checks an HTTP/2 request for what the gate checks in the bytes of HTTP/1.
+/// Applies to an HTTP/2 request the checks that the gate applies to HTTP/1 on the wire.
 ///
 /// # Errors
-/// [`Reason::Malformed`], with the rule that it breaks in the record's detail.
-pub fn check_fields(head: &request::Parts, body: &InboundBody, limits: &MessageLimits, record: &mut Record) -> Result<(), Reason> {
+/// Returns [`Reason::Malformed`] and writes the violated rule to the record's detail.
+pub fn check_fields(
+    head: &request::Parts,
+    body: &InboundBody,
+    limits: &MessageLimits,
+    record: &mut Record,
+) -> Result<(), Reason> {
     if !matches!(body, InboundBody::Http2(_)) {
         return Ok(());
     }
@@ -40,7 +45,8 @@ pub fn method_override(head: &request::Parts, record: &mut Record) -> Result<Opt
     })
 }
 
-/// The input for deciding on a request between the two sides of `connect`, with all that rules look at in its head.
+/// Builds the policy input for a request by extending the connection's input with the fields that
+/// rules match on.
 #[must_use]
 pub fn request_input(
     connect: &Input,
@@ -53,8 +59,10 @@ pub fn request_input(
     if is_upgrade { input.with_upgrade(headers::WEBSOCKET) } else { input }
 }
 
-/// The rules for a request body; `speaks` says what the other side speaks. A stream of HTTP/2 may be silent where it
-/// holds no connection of its own to the other side.
+/// Returns the limits for a request body, given the upstream's HTTP version.
+///
+/// An HTTP/2 stream has no body timeout if the upstream is multiplexed, since it then ties up no
+/// connection.
 #[must_use]
 pub fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamProtocol) -> BodyRules {
     let rules = limits.request_body.clone();
@@ -62,15 +70,18 @@ pub fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamPro
     if is_multiplexed { rules.without_timeout() } else { rules }
 }
 
-/// RFC 6455 section 4.1. Everything else that `Upgrade` may name is ignored, as RFC 9110 section 7.8 lets a server do: clients
-/// offer h2c with every request.
+/// Returns whether the request is a WebSocket handshake (RFC 6455, section 4.1).
+///
+/// Other `Upgrade` values are ignored, as RFC 9110, section 7.8 permits. Some clients offer h2c on
+/// every request.
 #[must_use]
 pub fn is_websocket_upgrade(head: &request::Parts) -> bool {
     head.version == Version::HTTP_11 && head.method == Method::GET && headers::is_websocket_upgrade(&head.headers)
 }
 
-/// Returns whether an absolute target asks for TLS, or `None` for an unsupported scheme. `ws://` and `wss://`
-/// (RFC 6455, section 3) are supported only in a WebSocket handshake.
+/// Returns whether an absolute target's scheme implies TLS, or `None` if the scheme is unsupported.
+///
+/// `ws://` and `wss://` (RFC 6455, section 3) are supported only in a WebSocket handshake.
 #[must_use]
 pub fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
     let scheme = uri.scheme_str()?;
@@ -79,10 +90,11 @@ pub fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
     supported.iter().find(|(name, _)| name.eq_ignore_ascii_case(scheme)).map(|(_, tls)| *tls)
 }
 
-/// Names the destination as it was read. `dial` gives it the form of the version that the other side speaks.
+/// Rewrites the request with its canonical authority and path, in HTTP/1.1 form. The dialer
+/// converts it to the upstream's version.
 ///
 /// # Errors
-/// [`Reason::BadPath`], when that cannot be written.
+/// Returns [`Reason::BadPath`] if the path is not a valid URI.
 pub fn rewrite_target(head: &mut request::Parts, authority: HeaderValue, path: &CanonicalPath) -> Result<(), Reason> {
     head.headers.insert(header::HOST, authority);
     head.uri = Uri::try_from(&*escape_target(path.path_and_query())).map_err(|_| Reason::BadPath)?;

@@ -1,14 +1,18 @@
-//! HTTP from a caller, in both versions and for both directions: framing, streams, and what cuts them. What differs between
-//! ingress and egress, above all what is decided, is a [`Side`].
+//! The HTTP/1.1 and HTTP/2 server shared by ingress and egress.
+//!
+//! This module handles framing, streams and connection shutdown. Direction-specific behavior,
+//! chiefly authorization, is supplied by a [`ProxySide`].
 //!
 //! ```text
-//!            preface or ALPN
-//!   stream ---------+--> h1: the gate, then hyper -----\               /--> refused: problem details or a gRPC status
-//!                    \--> h2: streams, one task of all --+-> request --+
-//!                                                                       \--> Side::prepare -> copy::forward -> answer
+//!          preface or ALPN
+//! stream --+--> HTTP/1: gate, then hyper --+             +--> denied: problem details or gRPC status
+//!          |                               +-> request --+
+//!          +--> HTTP/2: streams, one task -+             +--> prepare -> copy::forward -> response
 //! ```
-//! Both versions hand each request to [`Side::prepare`]: there is no second way to the decision. A request of HTTP/1.1 that was
-//! granted a WebSocket leaves HTTP with the 101 of the other side (`upgrade`) and ends with its connection.
+//!
+//! Both versions pass every request to [`ProxySide::prepare`], so there is a single path to
+//! authorization. An allowed WebSocket upgrade leaves HTTP/1.1 on the upstream's 101 response and
+//! lasts until the connection closes.
 
 mod call;
 mod farewell;
@@ -29,11 +33,11 @@ use http::{Method, Request, Response, Uri};
 use hyper::body::Incoming;
 
 use self::sniff::HttpVersion;
-use crate::audit::{AuditSink, Entry, Record, AttemptRecord};
+use crate::audit::{AttemptRecord, AuditSink, Entry, Record};
 use crate::authz::{Decider, Permit};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::reply::{ErrorFormat, error_response};
-use crate::conn::{CloseWatcher, HttpLimits, ConnectionRegistry};
+use crate::conn::{CloseWatcher, ConnectionRegistry, HttpLimits};
 use crate::credentials::BodyAction;
 use crate::dial::Dialer;
 use crate::endpoint::{Endpoint, EndpointSpec};
@@ -49,69 +53,71 @@ pub use self::call::{CallState, NoResponse};
 pub use self::farewell::drain_grace_period;
 pub use self::h1::serve as serve_http1;
 pub use self::head::{
-    scheme_uses_tls, is_websocket_upgrade, body_rules, check_fields, method_override, request_input, rewrite_target,
+    body_rules, check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
 };
 pub use self::named::{AuthorityCache, ParsedAuthority};
 
-/// What both directions of one data-plane thread work with.
+/// State shared by ingress and egress on one data-plane thread.
 #[derive(Clone)]
 pub struct WorkerContext {
-    /// What decides.
     pub decider: Rc<Decider>,
-    /// What opens connections for permits.
     pub dialer: Rc<Dialer>,
-    /// Where decisions are written down.
     pub audit: Arc<AuditSink>,
-    /// The policy that the decider uses: connections end when it no longer allows them.
+    /// The decider's active policy, watched so that revoked connections are closed.
     pub policy: Arc<PolicyCell>,
-    /// The open connections, for an operator.
+    /// Open connections, as listed on the admin socket.
     pub registry: Arc<ConnectionRegistry>,
 }
 
-/// What differs between ingress and egress, for the HTTP of one connection.
+/// The direction-specific (ingress or egress) half of an HTTP connection.
 pub trait ProxySide {
-    /// Whose connection it is.
+    /// Returns the endpoint that owns the connection.
     fn endpoint(&self) -> &Arc<Endpoint>;
-    /// What the whole connection is judged by.
+    /// Returns the endpoint configuration that applies for the connection's lifetime.
     fn spec(&self) -> &EndpointSpec;
-    /// The address of a caller from outside; an app has none.
+    /// Returns the remote client's address, or `None` if the client is the app.
     fn client_addr(&self) -> Option<SocketAddr> {
         None
     }
-    /// What its messages must keep to.
     fn limits(&self) -> &HttpLimits;
-    /// Where its requests go.
+    /// Returns whether requests flow to or from the guest.
     fn flow(&self) -> Flow;
-    /// What decides.
     fn decider(&self) -> &Decider;
-    /// Where requests are written down.
     fn audit(&self) -> &AuditSink;
 
-    /// Whether the connection itself is still allowed, whatever goes on over it.
+    /// Returns whether the policy still allows the connection itself, regardless of its requests.
     fn is_still_allowed(&self) -> bool {
         true
     }
 
-    /// Whether the caller is on a Unix socket, and may name that instead of a host.
+    /// Returns whether the client is on a Unix socket and may send the socket's name as the
+    /// authority.
     fn allows_socket_authority(&self) -> bool {
         false
     }
 
-    /// Whether the connection came when the endpoint drained already: its first request is still served.
+    /// Returns whether the connection was accepted during a drain, in which case its first request
+    /// is still served.
     fn accepted_during_drain(&self) -> bool {
         false
     }
 
-    /// Opens the record of a request that nothing is known of yet.
+    /// Opens the audit record for a request that has not been parsed yet.
     fn new_record(&self) -> Record;
 
-    /// Checks, decides and re-makes a request; `Err` is the refusal to answer with. What is decided is what is sent.
+    /// Validates and authorizes a request, then rebuilds it so that the upstream receives exactly
+    /// the request that the policy evaluated.
     ///
-    /// # Errors
-    /// The answer.
-    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, Box<Response<ResponseBody>>>;
+    /// On denial, returns the response to send to the client.
+    fn prepare(
+        &self,
+        request: Request<InboundBody>,
+        call: &CallState,
+    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>>;
 
-    /// Answers a request to the supervisor itself, a CONNECT to its proxy. `Err`: any other request, which goes on.
+    /// Handles a request addressed to the supervisor itself, such as a proxy CONNECT.
+    ///
+    /// Any other request is returned as `Err` to be forwarded.
     fn respond_locally(
         &self,
         request: Request<Incoming>,
@@ -120,10 +126,7 @@ pub trait ProxySide {
         std::future::ready(Err(request))
     }
 
-    /// Does what must be done with the body before a permitted request can go.
-    ///
-    /// # Errors
-    /// Why it must not go.
+    /// Processes the body of an authorized request, if that is required before forwarding it.
     fn process_body(
         &self,
         _permit: &Permit,
@@ -134,47 +137,45 @@ pub trait ProxySide {
         std::future::ready(Ok(forward))
     }
 
-    /// Opens a connection to where a permitted request goes.
+    /// Opens a connection to the upstream that `permit` grants.
     fn connect(&self, permit: &Permit, record: &mut Record) -> impl Future<Output = Result<Stream, Reason>>;
 
-    /// Resolves when something that `permit` rests on ends by itself, such as a token.
+    /// Resolves when something that the permit depends on, such as a bearer token, expires.
     fn until_expired(&self, _: &Permit) -> impl Future<Output = Reason> {
         std::future::pending()
     }
 }
 
-/// A request that may go.
+/// An authorized request that is ready to forward.
 pub struct PreparedRequest {
-    /// What was granted.
     pub permit: Permit,
-    /// What is sent.
+    /// The rewritten request.
     pub forward: ForwardRequest,
-    /// What is still to be done with its body.
+    /// Body processing that is still required.
     pub body: BodyAction,
-    /// The request's record.
     pub record: Record,
-    /// How the caller reads a refusal.
+    /// The format of error responses for this client.
     pub error_format: ErrorFormat,
-    /// The caller waits for 100 before it sends the body.
+    /// Whether the client waits for `100 Continue` before sending the body.
     pub expects_continue: bool,
-    /// What the caller is told that it asked for, if it may be told.
+    /// The request summary to echo in error responses, if it may be disclosed.
     pub summary: Option<RequestSummary>,
 }
 
-/// Method and target of a request, to be told to its caller: most answers do without.
+/// A request's method and target, formatted lazily because only error responses need them.
 pub struct RequestSummary {
     method: Method,
     uri: Uri,
 }
 
 impl RequestSummary {
-    /// Of this request.
     #[must_use]
     pub fn from_request<B>(request: &Request<B>) -> Self {
         Self { method: request.method().clone(), uri: request.uri().clone() }
     }
 
-    /// As far as it may be written down: without the query.
+    /// Formats the method and up to 512 characters of the target. The query is omitted because it
+    /// may be sensitive.
     #[must_use]
     pub fn format(&self) -> String {
         let target = self.uri.to_string();
@@ -185,32 +186,32 @@ impl RequestSummary {
 }
 
 impl PreparedRequest {
-    /// Whether a WebSocket is granted, and the request asks for it.
+    /// Returns whether this is an authorized WebSocket upgrade.
     fn is_upgrade(&self) -> bool {
         self.permit.input().upgrade().is_some()
     }
 }
 
-/// How a connection ended.
+/// The outcome of serving a connection.
 pub struct ServeOutcome {
-    /// Why.
+    /// The reason the connection closed.
     pub reason: Reason,
-    /// Bytes that were refused outside of any request.
+    /// A protocol violation that occurred outside any request.
     pub violation: Option<ProtocolViolation>,
 }
 
-/// Bytes that were refused outside of any request.
+/// A protocol violation that is not attributable to a request.
 pub struct ProtocolViolation {
-    /// Which rule they break.
+    /// Audit detail that identifies the violated rule.
     detail: &'static str,
-    /// The same in words.
+    /// Human-readable description of the violation.
     fault: Option<RejectionDiagnostic>,
-    /// The decision id that the caller was told, if it was.
+    /// The decision ID sent to the client, if an error response was written.
     decision_id: Option<String>,
 }
 
 impl ProtocolViolation {
-    /// Writes down what was wrong.
+    /// Writes the violation to the connection's audit record.
     pub fn write_to(self, record: &mut Entry) {
         record.set_detail(self.detail);
         let Some(fault) = self.fault else { return };
@@ -234,14 +235,14 @@ impl ServeOutcome {
     }
 }
 
-/// Serves the connection, in the version that its caller speaks, until it ends, the endpoint closes, or the policy no longer
-/// allows it.
+/// Detects the HTTP version and serves the connection until it ends, the endpoint closes or the
+/// policy revokes it.
 pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watcher: CloseWatcher) -> ServeOutcome {
     let version = sniff::detect_version(side, stream, &mut close_watcher).await;
     close_watcher.replay_stage();
     match version {
         Ok((HttpVersion::Http1, stream)) => serve_http1(side, stream, close_watcher).await,
-        // Boxed: few callers speak it, and its state is large.
+        // Boxed because the future is large and few clients use HTTP/2.
         Ok((HttpVersion::Http2, stream)) => Box::pin(h2::serve(side, stream, close_watcher)).await,
         Err(reason) => ServeOutcome::new(reason),
     }
@@ -264,15 +265,25 @@ async fn buffer_body(
             let mut record = AttemptRecord::Unsent(prepared.record);
             let reason = call.record_unsent(&mut record, reason, &meter).map_err(Err)?;
             side.audit().throttle_denial(&side.spec().pod_uid).await;
-            Err(Ok(error_response(&mut record, reason, prepared.summary.map(|summary| summary.format()).as_deref(), prepared.error_format)))
+            Err(Ok(error_response(
+                &mut record,
+                reason,
+                prepared.summary.map(|summary| summary.format()).as_deref(),
+                prepared.error_format,
+            )))
         }
     }
 }
 
-/// Sends a permitted request to the other side and gives its answer, or ours when there is none.
-async fn forward(side: &impl ProxySide, mut prepared: PreparedRequest, call: &CallState) -> Result<Response<ResponseBody>, NoResponse> {
+/// Forwards an authorized request and returns the upstream's response, or an error response if that
+/// fails.
+async fn forward(
+    side: &impl ProxySide,
+    mut prepared: PreparedRequest,
+    call: &CallState,
+) -> Result<Response<ResponseBody>, NoResponse> {
     if prepared.body.requires_buffering() {
-        // Boxed: rare, and it reads a body.
+        // Boxed because buffering a body is rare and its future is large.
         prepared = match Box::pin(buffer_body(side, prepared, call)).await {
             Ok(prepared) => prepared,
             Err(response) => return response,
@@ -286,7 +297,8 @@ async fn forward(side: &impl ProxySide, mut prepared: PreparedRequest, call: &Ca
         Err((mut record, reason)) => {
             let reason = call.record_failure(&mut record, reason, &meter)?;
             if reason == Reason::UpstreamCancelled && error_format == ErrorFormat::Grpc {
-                // Clients read it off the reset, as without us: often their own deadline is over, and the app has noticed first.
+                // Propagate the reset, as a direct connection would. Often the client's own
+                // deadline has passed and the app noticed first.
                 return Err(NoResponse);
             }
             Ok(error_response(&mut record, reason, summary().as_deref(), error_format))

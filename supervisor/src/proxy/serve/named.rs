@@ -1,4 +1,5 @@
-//! What a request names as its destination. Callers name the same one again and again, so a connection reads it once.
+//! Parsing of request authorities, cached per connection because clients usually repeat the same
+//! one.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -8,12 +9,11 @@ use nova_model::host::Authority;
 
 use crate::reason::Reason;
 
-/// An authority as it came, what it means, and how it is passed on.
+/// A request authority in raw, parsed and canonical form.
 pub struct ParsedAuthority {
     raw: HeaderValue,
-    /// What it means.
     pub authority: Authority,
-    /// How it is passed on.
+    /// The canonical form, as forwarded in `Host`.
     pub canonical: HeaderValue,
 }
 
@@ -22,27 +22,28 @@ impl ParsedAuthority {
         let text = std::str::from_utf8(raw).map_err(|_| Reason::BadDestination)?;
         let authority = Authority::parse(text).map_err(|_| Reason::BadDestination)?;
         let canonical = HeaderValue::from_str(&authority.to_string()).map_err(|_| Reason::BadDestination)?;
-        // A copy: the value as it came is a piece of a read buffer, which must not live as long as the connection.
+        // Copy the bytes so that the cache does not keep a read buffer alive for the whole
+        // connection.
         let raw = HeaderValue::from_bytes(raw).map_err(|_| Reason::BadDestination)?;
         Ok(Self { raw, authority, canonical })
     }
 
-    /// Whether the authority was spelled exactly so.
+    /// Returns whether the authority was received as exactly these bytes.
     #[must_use]
     pub fn matches_raw(&self, raw: &[u8]) -> bool {
         self.raw.as_bytes() == raw
     }
 }
 
-/// The last authority that a connection named.
+/// A single-entry cache of a connection's most recent authority.
 #[derive(Default)]
 pub struct AuthorityCache(RefCell<Option<Rc<ParsedAuthority>>>);
 
 impl AuthorityCache {
-    /// Reads an authority.
+    /// Parses an authority, reusing the cached result if the bytes are identical.
     ///
     /// # Errors
-    /// [`Reason::BadDestination`].
+    /// Returns [`Reason::BadDestination`] if it is invalid.
     pub fn get_or_parse(&self, raw: &[u8]) -> Result<Rc<ParsedAuthority>, Reason> {
         let mut last = self.0.borrow_mut();
         if let Some(cached) = last.as_ref().filter(|last| last.matches_raw(raw)) {

@@ -1,4 +1,4 @@
-//! Which version of HTTP a caller speaks: what the handshake agreed on, or else what its first bytes are.
+//! HTTP version detection, from ALPN or else from the first bytes of the connection.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::net::stream::PrefixedStream;
 use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP2};
 
-/// What a client of HTTP/2 begins with (RFC 9113 section 3.4). No HTTP/1 request begins with these bytes.
+/// The HTTP/2 connection preface (RFC 9113, section 3.4), which no HTTP/1 request starts with.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub(super) enum HttpVersion {
@@ -21,8 +21,14 @@ pub(super) enum HttpVersion {
     Http2,
 }
 
-/// The version, and the connection with nothing of it lost. `Err`: how the connection ended before anybody could tell.
-pub(super) async fn detect_version(side: &impl ProxySide, stream: PrefixedStream, close_watcher: &mut CloseWatcher) -> Result<(HttpVersion, PrefixedStream), Reason> {
+/// Detects the HTTP version and returns it with a stream that replays the bytes read.
+///
+/// Returns the close reason if the connection ends first.
+pub(super) async fn detect_version(
+    side: &impl ProxySide,
+    stream: PrefixedStream,
+    close_watcher: &mut CloseWatcher,
+) -> Result<(HttpVersion, PrefixedStream), Reason> {
     match stream.alpn() {
         Some(protocol) if protocol == ALPN_HTTP2 => return Ok((HttpVersion::Http2, stream)),
         Some(protocol) if protocol == ALPN_HTTP1 => return Ok((HttpVersion::Http1, stream)),
@@ -43,7 +49,7 @@ pub(super) async fn detect_version(side: &impl ProxySide, stream: PrefixedStream
     }
 }
 
-/// Reads until it is the preface or cannot become it any more.
+/// Reads until the bytes either match the HTTP/2 preface or diverge from it.
 async fn read_preface(mut stream: PrefixedStream, head_timeout: Duration) -> io::Result<PrefixedStream> {
     let mut buf = [0; PREFACE.len()];
     let mut filled = stream.read(&mut buf).await?;
@@ -61,7 +67,8 @@ async fn read_preface(mut stream: PrefixedStream, head_timeout: Duration) -> io:
     Ok(PrefixedStream::new([&buf[..filled], &unread].concat().into(), stream))
 }
 
-/// Resolves when a connection without a request must end: after a drain its first request still has time to come.
+/// Resolves when a connection that has not sent a request yet must close. A drain allows a grace
+/// period for the first request.
 pub(super) async fn until_close_required(side: &impl ProxySide, close_watcher: &mut CloseWatcher) -> Reason {
     let mut deadline = None;
     loop {
@@ -82,7 +89,7 @@ pub(super) async fn until_close_required(side: &impl ProxySide, close_watcher: &
     }
 }
 
-/// Resolves when the time of a caller that has asked for nothing is over.
+/// Sleeps until `deadline`, or forever if there is none.
 async fn sleep_until_opt(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,

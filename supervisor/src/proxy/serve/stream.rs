@@ -1,4 +1,4 @@
-//! One stream of HTTP/2: its request to the other side, and the answer back into it.
+//! Serves a single HTTP/2 stream: forwards its request and sends back the response.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -18,12 +18,14 @@ use super::{CallState, NoResponse, ProxySide, forward};
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
 use crate::reason::Reason;
 
-/// Bytes for which room is reserved at a time: the rest of the connection's window is left to other streams.
+/// Maximum send capacity reserved at a time, in bytes, so that other streams can use the rest of
+/// the connection window.
 const MAX_CHUNK_LEN: usize = 16 * 1024;
-/// A caller that gives no room for this long while an answer waits for it is gone.
+/// How long a client may withhold flow-control credit from a pending response before the stream is
+/// reset.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Serves a stream until it ends or is cut, which resets it.
+/// Serves a stream until it completes or is aborted. Aborting resets the stream.
 pub(super) async fn serve(
     side: &impl ProxySide,
     request: Request<InboundBody>,
@@ -31,24 +33,26 @@ pub(super) async fn serve(
     call: &CallState,
     body_drain: &StreamDrain,
 ) {
-    let mut watcher = StreamWatcher { call, body_drain: Some(body_drain), aborted: Box::pin(call.abort_signal.notified()) };
-    // An error is the caller's reset or the end of the connection; the exchange's record says how far it came.
+    let mut watcher =
+        StreamWatcher { call, body_drain: Some(body_drain), aborted: Box::pin(call.abort_signal.notified()) };
+    // An error means the client reset the stream or the connection closed. The audit record covers
+    // both.
     let _ = handle_request(side, request, respond, &mut watcher).await;
 }
 
-/// What ends a stream before its answer does.
+/// Watches for a client reset or a local abort of the stream.
 struct StreamWatcher<'a> {
     call: &'a CallState,
-    /// Knows whether a reset is the caller's fault.
+    /// Reports whether a reset was caused by a client protocol error.
     body_drain: Option<&'a StreamDrain>,
     aborted: Pin<Box<Notified<'a>>>,
 }
 
-/// Why a stream was stopped.
+/// The reason a stream ended early.
 enum StreamInterrupt {
-    /// By the caller.
+    /// Reset by the client.
     Reset(h2::Error),
-    /// By us.
+    /// Aborted by the supervisor.
     Aborted,
 }
 
@@ -61,7 +65,8 @@ async fn handle_request(
     let is_head = request.method() == Method::HEAD;
     let response = match side.prepare(request, watcher.call) {
         Ok(mut prepared) => {
-            // The record says this until more is known: a stream that is reset already is not carried any further.
+            // Set a provisional close reason, since a stream that is already reset is dropped
+            // without being forwarded.
             if respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 watcher.record_protocol_error();
             }
@@ -74,14 +79,15 @@ async fn handle_request(
             let mut forwarding = pin!(forward(side, prepared, watcher.call));
             let in_flight = Rc::clone(&watcher.call.in_flight);
             let response_future = poll_fn(|cx| {
-                let polled = watcher.poll_unless_interrupted(respond.poll_reset(cx), cx, |cx| forwarding.as_mut().poll(cx));
-                // Fails only on a stream that is over, which the next look at it finds out.
+                let polled =
+                    watcher.poll_unless_interrupted(respond.poll_reset(cx), cx, |cx| forwarding.as_mut().poll(cx));
+                // Fails only if the stream has closed, which the next poll detects.
                 in_flight.interims().send(cx, |interim| drop(respond.send_informational(interim)));
                 polled
             });
             match response_future.await {
                 Ok(Ok(response)) => response,
-                // Dropping the stream resets it, if its caller has left that open: CANCEL.
+                // Dropping the stream resets it with CANCEL if it is still open.
                 Ok(Err(NoResponse)) => return Ok(()),
                 Err(interrupt) => return interrupt.finish(|code| respond.send_reset(code)),
             }
@@ -93,10 +99,11 @@ async fn handle_request(
     };
     let (mut head, body) = response.into_parts();
     head.version = http::Version::HTTP_2;
-    if let Some(length) = body.size_hint().exact().filter(|length| *length > 0 && matches!(body, ResponseBody::Text(_))) {
+    if let Some(length) = body.size_hint().exact().filter(|length| *length > 0 && matches!(body, ResponseBody::Text(_)))
+    {
         head.headers.insert(header::CONTENT_LENGTH, length.into());
     }
-    // These answers end with their head, even if the end of the other side's stream is still on its way.
+    // These responses have no body, even if the upstream has not ended its stream yet.
     let end_of_stream = is_head || is_bodiless(head.status) || body.is_end_stream();
     let mut stream = respond.send_response(Response::from_parts(head, ()), end_of_stream)?;
     if end_of_stream {
@@ -108,7 +115,7 @@ async fn handle_request(
     }
 }
 
-/// Carries a body into the stream, as fast as the caller gives room for it: the other side is read no faster.
+/// Sends a response body, propagating the client's flow control to the upstream as backpressure.
 async fn send_body(
     mut body: ResponseBody,
     stream: &mut SendStream<Bytes>,
@@ -116,7 +123,10 @@ async fn send_body(
     stall_timeout: Duration,
 ) -> Result<(), StreamInterrupt> {
     loop {
-        let frame = poll_fn(|cx| watcher.poll_unless_interrupted(stream.poll_reset(cx), cx, |cx| Pin::new(&mut body).poll_frame(cx))).await?;
+        let frame = poll_fn(|cx| {
+            watcher.poll_unless_interrupted(stream.poll_reset(cx), cx, |cx| Pin::new(&mut body).poll_frame(cx))
+        })
+        .await?;
         let frame = match frame {
             None => return Ok(stream.send_data(Bytes::new(), true)?),
             Some(Ok(frame)) => frame,
@@ -142,7 +152,7 @@ async fn send_body(
     }
 }
 
-/// Sends a piece of a body. A caller that gives no room for it is cut off after a while.
+/// Sends one body chunk, aborting if the client grants no capacity within `stall_timeout`.
 async fn send_chunk(
     stream: &mut SendStream<Bytes>,
     mut data: Bytes,
@@ -151,7 +161,7 @@ async fn send_chunk(
     stall_timeout: Duration,
 ) -> Result<(), StreamInterrupt> {
     if data.is_empty() {
-        // An empty piece needs no room, and means something only when nothing follows.
+        // An empty chunk needs no capacity, and only matters if it ends the stream.
         return if is_last { Ok(stream.send_data(data, true)?) } else { Ok(()) };
     }
     while !data.is_empty() {
@@ -161,7 +171,7 @@ async fn send_chunk(
             watcher.call.in_flight.abort(Reason::IdleTimeout);
             return Err(StreamInterrupt::Aborted);
         };
-        // `None`: nothing can be sent on the stream any more.
+        // `None` means the stream can no longer send.
         let capacity = capacity?.ok_or(StreamInterrupt::Aborted)??;
         let chunk = data.split_to(capacity.min(data.len()));
         stream.send_data(chunk, is_last && data.is_empty())?;
@@ -170,14 +180,16 @@ async fn send_chunk(
 }
 
 impl StreamWatcher<'_> {
-    /// Notes whether a reset was the caller's fault. Called before the exchange is dropped, whose record says so.
+    /// Records whether a reset was caused by a client protocol error.
+    ///
+    /// Must be called before the exchange is dropped, which writes its audit record.
     fn record_protocol_error(&self) {
         if self.body_drain.is_some_and(StreamDrain::is_protocol_error) {
             self.call.in_flight.abort(Reason::Malformed);
         }
     }
 
-    /// What comes first: the end of the stream, or the result of `go_on`.
+    /// Polls `poll_inner` unless the stream has been aborted or reset.
     fn poll_unless_interrupted<T>(
         &mut self,
         reset: Poll<Result<Code, h2::Error>>,
@@ -199,7 +211,8 @@ impl StreamWatcher<'_> {
 }
 
 impl StreamInterrupt {
-    /// After a cut the stream is reset explicitly: the request's body on its way to the app holds it as well.
+    /// Resets an aborted stream explicitly. Dropping it is not enough, because the in-flight
+    /// request body also holds a reference.
     fn finish(self, reset: impl FnOnce(Code)) -> Result<(), h2::Error> {
         match self {
             Self::Reset(error) => Err(error),
@@ -225,24 +238,22 @@ mod tests {
 
     #[test]
     fn aborts_stream_on_stalled_window() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let local = tokio::task::LocalSet::new();
         local.block_on(&runtime, async {
             let (server_io, client_io) = tokio::io::duplex(64 * 1024);
-            let (mut client, connection) = h2::client::Builder::new()
-                .initial_window_size(0)
-                .handshake::<_, Bytes>(client_io)
-                .await
-                .expect("a client");
+            let (mut client, connection) =
+                h2::client::Builder::new().initial_window_size(0).handshake::<_, Bytes>(client_io).await.unwrap();
             tokio::task::spawn_local(async move { drop(connection.await) });
-            let request = Request::get("http://a/").body(()).expect("a request");
-            let (_response, _) = client.send_request(request, true).expect("sent");
-            let mut server = h2::server::handshake(server_io).await.expect("a server");
-            let (_, mut respond) = server.accept().await.expect("a stream").expect("in good order");
+            let request = Request::get("http://a/").body(()).unwrap();
+            let (_response, _) = client.send_request(request, true).unwrap();
+            let mut server = h2::server::handshake(server_io).await.unwrap();
+            let (_, mut respond) = server.accept().await.unwrap().unwrap();
             tokio::task::spawn_local(async move { while server.accept().await.is_some() {} });
-            let mut stream = respond.send_response(Response::new(()), false).expect("sent");
+            let mut stream = respond.send_response(Response::new(()), false).unwrap();
             let call = CallState::default();
-            let mut watcher = StreamWatcher { call: &call, body_drain: None, aborted: Box::pin(call.abort_signal.notified()) };
+            let mut watcher =
+                StreamWatcher { call: &call, body_drain: None, aborted: Box::pin(call.abort_signal.notified()) };
             let body = ResponseBody::Text(Full::new(Bytes::from_static(b"never taken")));
             let interrupt = send_body(body, &mut stream, &mut watcher, Duration::from_millis(50)).await;
             assert!(matches!(interrupt, Err(StreamInterrupt::Aborted)));

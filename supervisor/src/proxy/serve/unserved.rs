@@ -1,5 +1,5 @@
-//! Requests that came and were never looked at, because their connection ended or can take no more: they are not
-//! decided, but each has its line in the audit log.
+//! Audit records for requests that were received but never processed, because their connection
+//! closed or could take no more.
 
 use std::rc::Rc;
 
@@ -9,10 +9,11 @@ use super::{CallState, ProxySide};
 use crate::conn::body::InFlight;
 use crate::reason::Reason;
 
-/// The record's detail for such a request.
+/// Audit detail for an unprocessed request.
 const DETAIL_UNSERVED: &str = "unserved";
 
-/// A request that has come. If it is dropped before it begins, it writes its line.
+/// A guard that writes an audit record for a received request if it is dropped before processing
+/// begins.
 pub(super) struct UnservedGuard<'a, S: ProxySide> {
     side: &'a S,
     in_flight: Rc<InFlight>,
@@ -25,7 +26,7 @@ impl<'a, S: ProxySide> UnservedGuard<'a, S> {
         Self { side, in_flight: call.in_flight(), method: method.clone(), disarmed: false }
     }
 
-    /// From here on the code that serves the request writes its line.
+    /// Disarms the guard. The request handler becomes responsible for the audit record.
     pub(super) fn disarm(mut self) {
         self.disarmed = true;
     }
@@ -40,12 +41,14 @@ impl<S: ProxySide> Drop for UnservedGuard<'_, S> {
     }
 }
 
-/// Writes the line of a request; without a method, only its frames are known. `close` is how its connection ends.
+/// Writes the audit record for an unprocessed request.
+///
+/// `method` is empty if the request was seen only as frames. `close_reason` is the connection's.
 pub(super) fn record_unserved(side: &impl ProxySide, close_reason: Reason, method: &str) {
     let mut record = side.new_record();
     record.set_request(method, "");
     record.deny(match close_reason {
-        // These are about the connection, not about this request.
+        // These describe the connection rather than this request.
         Reason::Done | Reason::Reset | Reason::IdleTimeout | Reason::Malformed => Reason::Aborted,
         other => other,
     });

@@ -1,5 +1,7 @@
-//! A WebSocket that a rule grants: the request passes as HTTP, and what follows the 101 of the other side is copied both ways,
-//! under the same permit and as one `open` and one `close` in the audit log.
+//! WebSocket proxying.
+//!
+//! The handshake is forwarded as HTTP. After the upstream's 101, bytes are copied in both
+//! directions under the same permit, and audited as one `open` and one `close` record.
 
 use std::rc::Rc;
 
@@ -16,11 +18,12 @@ use crate::conn::{CloseWatcher, into_raw_stream};
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::jwt::TokenError;
 use crate::proxy::copy;
-use crate::proxy::copy::{UpgradeOutcome, CopyLimits};
+use crate::proxy::copy::{CopyLimits, UpgradeOutcome};
 use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
-/// Sends a granted request to the other side and gives its answer; after a 101, `call` keeps both connections.
+/// Forwards an authorized handshake and returns the response. On a 101, both connections are stored
+/// in `call`.
 pub(super) async fn forward_handshake(
     side: &impl ProxySide,
     mut prepared: PreparedRequest,
@@ -47,15 +50,22 @@ pub(super) async fn forward_handshake(
         Ok(UpgradeOutcome::Declined(response)) => (response, client),
         Err((mut record, reason)) => {
             let reason = call.record_failure(&mut record, reason, &meter)?;
-            (error_response(&mut record, reason, summary.map(|summary| summary.format()).as_deref(), error_format), client)
+            (
+                error_response(&mut record, reason, summary.map(|summary| summary.format()).as_deref(), error_format),
+                client,
+            )
         }
     };
     call.set_denied_upgrade(client);
     Ok(response)
 }
 
-/// Copies until one side ends, or until nothing allows it any more.
-pub(super) async fn proxy_upgraded(side: &impl ProxySide, upgrade: PendingUpgrade, close_watcher: &mut CloseWatcher) -> Reason {
+/// Copies between the upgraded connections until one closes or the authorization ends.
+pub(super) async fn proxy_upgraded(
+    side: &impl ProxySide,
+    upgrade: PendingUpgrade,
+    close_watcher: &mut CloseWatcher,
+) -> Reason {
     let PendingUpgrade { client, upstream, permit, mut record } = upgrade;
     let Some(client) = into_raw_stream(client).await else {
         record.set_close_reason(Reason::Reset);
@@ -63,7 +73,7 @@ pub(super) async fn proxy_upgraded(side: &impl ProxySide, upgrade: PendingUpgrad
         return Reason::Reset;
     };
     record.write_open();
-    // As with other streams of bytes, nobody can say that nothing goes on over it.
+    // As with other opaque streams, there is no way to tell that the connection is idle.
     close_watcher.disable_eviction();
     let bounds = CopyLimits {
         up: BandwidthLimiter::new(side.endpoint(), side.flow()),

@@ -1,16 +1,16 @@
-//! `Expect: 100-continue` towards servers that answer before they read.
+//! `Expect: 100-continue` with servers that respond before reading the request body.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use nova_testkit::h2::{Event, H2Conn};
-use nova_testkit::secure::{TlsUpstream, TlsServer, server_tls_config};
-use nova_testkit::{POD_A, HTTPS_PORT, Node, Upstream, POD_X, header, read_response, read_response_with, read_head};
+use nova_testkit::secure::{TlsServer, TlsUpstream, server_tls_config};
+use nova_testkit::{HTTPS_PORT, Node, POD_A, POD_X, Upstream, header, read_head, read_response, read_response_with};
 
 use super::support::{certificate, pseudo_headers, start, tunnel};
 
-/// A server of HTTP/1.1 that says 200 first. `/echo`: then it reads the body and sends it back. `/done`: that was all, and it
-/// reads the body only to forget it.
+/// An HTTP/1.1 server that sends 200 before reading the body. For `/echo` it then reads and echoes
+/// the body; for `/done` the response is already complete and the body is discarded.
 fn respond_early(stream: &mut (impl Read + Write)) {
     while let Ok(head) = read_head(stream) {
         if head.contains("/done") {
@@ -22,7 +22,7 @@ fn respond_early(stream: &mut (impl Read + Write)) {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n");
         let _ = stream.flush();
         let length = header(&head, "content-length").and_then(|length| length.parse().ok());
-        // Of unknown length it comes in one chunk.
+        // Without `Content-Length`, the body arrives as a single chunk.
         let mut body = vec![0; length.unwrap_or("4\r\nbody\r\n0\r\n\r\n".len())];
         if stream.read_exact(&mut body).is_err() {
             return;
@@ -32,7 +32,7 @@ fn respond_early(stream: &mut (impl Read + Write)) {
     }
 }
 
-/// The same in HTTP/2.
+/// The HTTP/2 equivalent of `respond_early`.
 fn respond_early_h2(tls: TlsServer) {
     let Ok(mut h2) = H2Conn::server(tls) else { return };
     let mut finished = Vec::new();
@@ -53,28 +53,33 @@ fn respond_early_h2(tls: TlsServer) {
 }
 
 fn start_host(node: &Node, version: &str) -> TlsUpstream {
-    TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate(node), &[version]), |connection, mut tls| {
-        if connection.alpn == "h2" { respond_early_h2(tls) } else { respond_early(&mut tls) }
-    })
+    TlsUpstream::start(
+        &format!("{}:9443", node.ip(80)),
+        server_tls_config(&certificate(node), &[version]),
+        |connection, mut tls| {
+            if connection.alpn == "h2" { respond_early_h2(tls) } else { respond_early(&mut tls) }
+        },
+    )
 }
 
-/// What a caller of HTTP/1.1 gets that sends its body when it is asked for it, or has its answer.
+/// Sends an HTTP/1.1 POST, withholding the body until a response head arrives, and returns the
+/// response body.
 fn post_expecting_continue(connection: &mut (impl Read + Write), target: &str) -> String {
     let host = target.split('/').nth(2).unwrap_or("a");
     write!(connection, "POST {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n")
-        .expect("sent");
-    connection.flush().expect("sent");
-    let head = read_head(connection).expect("a head");
+        .unwrap();
+    connection.flush().unwrap();
+    let head = read_head(connection).unwrap();
     let got_continue = head.starts_with("HTTP/1.1 100");
     if target.contains("/echo") || got_continue {
-        connection.write_all(b"body").expect("sent");
-        connection.flush().expect("sent");
+        connection.write_all(b"body").unwrap();
+        connection.flush().unwrap();
     }
     if got_continue {
-        return read_response(connection).expect("an answer").text();
+        return read_response(connection).unwrap().text();
     }
     let mut response = std::io::Cursor::new(head.into_bytes()).chain(connection);
-    read_response_with(&mut response, false).expect("an answer").text()
+    read_response_with(&mut response, false).unwrap().text()
 }
 
 #[test]
@@ -85,9 +90,13 @@ fn forwards_early_response_over_http1() {
     node.guest(POD_A).serve(|mut link, _| respond_early(&mut link));
     for (path, expected) in [("echo", "body"), ("done", "fine"), ("echo", "body")] {
         for host in ["plain.test:8080", "api.test:9443"] {
-            assert_eq!(post_expecting_continue(&mut node.connect_proxy(POD_X), &format!("http://{host}/v1/{path}")), expected, "{host} {path}");
+            assert_eq!(
+                post_expecting_continue(&mut node.connect_proxy(POD_X), &format!("http://{host}/v1/{path}")),
+                expected,
+                "{host} {path}"
+            );
         }
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
         assert_eq!(post_expecting_continue(&mut tls, &format!("/v1/orders/{path}")), expected, "ingress {path}");
     }
 }
@@ -102,8 +111,8 @@ fn forwards_early_response_over_http2() {
             let mut head = pseudo_headers("POST", "api.test:9443", path);
             head.extend([("expect", "100-continue"), ("content-length", "4")]);
             h2.headers(stream, &head, false);
-            // An interim answer, or the final one.
-            let first = h2.next_event().expect("a head");
+            // Either an interim or the final response.
+            let first = h2.next_event().unwrap();
             assert!(matches!(first, Event::Headers { end: false, .. }), "{first:?}");
             h2.data(stream, b"body", true);
             assert_eq!(h2.read_response(stream).text(), expected, "{version} {path}");

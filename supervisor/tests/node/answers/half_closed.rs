@@ -1,9 +1,9 @@
-//! Callers of HTTP/1.1 that end their side behind their request, as `nc -N` and `socat` do.
+//! HTTP/1.1 clients that half-close after sending the request, as `nc -N` and `socat` do.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
-use nova_testkit::{HTTPS_PORT, Upstream, POD_X, dial};
+use nova_testkit::{HTTPS_PORT, POD_X, Upstream, dial};
 
 use super::support::{PLAIN_PORT, start};
 
@@ -13,10 +13,10 @@ const REQUEST: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r
 fn responds_after_client_half_close() {
     let node = start();
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let mut tcp = dial(&node.ip(99), &format!("{}:{PLAIN_PORT}", node.ip(21))).expect("connected");
-    tcp.write_all(REQUEST.as_bytes()).expect("sent");
-    tcp.shutdown(Shutdown::Write).expect("shut");
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tcp = dial(&node.ip(99), &format!("{}:{PLAIN_PORT}", node.ip(21))).unwrap();
+    tcp.write_all(REQUEST.as_bytes()).unwrap();
+    tcp.shutdown(Shutdown::Write).unwrap();
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     tls.send(REQUEST);
     tls.close_notify();
     let mut link = node.connect_proxy(POD_X);
@@ -25,7 +25,7 @@ fn responds_after_client_half_close() {
     let clients: [(&str, &mut dyn Read); 3] = [("tcp", &mut tcp), ("tls", &mut tls), ("proxy", &mut link)];
     for (name, client) in clients {
         let mut response = Vec::new();
-        client.read_to_end(&mut response).expect("a good end");
+        client.read_to_end(&mut response).unwrap();
         assert!(response.starts_with(b"HTTP/1.1 200 "), "{name}: {}", String::from_utf8_lossy(&response));
     }
 }

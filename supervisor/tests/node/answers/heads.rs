@@ -1,16 +1,16 @@
-//! Heads of answers: as long as the endpoint says, in both versions of HTTP.
+//! Enforcement of `max_header_bytes` and the head timeout on HTTP/1.1 and HTTP/2 responses.
 
 use nova_testkit::h2::{self, Event, H2Conn};
 use nova_testkit::secure::{TlsUpstream, serve_h1, serve_h2, server_tls_config};
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RULES, POD_X, has_fields, read_request};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, has_fields, read_request};
 use serde_json::json;
 
-use super::support::{ALPN_H2_FIRST, proxy_request, certificate};
+use super::support::{ALPN_H2_FIRST, certificate, proxy_request};
 
 const RPC: u16 = 50051;
 const GET_METHOD: &str = "/orders.v1.Orders/Get";
 
-/// The default node, where no head of service-a is longer than 2048 bytes, with a port for gRPC.
+/// Returns the default plan, with a gRPC port and a 2048-byte header limit on service-a.
 fn plan() -> NodeOptions {
     let plan = NodeOptions::default()
         .with_port("{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}")
@@ -31,16 +31,16 @@ fn enforces_exact_response_head_limit() {
         while let Ok(request) = read_request(&mut link) {
             app.record(&request);
             let unpadded = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-Pad: \r\n\r\n";
-            let size: usize =
-                request.split(['/', ' ']).nth(4).and_then(|number| number.parse().ok()).expect("a size");
+            let size: usize = request.split(['/', ' ']).nth(4).and_then(|number| number.parse().ok()).unwrap();
             link.send(unpadded.replace("X-Pad: ", &format!("X-Pad: {}", "p".repeat(size - unpadded.len()))));
         }
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
-    let mut status_for = |bytes: usize| tls.round_trip(format!("GET /v1/orders/{bytes} HTTP/1.1\r\nHost: a\r\n\r\n")).status;
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut status_for =
+        |bytes: usize| tls.round_trip(format!("GET /v1/orders/{bytes} HTTP/1.1\r\nHost: a\r\n\r\n")).status;
     assert_eq!(status_for(2048), 200);
     assert_eq!(status_for(2049), 502);
-    assert_eq!(status_for(2048), 200, "the caller's connection goes on");
+    assert_eq!(status_for(2048), 200, "the client connection should stay usable");
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
     assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{record}");
 }
@@ -53,7 +53,7 @@ fn times_out_incomplete_response_head() {
         link.send("HTTP/1.1 200 OK\r\nX-Slow: ");
         let _ = link.read_remaining();
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 504);
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
     assert!(has_fields(&record, &[("reason", "upstream_timeout"), ("detail", "head_timeout")]), "{record}");
@@ -67,7 +67,7 @@ fn enforces_http2_response_head_limit() {
         while let Ok(event) = h2.next_event() {
             let Event::Headers { stream, fields, .. } = event else { continue };
             let header = |name: &str| h2::find_field(&fields, name).map(ToOwned::to_owned);
-            let pad = "p".repeat(header("x-size").and_then(|size| size.parse().ok()).expect("a size"));
+            let pad = "p".repeat(header("x-size").and_then(|size| size.parse().ok()).unwrap());
             let head =
                 [(":status", "200"), ("content-type", "application/grpc"), ("x-pad", &pad), ("grpc-status", "0")];
             h2.headers(stream, &head, true);
@@ -81,7 +81,7 @@ fn enforces_http2_response_head_limit() {
         h2.read_response(stream).get("grpc-status").map(ToOwned::to_owned)
     };
     assert_eq!(status_for(1, "1500").as_deref(), Some("0"));
-    assert_eq!(status_for(3, "3000").as_deref(), Some("14"), "nothing of it reaches the caller");
+    assert_eq!(status_for(3, "3000").as_deref(), Some("14"), "the oversized response should not reach the client");
     assert_eq!(status_for(5, "1500").as_deref(), Some("0"));
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
     assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{record}");
@@ -89,7 +89,8 @@ fn enforces_http2_response_head_limit() {
 
 #[test]
 fn oversized_head_does_not_disable_http2() {
-    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_header_bytes": 2048}})));
+    let node =
+        Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_header_bytes": 2048}})));
     let long: &'static str = "p".repeat(3000).leak();
     let tls_config = server_tls_config(&certificate(&node), ALPN_H2_FIRST);
     let host = TlsUpstream::start(&format!("{}:9443", node.ip(80)), tls_config, move |connection, tls| {

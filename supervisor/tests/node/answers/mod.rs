@@ -1,4 +1,5 @@
-//! Answers of apps and of hosts outside: whole, unchanged, and for who asked.
+//! Responses from apps and external hosts must arrive complete, unmodified and only at the client
+//! that sent the request.
 
 mod callers;
 mod expect;

@@ -1,4 +1,4 @@
-//! Servers that close an idle connection in the moment in which the next request is on its way.
+//! Upstreams that close an idle connection while the next request is in flight.
 
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use nova_testkit::h2::{Event, GOAWAY, H2Conn};
 use nova_testkit::secure::{TlsUpstream, server_tls_config};
-use nova_testkit::{POD_A, HTTPS_PORT, GuestStream, Node, RULES, Upstream, POD_X, read_response, read_request, rows};
+use nova_testkit::{GuestStream, HTTPS_PORT, Node, POD_A, POD_X, RULES, Upstream, read_request, read_response, rows};
 use serde_json::json;
 
 use super::support::{ALPN_H2_FIRST, certificate, start, tunnel};
 
-/// Answers the first request of a connection. The second one meets a connection that is closed.
+/// Responds to the first request on a connection and closes it upon the second.
 fn close_on_second_request(stream: &mut (impl Read + Write), requests: &AtomicUsize) {
     if read_request(stream).is_ok() {
         requests.fetch_add(1, Ordering::SeqCst);
@@ -21,8 +21,8 @@ fn close_on_second_request(stream: &mut (impl Read + Write), requests: &AtomicUs
     }
 }
 
-/// Longer than a connection may be idle for a request that cannot be sent twice, which is a second from when the supervisor has put it
-/// aside. A busy machine lets it do that long after its caller has the answer.
+/// Sleeps past the idle limit for non-replayable requests, which is 1 s from when the connection
+/// returns to the pool. On a busy machine that can be long after the client received the response.
 fn sleep_past_idle_limit() {
     std::thread::sleep(Duration::from_millis(2500));
 }
@@ -30,23 +30,26 @@ fn sleep_past_idle_limit() {
 fn assert_requests_succeed(connection: &mut (impl Read + Write), target: &str) {
     let host = target.split('/').nth(2).unwrap_or("a");
     let body = "Content-Length: 4\r\n\r\nbody";
-    // What cannot be sent twice comes after a pause; what can be needs none.
+    // Non-replayable requests follow a pause; replayable ones are retried and need none.
     let non_replayable = [("POST", body), ("PATCH", body), ("DELETE", "\r\n"), ("POST", "Content-Length: 0\r\n\r\n")];
     for (method, tail) in non_replayable {
         sleep_past_idle_limit();
-        write!(connection, "{method} {target} HTTP/1.1\r\nHost: {host}\r\n{tail}").expect("sent");
-        assert_eq!(read_response(connection).expect("an answer").status, 200, "{method} {target}");
+        write!(connection, "{method} {target} HTTP/1.1\r\nHost: {host}\r\n{tail}").unwrap();
+        assert_eq!(read_response(connection).unwrap().status, 200, "{method} {target}");
     }
     for method in ["GET", "OPTIONS", "GET"] {
-        write!(connection, "{method} {target} HTTP/1.1\r\nHost: {host}\r\n\r\n").expect("sent");
-        assert_eq!(read_response(connection).expect("an answer").status, 200, "{method} {target}");
+        write!(connection, "{method} {target} HTTP/1.1\r\nHost: {host}\r\n\r\n").unwrap();
+        assert_eq!(read_response(connection).unwrap().status, 200, "{method} {target}");
     }
 }
 
 fn start_node() -> Node {
     let node = start();
     let allow_all = json!({"http": {"methods": ["GET", "POST", "PATCH", "DELETE", "OPTIONS"], "paths": ["/v1/**"]}});
-    node.publish(&rows::edit(RULES, json!({"rules": {"x-to-a": allow_all, "x-to-plain": allow_all, "x-to-api": allow_all}})));
+    node.publish(&rows::edit(
+        RULES,
+        json!({"rules": {"x-to-a": allow_all, "x-to-plain": allow_all, "x-to-api": allow_all}}),
+    ));
     node
 }
 
@@ -56,39 +59,46 @@ fn survives_idle_close_by_app() {
     let requests = std::sync::Arc::new(AtomicUsize::new(0));
     let counter = std::sync::Arc::clone(&requests);
     node.guest(POD_A).serve(move |mut link: GuestStream, _| close_on_second_request(&mut link, &counter));
-    assert_requests_succeed(&mut node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected"), "/v1/orders/1");
-    assert_eq!(requests.load(Ordering::SeqCst), 7, "each was answered once");
+    assert_requests_succeed(&mut node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap(), "/v1/orders/1");
+    assert_eq!(requests.load(Ordering::SeqCst), 7, "each request should be served exactly once");
 }
 
 #[test]
 fn survives_idle_close_by_host() {
     let node = start_node();
-    let _host = Upstream::start(&format!("{}:8080", node.ip(80)), |mut tcp| close_on_second_request(&mut tcp, &AtomicUsize::new(0)));
+    let _host = Upstream::start(&format!("{}:8080", node.ip(80)), |mut tcp| {
+        close_on_second_request(&mut tcp, &AtomicUsize::new(0))
+    });
     assert_requests_succeed(&mut node.connect_proxy(POD_X), "http://plain.test:8080/v1/orders/1");
 }
 
-/// As `closes`, in HTTP/2, with or without a goodbye that crosses the request.
+/// Starts the HTTP/2 equivalent of `close_on_second_request`, optionally sending a GOAWAY that
+/// crosses the request.
 fn start_h2_host(node: &Node, send_goaway: bool) -> TlsUpstream {
-    TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate(node), ALPN_H2_FIRST), move |_, tls| {
-        let Ok(mut h2) = H2Conn::server(tls) else { return };
-        let mut served_stream: Option<u32> = None;
-        while let Ok(event) = h2.next_event() {
-            let (Event::Headers { stream, end, .. } | Event::Data { stream, end, .. }) = event else { continue };
-            match served_stream {
-                Some(first) if first != stream => {
-                    if send_goaway {
-                        h2.send(GOAWAY, 0, 0, &[first.to_be_bytes(), [0; 4]].concat());
+    TlsUpstream::start(
+        &format!("{}:9443", node.ip(80)),
+        server_tls_config(&certificate(node), ALPN_H2_FIRST),
+        move |_, tls| {
+            let Ok(mut h2) = H2Conn::server(tls) else { return };
+            let mut served_stream: Option<u32> = None;
+            while let Ok(event) = h2.next_event() {
+                let (Event::Headers { stream, end, .. } | Event::Data { stream, end, .. }) = event else { continue };
+                match served_stream {
+                    Some(first) if first != stream => {
+                        if send_goaway {
+                            h2.send(GOAWAY, 0, 0, &[first.to_be_bytes(), [0; 4]].concat());
+                        }
+                        return;
                     }
-                    return;
+                    _ if end => {
+                        h2.headers(stream, &[(":status", "200")], true);
+                        served_stream = Some(stream);
+                    }
+                    _ => {}
                 }
-                _ if end => {
-                    h2.headers(stream, &[(":status", "200")], true);
-                    served_stream = Some(stream);
-                }
-                _ => {}
             }
-        }
-    })
+        },
+    )
 }
 
 #[test]
@@ -112,7 +122,7 @@ fn does_not_retry_unsafe_request() {
     let node = start_node();
     let requests = std::sync::Arc::new(AtomicUsize::new(0));
     let counter = std::sync::Arc::clone(&requests);
-    // Reads every request to its end and leaves without a word, on fresh connections, too.
+    // Reads each request and closes without responding, even on a new connection.
     let _host = Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| {
         if read_request(&mut tcp).is_ok() {
             counter.fetch_add(1, Ordering::SeqCst);
@@ -121,7 +131,7 @@ fn does_not_retry_unsafe_request() {
     for (index, method) in ["POST", "DELETE"].into_iter().enumerate() {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!("{method} http://plain.test:8080/v1/a HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"));
-        assert_eq!(read_response(&mut link).expect("an answer").status, 502);
+        assert_eq!(read_response(&mut link).unwrap().status, 502);
         assert_eq!(requests.load(Ordering::SeqCst), index + 1, "{method}");
     }
 }

@@ -1,15 +1,20 @@
-//! A node whose service-a has a port of each kind, and a host outside in either version of HTTP.
+//! Shared fixtures: a node whose service-a has a port in each mode, and helpers for HTTP/1.1 and
+//! HTTP/2 egress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::h2::H2Conn;
-use nova_testkit::{POD_A, HttpResponse, GuestStream, Node, NodeOptions, Shared, POD_X, issue_cert, read_response, read_head, read_request};
+use nova_testkit::{
+    GuestStream, HttpResponse, Node, NodeOptions, POD_A, POD_X, Shared, issue_cert, read_head, read_request,
+    read_response,
+};
 use serde_json::json;
 
-/// Ports of service-a on which HTTP is spoken: without TLS, and in TLS without a certificate of the caller.
+/// Plaintext HTTP port of service-a.
 pub(crate) const PLAIN_PORT: u16 = 8080;
+/// HTTPS port of service-a that requires no client certificate.
 pub(crate) const TLS_PORT: u16 = 9444;
 
 pub(crate) const ALPN_H2_FIRST: &[&str] = &["h2", "http/1.1"];
@@ -25,18 +30,21 @@ pub(crate) fn start() -> Node {
              http: {{methods: [GET, HEAD, POST, PUT], paths: ['/v1/orders/**']}}\n"
         )
     };
-    Node::start_with(NodeOptions { rules: format!("{}{}{}", plan.rules, external_rule("plain"), external_rule("open")), ..plan })
+    Node::start_with(NodeOptions {
+        rules: format!("{}{}{}", plan.rules, external_rule("plain"), external_rule("open")),
+        ..plan
+    })
 }
 
 pub(crate) fn certificate(node: &Node) -> IssuedCertificate {
     issue_cert(&node.web_ca, "spiffe://web/api", "api.test")
 }
 
-/// HTTP/2 of x in a tunnel.
+/// Opens an HTTP/2 connection from x through a CONNECT tunnel.
 pub(crate) fn tunnel(node: &Node, authority: &str) -> H2Conn<GuestStream> {
     let mut link = node.connect_proxy(POD_X);
     link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
-    assert!(read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
     H2Conn::client(link)
 }
 
@@ -44,14 +52,15 @@ pub(crate) fn pseudo_headers<'a>(method: &'a str, authority: &'a str, path: &'a 
     vec![(":method", method), (":scheme", "http"), (":authority", authority), (":path", path)]
 }
 
-/// A request of x to the proxy, and its answer.
+/// Sends a proxy request and returns the response. `tail` is everything after the `Host` header.
 pub(crate) fn proxy_request(link: &mut GuestStream, method: &str, url: &str, tail: &str) -> HttpResponse {
-    let host = url.split('/').nth(2).expect("a host");
+    let host = url.split('/').nth(2).unwrap();
     link.send(format!("{method} {url} HTTP/1.1\r\nHost: {host}\r\n{tail}"));
-    read_response(link).expect("an answer")
+    read_response(link).unwrap()
 }
 
-/// Makes service-a say on which of its connections a request came. What it gives lists those that have ended.
+/// Makes service-a report the id of the connection on which each request arrived. Returns the list
+/// of closed connection ids.
 pub(crate) fn serve_connection_ids(node: &Node) -> Shared<Vec<usize>> {
     let (next, closed) = (AtomicUsize::new(0), Shared::<Vec<usize>>::default());
     let closed_ids = Arc::clone(&closed);
@@ -60,12 +69,12 @@ pub(crate) fn serve_connection_ids(node: &Node) -> Shared<Vec<usize>> {
         while let Ok(request) = read_request(&mut link) {
             link.send(response_with_id(&request, id));
         }
-        closed_ids.lock().expect("no panic").push(id);
+        closed_ids.lock().unwrap().push(id);
     });
     closed
 }
 
-/// The number of a connection: as a body, or in the head where there is none.
+/// Builds a response that carries the connection id in `X-Number` and, if it has one, in the body.
 pub(crate) fn response_with_id(request: &str, id: usize) -> String {
     let body = id.to_string();
     let framing = if request.contains("/chunked") {

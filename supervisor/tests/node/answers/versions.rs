@@ -1,12 +1,13 @@
-//! Hosts that answer well in HTTP/1.1 and not in HTTP/2.
+//! Fallback to HTTP/1.1 for hosts with a broken HTTP/2 implementation.
 
 use nova_testkit::h2::{Event, GOAWAY, H2Conn};
-use nova_testkit::secure::{UpstreamConn, TlsUpstream, TlsServer, serve_h1, server_tls_config};
-use nova_testkit::{POD_B, Node, RULES, POD_X};
+use nova_testkit::secure::{TlsServer, TlsUpstream, UpstreamConn, serve_h1, server_tls_config};
+use nova_testkit::{Node, POD_B, POD_X, RULES};
 
-use super::support::{ALPN_H2_FIRST, proxy_request, certificate, start, tunnel};
+use super::support::{ALPN_H2_FIRST, certificate, proxy_request, start, tunnel};
 
-/// What servers put into answers of HTTP/2 that belongs to HTTP/1.1, and other things that clients do not take.
+/// Response fields that are illegal in HTTP/2: connection-specific headers and upper-case names
+/// (RFC 9113, section 8.2).
 const FAULTS: &[(&str, &str)] = &[
     ("keep-alive", "timeout=5"),
     ("connection", "keep-alive"),
@@ -14,7 +15,7 @@ const FAULTS: &[(&str, &str)] = &[
     ("upgrade", "h2,h2c"),
     ("proxy-connection", "close"),
     ("X-Upper-Case", "1"),
-    // Ends the connection.
+    // An empty name makes the host send GOAWAY instead.
     ("", ""),
 ];
 
@@ -30,7 +31,7 @@ fn start_broken_h2_host(node: &Node, fault: (&'static str, &'static str)) -> Tls
             if fault.0.is_empty() {
                 // PROTOCOL_ERROR
                 h2.send(GOAWAY, 0, 0, &[0, 0, 0, 0, 0, 0, 0, 1]);
-                // To close with something unread would be a reset, which may take the word back.
+                // Closing with unread data would send a TCP reset, which could discard the GOAWAY.
                 while h2.next_event().is_ok() {}
                 return;
             }
@@ -53,7 +54,8 @@ fn caches_fallback_to_http1() {
         let url = "http://api.test:9443/v1/a";
         assert_eq!(proxy_request(&mut node.connect_proxy(POD_X), "GET", url, "\r\n").status, 200, "{fault:?}");
         assert_eq!(negotiated_protocols(&host), ["h2", "http/1.1"], "{fault:?}");
-        // The two data-plane threads learn it each for itself; new rules change nothing of it.
+        // Each of the two data-plane threads caches the fallback separately. A policy update does
+        // not clear it.
         for _ in 0..6 {
             assert_eq!(proxy_request(&mut node.connect_proxy(POD_X), "GET", url, "\r\n").status, 200, "{fault:?}");
         }
@@ -64,7 +66,11 @@ fn caches_fallback_to_http1() {
             assert_eq!(h2.read_response(stream).status(), 200, "{fault:?}");
         }
         for _ in 0..4 {
-            assert_eq!(proxy_request(&mut node.connect_proxy(POD_X), "POST", url, "Content-Length: 4\r\n\r\nbody").status, 200, "{fault:?}");
+            assert_eq!(
+                proxy_request(&mut node.connect_proxy(POD_X), "POST", url, "Content-Length: 4\r\n\r\nbody").status,
+                200,
+                "{fault:?}"
+            );
         }
         assert!(
             negotiated_protocols(&host).iter().filter(|version| *version == "h2").count() <= 2,
@@ -80,12 +86,13 @@ fn scopes_fallback_to_workload() {
     let rule_for_b = "  - {id: b-to-api, tenant: t, from: {workload: b}, to: {external: api.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/v1/**']}}\n";
     node.publish(&format!("{RULES}{rule_for_b}"));
     let host = start_broken_h2_host(&node, FAULTS[0]);
-    let get = |pod: &str| proxy_request(&mut node.connect_proxy(pod), "GET", "http://api.test:9443/v1/a", "\r\n").status;
-    // Both data-plane threads learn it for x.
+    let get =
+        |pod: &str| proxy_request(&mut node.connect_proxy(pod), "GET", "http://api.test:9443/v1/a", "\r\n").status;
+    // Let both data-plane threads cache the fallback for x.
     assert_eq!([(); 6].map(|()| get(POD_X)), [200; 6]);
     let before = negotiated_protocols(&host).len();
     assert_eq!(get(POD_B), 200);
-    assert_eq!(negotiated_protocols(&host)[before..], ["h2", "http/1.1"], "b finds it out for itself");
+    assert_eq!(negotiated_protocols(&host)[before..], ["h2", "http/1.1"], "b should try HTTP/2 despite x's fallback");
 }
 
 #[test]
@@ -96,7 +103,7 @@ fn does_not_retry_post_on_fallback() {
     let url = "http://api.test:9443/v1/a";
     let mut post = || proxy_request(&mut link, "POST", url, "Content-Length: 4\r\n\r\nbody").status;
     assert_eq!(post(), 502);
-    assert_eq!(negotiated_protocols(&host), ["h2"], "once, and not again");
-    assert_eq!(post(), 200, "the next one goes where answers are understood");
+    assert_eq!(negotiated_protocols(&host), ["h2"], "the POST should not be retried");
+    assert_eq!(post(), 200, "the next request should use HTTP/1.1");
     assert_eq!(negotiated_protocols(&host), ["h2", "http/1.1"]);
 }

@@ -1,4 +1,5 @@
-//! What an answer says besides its body: statuses, reason phrases, fields, interim answers and trailers.
+//! Forwarding of response metadata: status codes, reason phrases, headers, interim responses and
+//! trailers.
 
 use std::io::{Read, Write};
 use std::sync::mpsc::{Receiver, channel};
@@ -6,17 +7,18 @@ use std::sync::{Arc, Mutex};
 
 use nova_testkit::h2::{Event, find_field, request_headers};
 use nova_testkit::secure::{TlsUpstream, server_tls_config};
-use nova_testkit::{POD_A, HTTPS_PORT, GuestStream, Node, Upstream, POD_X, dial, read_head, read_request};
+use nova_testkit::{GuestStream, HTTPS_PORT, Node, POD_A, POD_X, Upstream, dial, read_head, read_request};
 
 use super::support::{PLAIN_PORT, certificate, start};
 
-/// Answers each request with the bytes that `answers` has at the number in its path, and ends the connection.
+/// Serves `responses[n]` for a request whose path ends in `n`, from both the app and an external
+/// host, then closes the connection.
 fn serve(node: &Node, responses: &'static [&'static str]) -> Upstream {
     let reply = move |mut stream: &mut dyn ReadWrite| {
         let Ok(request) = read_request(&mut stream) else { return };
         let index =
             request.lines().next().and_then(|line| line.split(['/', ' ']).rfind(|word| word.parse::<usize>().is_ok()));
-        let index: usize = index.and_then(|index| index.parse().ok()).expect("a number");
+        let index: usize = index.and_then(|index| index.parse().ok()).unwrap();
         let _ = stream.write_all(responses[index].as_bytes());
     };
     node.guest(POD_A).serve(move |mut link, _| reply(&mut link));
@@ -26,15 +28,15 @@ fn serve(node: &Node, responses: &'static [&'static str]) -> Upstream {
 trait ReadWrite: Read + Write {}
 impl<T: Read + Write> ReadWrite for T {}
 
-/// All that callers of HTTP/1.1 get for answer `number`: from an app, and from a host outside.
+/// Fetches raw response `index` over HTTP/1.1, through ingress and through egress.
 fn fetch_ingress_and_egress(node: &Node, index: usize, extra_headers: &str) -> [String; 2] {
-    let mut tcp = dial(&node.ip(99), &format!("{}:{PLAIN_PORT}", node.ip(21))).expect("connected");
-    write!(tcp, "GET /v1/orders/{index} HTTP/1.1\r\nHost: a\r\n{extra_headers}\r\n").expect("sent");
+    let mut tcp = dial(&node.ip(99), &format!("{}:{PLAIN_PORT}", node.ip(21))).unwrap();
+    write!(tcp, "GET /v1/orders/{index} HTTP/1.1\r\nHost: a\r\n{extra_headers}\r\n").unwrap();
     let mut link = node.connect_proxy(POD_X);
     link.send(format!("GET http://plain.test:8080/{index} HTTP/1.1\r\nHost: a\r\n{extra_headers}\r\n"));
     let mut received = [Vec::new(), Vec::new()];
-    tcp.read_to_end(&mut received[0]).expect("an answer");
-    link.read_to_end(&mut received[1]).expect("an answer");
+    tcp.read_to_end(&mut received[0]).unwrap();
+    link.read_to_end(&mut received[1]).unwrap();
     received.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -69,17 +71,20 @@ fn preserves_status_and_reason_phrase() {
 #[test]
 fn does_not_invent_reason_phrase() {
     let node = start();
-    let _host =
-        TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate(&node), &["h2"]), |connection, tls| {
+    let _host = TlsUpstream::start(
+        &format!("{}:9443", node.ip(80)),
+        server_tls_config(&certificate(&node), &["h2"]),
+        |connection, tls| {
             nova_testkit::secure::serve_h2(connection, tls, |_, _| vec![(":status", "999")]);
-        });
+        },
+    );
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: a\r\n\r\n");
-    let head = read_head(&mut link).expect("an answer");
+    let head = read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 999 \r\n"), "{head}");
 }
 
-/// The fields of a head that a caller sees, by name in the order of their values.
+/// Returns the end-to-end headers of a head, stably sorted by name.
 fn sorted_headers(head: &str) -> Vec<(String, String)> {
     let lines = head.lines().skip(1).take_while(|line| !line.is_empty());
     let mut fields: Vec<_> = lines
@@ -134,29 +139,29 @@ fn preserves_length_of_bodiless_response() {
 const INTERIM_RESPONSES: &str = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\nLink: </b.js>\r\nX-Nova-Forged: 1\r\n\r\n\
                      HTTP/1.1 102 Processing\r\n\r\n";
 
-/// Sends the interim answers, and the final one when `wait` says so.
+/// Sends the interim responses, then the final one once `wait` is signalled.
 fn serve_interim_responses(mut stream: &mut dyn ReadWrite, wait: &Mutex<Receiver<()>>) {
     while read_request(&mut stream).is_ok() {
         let _ = stream.write_all(INTERIM_RESPONSES.as_bytes());
-        let _ = wait.lock().expect("no panic").recv();
+        let _ = wait.lock().unwrap().recv();
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine");
     }
 }
 
 fn assert_interim_responses(mut connection: &mut dyn ReadWrite, release: &std::sync::mpsc::Sender<()>) {
-    let hint = read_head(&mut connection).expect("an interim answer");
+    let hint = read_head(&mut connection).unwrap();
     assert!(hint.starts_with("HTTP/1.1 103 Early Hints\r\n") && !hint.to_ascii_lowercase().contains("nova"), "{hint}");
     assert_eq!(
         sorted_headers(&hint).into_iter().map(|(_, value)| value).collect::<Vec<_>>(),
         ["</a.css>; rel=preload", "</b.js>"]
     );
-    let processing = read_head(&mut connection).expect("another one");
+    let processing = read_head(&mut connection).unwrap();
     assert!(processing.starts_with("HTTP/1.1 102 Processing\r\n"), "{processing}");
-    release.send(()).expect("it waits");
-    let head = read_head(&mut connection).expect("an answer");
+    release.send(()).unwrap();
+    let head = read_head(&mut connection).unwrap();
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
     let mut body = [0; 4];
-    connection.read_exact(&mut body).expect("a body");
+    connection.read_exact(&mut body).unwrap();
     assert_eq!(&body, b"fine");
 }
 
@@ -167,30 +172,31 @@ fn forwards_interim_responses() {
     let wait = Arc::new(Mutex::new(wait));
     let app_wait = Arc::clone(&wait);
     node.guest(POD_A).serve(move |mut link: GuestStream, _| serve_interim_responses(&mut link, &app_wait));
-    let _host = Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| serve_interim_responses(&mut tcp, &wait));
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let _host =
+        Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| serve_interim_responses(&mut tcp, &wait));
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..3 {
-        write!(tls, "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").expect("sent");
+        write!(tls, "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
         assert_interim_responses(&mut tls, &release);
         link.send("GET http://plain.test:8080/1 HTTP/1.1\r\nHost: a\r\n\r\n");
         assert_interim_responses(&mut link, &release);
     }
-    // HTTP/1.0 knows none (RFC 9110, section 15.2).
+    // HTTP/1.0 clients must not receive interim responses (RFC 9110, section 15.2).
     link.send("GET http://plain.test:8080/1 HTTP/1.0\r\nHost: a\r\n\r\n");
-    release.send(()).expect("it waits");
-    let head = read_head(&mut link).expect("an answer");
+    release.send(()).unwrap();
+    let head = read_head(&mut link).unwrap();
     assert!(head.contains(" 200 OK"), "{head}");
     let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     for stream in [1, 3] {
         h2.headers(stream, &get_request_head(), true);
         for status in ["103", "102"] {
-            let event = h2.next_event().expect("an interim answer");
+            let event = h2.next_event().unwrap();
             let Event::Headers { fields, end: false, .. } = &event else { unreachable!("{event:?}") };
             assert_eq!(find_field(fields, ":status"), Some(status));
             assert_eq!(fields.iter().filter(|(name, _)| name == "link").count(), if status == "103" { 2 } else { 0 });
         }
-        release.send(()).expect("it waits");
+        release.send(()).unwrap();
         assert_eq!(h2.read_response(stream).text(), "fine");
     }
 }
@@ -203,10 +209,10 @@ fn get_request_head() -> Vec<(&'static str, &'static str)> {
 fn forwards_undeclared_trailers() {
     const RESPONSES: &[&str] = &[
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\nX-Sum: 4\r\nX-Sum: 5\r\nServer-Timing: a\r\n\r\n",
-        // Of two some are announced.
+        // Only one of the two trailers is declared.
         "HTTP/1.1 200 OK\r\nTrailer: X-One\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\nX-One: 1\r\nX-Two: 2\r\n\r\n",
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX-Sum: 0\r\n\r\n",
-        // What looks like an end inside of the body.
+        // The chunk data looks like a last-chunk marker.
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n7\r\n\r\n0\r\n\r\n\r\n0\r\nX-Sum: 7\r\n\r\n",
     ];
     let expected: [&[(&str, &str)]; 4] = [
@@ -219,15 +225,16 @@ fn forwards_undeclared_trailers() {
     let _host = serve(&node, RESPONSES);
     for (index, expected) in expected.into_iter().enumerate() {
         for actual in fetch_ingress_and_egress(&node, index, "TE: trailers\r\nConnection: TE, close\r\n") {
-            let (_, trailers) = actual.rsplit_once("\r\n0\r\n").expect("a last chunk");
+            let (_, trailers) = actual.rsplit_once("\r\n0\r\n").unwrap();
             let actual: Vec<_> = sorted_headers(&format!("\r\n{trailers}"));
             let actual: Vec<_> = actual.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
             assert_eq!(actual, expected, "{index}");
         }
         for actual in fetch_ingress_and_egress(&node, index, CLOSE) {
-            assert!(actual.ends_with("\r\n0\r\n\r\n"), "who does not take them gets none: {actual}");
+            assert!(actual.ends_with("\r\n0\r\n\r\n"), "trailers require `TE: trailers`: {actual}");
         }
-        let mut trailers = node.connect_h2(&node.svid("x"), HTTPS_PORT).round_trip(1, "GET", &format!("/v1/orders/{index}")).trailers;
+        let mut trailers =
+            node.connect_h2(&node.svid("x"), HTTPS_PORT).round_trip(1, "GET", &format!("/v1/orders/{index}")).trailers;
         trailers.sort();
         let actual: Vec<_> = trailers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         assert_eq!(actual, expected, "{index}");

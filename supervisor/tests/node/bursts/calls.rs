@@ -1,4 +1,4 @@
-//! Ways to call, as small as they can be.
+//! Minimal async HTTP/1.1, TLS and echo clients.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use tokio_rustls::client::TlsStream;
 
 pub(crate) const SERVER_NAME: &str = "service-a.t.nova";
 
-/// Reads to the end of a head.
+/// Reads an HTTP head, including the empty line that ends it.
 pub(crate) async fn read_head(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -22,15 +22,18 @@ pub(crate) async fn read_head(reader: &mut (impl AsyncRead + Unpin)) -> io::Resu
     String::from_utf8(head).map_err(io::Error::other)
 }
 
-/// Status and body.
+/// A response's status code and body.
 pub(crate) type SimpleResponse = (u16, String);
 
-/// Sends a head and reads the answer.
-pub(crate) async fn send_request(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), head: &str) -> io::Result<SimpleResponse> {
+/// Sends a request head and reads the response.
+pub(crate) async fn send_request(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    head: &str,
+) -> io::Result<SimpleResponse> {
     send_keep_alive_request(stream, head).await.map(|(response, _)| response)
 }
 
-/// The same, and whether the connection may be used again.
+/// Like [`send_request`], but also returns whether the connection is reusable.
 pub(crate) async fn send_keep_alive_request(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     head: &str,
@@ -53,10 +56,10 @@ pub(crate) async fn dial(from: &str, to: SocketAddr) -> io::Result<TcpStream> {
 }
 
 pub(crate) async fn tls_connect(tcp: TcpStream, config: &Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
-    TlsConnector::from(Arc::clone(config)).connect(ServerName::try_from(SERVER_NAME).expect("a name"), tcp).await
+    TlsConnector::from(Arc::clone(config)).connect(ServerName::try_from(SERVER_NAME).unwrap(), tcp).await
 }
 
-/// Says something and waits for the same.
+/// Sends `hello` and returns the echo.
 pub(crate) async fn echo(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<String> {
     stream.write_all(b"hello").await?;
     stream.flush().await?;

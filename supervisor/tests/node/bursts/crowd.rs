@@ -1,4 +1,4 @@
-//! Many who do the same at the same time.
+//! Runs many clients concurrently and checks their results.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -8,30 +8,31 @@ use std::time::{Duration, Instant};
 use tokio::sync::Barrier;
 use tokio::task::LocalSet;
 
-/// As many as the issue of most bursts: a page with many parts, a batch, a load balancer that starts.
+/// Size of a typical large burst: a page with many assets, a batch job or a load balancer starting
+/// up.
 pub(crate) const BURST_SIZE: usize = 1000;
-/// Longer than a thousand handshakes take in a debug build on a busy machine.
+/// Long enough for a thousand handshakes in a debug build on a busy machine.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Those who do something together.
+/// A barrier shared by the clients of one burst.
 #[derive(Clone)]
 pub(crate) struct BurstBarrier(Rc<Barrier>);
 
 impl BurstBarrier {
-    /// Waits until all have come as far.
+    /// Waits until every client has reached this point.
     pub(crate) async fn wait(&self) {
         self.0.wait().await;
     }
 }
 
-/// Runs `what` so many times at once; every one of them must come to `wanted`.
+/// Runs `count` instances of `client` concurrently and asserts that each returns `expected`.
 pub(crate) fn run_burst<T: PartialEq + Debug>(
     name: &str,
     count: usize,
     expected: &T,
     client: impl AsyncFn(usize, BurstBarrier) -> std::io::Result<T>,
 ) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let barrier = BurstBarrier(Rc::new(Barrier::new(count)));
     let start = Instant::now();
     let outcomes = LocalSet::new().block_on(&runtime, async {
@@ -39,10 +40,10 @@ pub(crate) fn run_burst<T: PartialEq + Debug>(
             let (client, barrier) = (&client, barrier.clone());
             async move {
                 match tokio::time::timeout(CLIENT_TIMEOUT, client(index, barrier)).await {
-                    Ok(Ok(actual)) if actual == *expected => "as wanted".to_owned(),
+                    Ok(Ok(actual)) if actual == *expected => "ok".to_owned(),
                     Ok(Ok(actual)) => format!("{actual:?}"),
                     Ok(Err(error)) => error.to_string(),
-                    Err(_) => "not in time".to_owned(),
+                    Err(_) => "timed out".to_owned(),
                 }
             }
         };
@@ -52,6 +53,6 @@ pub(crate) fn run_burst<T: PartialEq + Debug>(
     for outcome in outcomes {
         *counts.entry(outcome).or_insert(0) += 1;
     }
-    eprintln!("{name}: {count} at once took {:?}", start.elapsed());
-    assert_eq!(counts, BTreeMap::from([("as wanted".to_owned(), count)]), "{name}");
+    eprintln!("{name}: {count} concurrent clients took {:?}", start.elapsed());
+    assert_eq!(counts, BTreeMap::from([("ok".to_owned(), count)]), "{name}");
 }

@@ -1,5 +1,5 @@
-//! A thousand calls at once, at the default limits, through the real supervisor and the real relays of the guests: none may fail. And
-//! those who come in numbers to be in the way.
+//! Bursts of a thousand concurrent requests through the real supervisor and guest relays. At the
+//! default limits none may fail, even during a flood from hostile clients.
 
 mod callers;
 mod calls;

@@ -1,4 +1,4 @@
-//! The node, with real relays in the guests of `x` and `service-a`, and an app behind the latter.
+//! A test node with real relays in the guests of `x` and `service-a`, and an app behind the latter.
 //!
 //! ```text
 //! app of x --> relay --> supervisor --> supervisor --> muxer --> relay --> app of service-a
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nova_testkit::muxer::target_ports;
 use nova_testkit::relay::TestRelay;
-use nova_testkit::{POD_A, Node, NodeOptions, RULES, POD_X, raise_fd_limit, wait_until};
+use nova_testkit::{Node, NodeOptions, POD_A, POD_X, RULES, raise_fd_limit, wait_until};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
@@ -20,14 +20,14 @@ use tokio::sync::Semaphore;
 
 use super::calls::read_head;
 
-/// A server certificate, for whoever has an address of the rule.
+/// Port with server-only TLS, authorized by source address.
 pub(crate) const EDGE_PORT: u16 = 9443;
-/// The same without TLS.
+/// Plaintext port, authorized by source address.
 pub(crate) const PLAIN_PORT: u16 = 8080;
 
-/// What the muxers of VMMs carry for one guest; one more is closed.
+/// Per-guest connection limit of a VMM's vsock muxer, which closes any further connection.
 const MAX_MUXER_CONNECTIONS: usize = 1023;
-/// As most servers ask for.
+/// Listen backlog that most servers use.
 const BACKLOG: u32 = 128;
 
 const EXTRA_RULES: &str = "
@@ -41,7 +41,8 @@ pub(crate) struct BurstFixture {
     _guard: MutexGuard<'static, ()>,
 }
 
-/// One at a time: both ends of thousands of connections are in this process, which may have so many descriptors.
+/// Serializes the burst tests: this process holds both ends of thousands of connections and would
+/// run out of file descriptors.
 static TEST_LOCK: Mutex<()> = Mutex::new(());
 
 impl BurstFixture {
@@ -62,55 +63,55 @@ impl BurstFixture {
             log: "warn",
             ..plan
         });
-        // Where the app finds its dependency: an address of this node alone.
+        // The dependency listens on an address that is unique to this node.
         let dependency = json!({"host": "dep.test", "port": 5432, "guest_ip": node.ip(12)});
         let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"dependencies": [dependency]}));
-        wait_until("the relay of x is there", || node.open_connections("x") > 0);
+        wait_until("x's relay connects", || node.open_connections("x") > 0);
         Self { node, relay, _guard: guard }
     }
 
-    /// The proxy of x.
+    /// Returns the address of the proxy in x's guest.
     pub(crate) fn proxy(&self) -> SocketAddr {
-        self.relay.proxy_addr().parse().expect("an address")
+        self.relay.proxy_addr().parse().unwrap()
     }
 
-    /// `NET.n:port`
+    /// Returns the address `NET.n:port`.
     pub(crate) fn address(&self, n: u8, port: u16) -> SocketAddr {
-        format!("{}:{port}", self.node.ip(n)).parse().expect("an address")
+        format!("{}:{port}", self.node.ip(n)).parse().unwrap()
     }
 
-    /// Nobody was refused or failed.
+    /// Asserts that the audit log contains no denials or errors.
     pub(crate) fn assert_no_failures(&self) {
         let is_failure = |record: &&Value| ["deny", "error"].iter().any(|verdict| record["verdict"] == *verdict);
         let records = self.node.audit_records();
         let failures: Vec<_> = records.iter().filter(is_failure).collect();
-        assert!(failures.is_empty(), "{} lines, the first: {:#?}", failures.len(), failures[0]);
+        assert!(failures.is_empty(), "{} failures in the audit log, first: {:#?}", failures.len(), failures[0]);
     }
 }
 
-/// Runs `serve` on a thread of its own until the test's process ends.
+/// Runs `serve` on a detached thread with its own runtime.
 pub(crate) fn spawn_server<F: Future<Output = ()>>(serve: impl FnOnce() -> F + Send + 'static) {
     std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         tokio::task::LocalSet::new().block_on(&runtime, serve());
     });
 }
 
-/// An app that answers each request with 200 and its path, and one that gives back what it gets: their ports.
+/// Starts an HTTP app that responds with the request path, and an echo app. Returns their ports.
 fn start_apps() -> (u16, u16) {
     let (ports_tx, ports_rx) = std::sync::mpsc::channel();
     spawn_server(move || async move {
         let listen = || {
-            let socket = TcpSocket::new_v4().expect("a socket");
-            socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("bound");
-            socket.listen(BACKLOG).expect("listens")
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+            socket.listen(BACKLOG).unwrap()
         };
         let (http, echo) = (listen(), listen());
-        let port = |listener: &TcpListener| listener.local_addr().expect("bound").port();
-        ports_tx.send((port(&http), port(&echo))).expect("somebody waits");
+        let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
+        ports_tx.send((port(&http), port(&echo))).unwrap();
         tokio::join!(accept_loop(http, serve_http), accept_loop(echo, serve_echo));
     });
-    ports_rx.recv().expect("the apps listen")
+    ports_rx.recv().unwrap()
 }
 
 pub(crate) async fn accept_loop<F: Future<Output = io::Result<()>> + 'static>(
@@ -136,18 +137,18 @@ pub(crate) async fn serve_echo(mut stream: TcpStream) -> io::Result<()> {
     tokio::io::copy(&mut read, &mut write).await.map(drop)
 }
 
-/// The guest of service-a: a muxer where the supervisor dials, and a real relay behind it.
+/// Replaces the emulated guest of service-a with a vsock muxer in front of a real relay.
 fn start_service_a_guest(dir: &Path) {
     let relay = TestRelay::start(dir, POD_A, &json!({"ingress": target_ports(dir)}));
     let socket = dir.join("guests").join(POD_A).join("v.sock");
-    std::fs::remove_file(&socket).expect("the emulated guest's");
-    let listener = std::os::unix::net::UnixListener::bind(socket).expect("bound");
-    listener.set_nonblocking(true).expect("set");
+    std::fs::remove_file(&socket).unwrap();
+    let listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
+    listener.set_nonblocking(true).unwrap();
     spawn_server(move || async move {
-        let listener = UnixListener::from_std(listener).expect("registered");
+        let listener = UnixListener::from_std(listener).unwrap();
         let permits = Arc::new(Semaphore::new(MAX_MUXER_CONNECTIONS));
         while let Ok((stream, _)) = listener.accept().await {
-            // One too many is an end of file, without a word.
+            // Over the limit, the muxer closes the connection without a reply.
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
             let inner = relay.inner_socket();
             tokio::task::spawn_local(async move {

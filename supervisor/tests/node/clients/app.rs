@@ -1,4 +1,4 @@
-//! The app of the guest: HTTP/1.1 by hand on a TCP port of the guest. It notes what arrived.
+//! The guest app: a minimal HTTP/1.1 server that records the requests it receives.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -6,17 +6,17 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use nova_testkit::{TIMEOUT, header, read_head};
 
-/// How many calls of `/v1/orders/together` wait for each other.
+/// Number of concurrent requests that `/v1/orders/together` waits for before responding.
 pub(crate) const CONCURRENT_REQUESTS: usize = 8;
-/// Length of the body that clients post.
+/// Length of the body that clients post, in bytes.
 pub(crate) const BODY_LEN: usize = 1 << 20;
 
-/// A request as it arrived.
+/// A request as received by the app.
 #[derive(Debug, Clone)]
 pub(crate) struct ReceivedRequest {
     pub(crate) head: String,
     pub(crate) body_len: usize,
-    /// Every byte of the body is the one that clients send.
+    /// Whether the body matches the byte pattern that clients send.
     pub(crate) intact: bool,
 }
 
@@ -40,14 +40,15 @@ pub(crate) struct RecordingApp {
 
 impl RecordingApp {
     pub(crate) fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-        let port = listener.local_addr().expect("an address").port();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
         let state = Arc::<AppState>::default();
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let state = Arc::clone(&shared);
-                // An error is the end of a connection, which is the supervisor's to give; what it means shows in `seen`.
+                // An error means that the supervisor closed the connection. Tests check the
+                // recorded requests instead.
                 std::thread::spawn(move || state.serve(stream));
             }
         });
@@ -55,7 +56,7 @@ impl RecordingApp {
     }
 
     pub(crate) fn requests(&self) -> Vec<ReceivedRequest> {
-        self.state.requests.lock().expect("no panic").clone()
+        self.state.requests.lock().unwrap().clone()
     }
 }
 
@@ -69,7 +70,7 @@ impl AppState {
             let body = read_body(&mut reader, &head)?;
             let intact = body.iter().enumerate().all(|(offset, byte)| usize::from(*byte) == offset % 251);
             let request_line = head.lines().next().unwrap_or_default().to_owned();
-            self.requests.lock().expect("no panic").push(ReceivedRequest { head, body_len: body.len(), intact });
+            self.requests.lock().unwrap().push(ReceivedRequest { head, body_len: body.len(), intact });
             writer.write_all(&self.respond(&request_line, &body))?;
         }
     }
@@ -80,18 +81,20 @@ impl AppState {
             ("POST", _) => echo_response(body),
             ("HEAD", _) => b"HTTP/1.1 200 OK\r\nContent-Length: 1234\r\n\r\n".to_vec(),
             (_, "/v1/orders/none") => b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(),
-            (_, "/v1/orders/together") if !self.wait_for_all() => text_response("500 Alone", "the others did not come"),
+            (_, "/v1/orders/together") if !self.wait_for_all() => {
+                text_response("500 Internal Server Error", "timed out waiting for the concurrent requests")
+            }
             _ => text_response("200 OK", request_line),
         }
     }
 
-    /// Waits until all are there; false when they do not come.
+    /// Waits for all concurrent requests to arrive. Returns `false` on timeout.
     fn wait_for_all(&self) -> bool {
-        let mut waiting = self.waiting.lock().expect("no panic");
+        let mut waiting = self.waiting.lock().unwrap();
         *waiting += 1;
         self.all_arrived.notify_all();
         let is_incomplete = |waiting: &mut usize| *waiting < CONCURRENT_REQUESTS;
-        let (waiting, _) = self.all_arrived.wait_timeout_while(waiting, TIMEOUT, is_incomplete).expect("no panic");
+        let (waiting, _) = self.all_arrived.wait_timeout_while(waiting, TIMEOUT, is_incomplete).unwrap();
         *waiting >= CONCURRENT_REQUESTS
     }
 }
@@ -100,7 +103,7 @@ fn text_response(status: &str, body: &str) -> Vec<u8> {
     format!("HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into()
 }
 
-/// The same bytes in chunks, and their number in a trailer.
+/// Echoes `body` with chunked encoding and reports its length in a trailer.
 fn echo_response(body: &[u8]) -> Vec<u8> {
     let mut response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Length\r\n\r\n".to_vec();
     for chunk in body.chunks(50_000) {

@@ -1,4 +1,5 @@
-//! curl, one command line for all calls that share a connection, and what it tells in the form of our own clients.
+//! Drives curl, with one invocation per shared connection, and converts its output to the report
+//! format of the other test clients.
 
 use std::fs;
 use std::path::Path;
@@ -8,11 +9,11 @@ use nova_testkit::programs::run;
 use serde_json::{Value, json};
 
 use super::app::{BODY_LEN, CONCURRENT_REQUESTS};
-use super::stage::{MTLS_PORT, SERVER_NAME, PLAIN_PORT, ClientTarget};
+use super::stage::{ClientTarget, MTLS_PORT, PLAIN_PORT, SERVER_NAME};
 
 pub(crate) fn run_all(curl: &Path, target: ClientTarget<'_>) -> Vec<Value> {
-    let body: Vec<u8> = (0..BODY_LEN).map(|offset| u8::try_from(offset % 251).expect("a byte")).collect();
-    fs::write(target.node.dir.path().join("sent"), &body).expect("written");
+    let body: Vec<u8> = (0..BODY_LEN).map(|offset| u8::try_from(offset % 251).unwrap()).collect();
+    fs::write(target.node.dir.path().join("sent"), &body).unwrap();
     let sent = target.file("sent");
     let upload = ["-X", "POST", "-T", sent.as_str(), "-H", "Transfer-Encoding: chunked", "-H", "TE: trailers"];
     let expect_header = "Expect: 100-continue";
@@ -30,15 +31,21 @@ pub(crate) fn run_all(curl: &Path, target: ClientTarget<'_>) -> Vec<Value> {
     let mut results: Vec<Value> = output.iter().take(6).cloned().collect();
     results.push(json!({"call": "reuse", "statuses": statuses(&output[6..])}));
     results.push(run_parallel(curl, target));
-    results.extend(run_transfers(curl, target, &[("denied_upload", [&upload[..], &["-H", "Expect:"]].concat(), "/v2/upload")]));
+    results.extend(run_transfers(
+        curl,
+        target,
+        &[("denied_upload", [&upload[..], &["-H", "Expect:"]].concat(), "/v2/upload")],
+    ));
     results
 }
 
-/// A process a call: curl 7.88 cannot use a connection again on which it began with HTTP/2.
+/// Runs one process per request, because curl 7.88 cannot reuse a prior-knowledge HTTP/2
+/// connection.
 pub(crate) fn run_separately(curl: &Path, target: ClientTarget<'_>) {
-    let run_one = |call: &str, args: &[&str], path: &str| run_transfers(curl, target, &[(call, args.to_vec(), path)]).remove(0);
+    let run_one =
+        |call: &str, args: &[&str], path: &str| run_transfers(curl, target, &[(call, args.to_vec(), path)]).remove(0);
     let sent = target.file("sent");
-    fs::write(&sent, vec![7; BODY_LEN]).expect("written");
+    fs::write(&sent, vec![7; BODY_LEN]).unwrap();
     for (call, args, path, status) in [
         ("get", &[][..], "/v1/orders/1", 200),
         ("echo", &["-X", "POST", "-T", &sent], "/v1/orders/echo", 200),
@@ -67,7 +74,7 @@ fn common_args(target: ClientTarget<'_>) -> Vec<String> {
     args
 }
 
-/// One after the other, in one process and so over its connections.
+/// Runs the requests sequentially in one process so that they share its connections.
 fn run_transfers(curl: &Path, target: ClientTarget<'_>, calls: &[(&str, Vec<&str>, &str)]) -> Vec<Value> {
     let mut command = Command::new(curl);
     command.arg("-q");
@@ -81,19 +88,24 @@ fn run_transfers(curl: &Path, target: ClientTarget<'_>, calls: &[(&str, Vec<&str
     }
     let output = run(target.node.dir.path(), &mut command).json_lines();
     assert_eq!(output.len(), calls.len());
-    output.iter().zip(calls).enumerate().map(|(index, (output, (call, ..)))| to_report(target, call, index, output)).collect()
+    output
+        .iter()
+        .zip(calls)
+        .enumerate()
+        .map(|(index, (output, (call, ..)))| to_report(target, call, index, output))
+        .collect()
 }
 
 fn to_report(target: ClientTarget<'_>, call: &str, index: usize, output: &Value) -> Value {
     let read = |kind: &str| fs::read(target.file(&format!("{kind}-{index}"))).unwrap_or_default();
-    // Of HEAD curl writes the head where a body would go.
+    // For HEAD, curl writes the headers to the body file.
     let body = if call == "head" { Vec::new() } else { read("body") };
     let heads = String::from_utf8_lossy(&read("head")).into_owned();
     let last_header = |name: &str| {
         let has_name = |line: &&str| line.split(':').next().is_some_and(|key| key.eq_ignore_ascii_case(name));
         heads.lines().rev().find(has_name).and_then(|line| line.split_once(": ")).map_or("", |(_, value)| value)
     };
-    let sent = || fs::read(target.file("sent")).expect("written");
+    let sent = || fs::read(target.file("sent")).unwrap();
     json!({
         "call": call,
         "status": output["http_code"],
@@ -110,7 +122,7 @@ fn to_report(target: ClientTarget<'_>, call: &str, index: usize, output: &Value)
     })
 }
 
-/// The app answers none of these before it has all of them.
+/// Sends parallel requests, which the app holds until all have arrived.
 fn run_parallel(curl: &Path, target: ClientTarget<'_>) -> Value {
     let mut command = Command::new(curl);
     command.args(["-q", "-Z", "--parallel-max", "8"]).args(common_args(target)).args(["-w", "%{json}\n"]);

@@ -1,14 +1,14 @@
-//! Clients of gRPC against a gRPC server with reflection that is the app of a guest.
+//! Real gRPC clients against a guest app that is a gRPC server with reflection.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use nova_testkit::programs::{ProcessOutput, GrpcApp, go_clients, installed, run};
+use nova_testkit::programs::{GrpcApp, ProcessOutput, go_clients, installed, run};
 use nova_testkit::{Node, has_fields};
 use serde_json::{Value, json};
 
-use super::stage::{EDGE_PORT, MTLS_PORT, SERVER_NAME, ClientTarget, start_node};
+use super::stage::{ClientTarget, EDGE_PORT, MTLS_PORT, SERVER_NAME, start_node};
 
 const RULES: &str = "rules:
   - id: x-calls
@@ -47,7 +47,7 @@ const CASES: [&str; 12] = [
     "cancel_after_first_response",
 ];
 
-/// A node whose service-a is a gRPC server with reflection, built by Go.
+/// Starts a node whose service-a is a grpc-go server with reflection.
 fn start(program: &Path) -> (Node, GrpcApp) {
     let app = GrpcApp::start(program, "127.0.0.1:0");
     let node = start_node("grpc", app.port, RULES);
@@ -57,7 +57,7 @@ fn start(program: &Path) -> (Node, GrpcApp) {
 fn count_by_field(records: &[Value], field: &str) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for record in records {
-        *counts.entry(record[field].as_str().expect("a path").to_owned()).or_default() += 1;
+        *counts.entry(record[field].as_str().unwrap().to_owned()).or_default() += 1;
     }
     counts
 }
@@ -70,30 +70,39 @@ fn grpc_go_passes_interop_cases() {
     let target = ClientTarget { node: &node, port: MTLS_PORT, protocol: "h2" };
     let results = run(node.dir.path(), Command::new(&program).arg("grpc").args(target.arguments())).json_lines();
     let denials = ["denied_unary", "denied_stream"];
-    let calls: Vec<&str> = results.iter().map(|result| result["call"].as_str().expect("a call")).collect();
+    let calls: Vec<&str> = results.iter().map(|result| result["call"].as_str().unwrap()).collect();
     assert_eq!(calls, [&denials[..], &CASES, &["together"], &denials, &["after_denied"]].concat());
     for result in &results {
         assert!(result["error"].is_null(), "{result}");
-        if denials.contains(&result["call"].as_str().expect("a call")) {
+        if denials.contains(&result["call"].as_str().unwrap()) {
             assert_eq!(result["code"], 7, "{result}");
         }
     }
     let service = "/grpc.testing.TestService";
-    let call_count = |call: &str| app.calls().iter().filter(|entry| entry["method"] == format!("{service}/{call}")).count();
-    // A cancelled stream ends in the app a moment after the client has gone on. One has a deadline of a millisecond, and
-    // may not get that far.
+    let call_count =
+        |call: &str| app.calls().iter().filter(|entry| entry["method"] == format!("{service}/{call}")).count();
+    // A cancelled stream ends in the app shortly after the client moves on. One call has a 1 ms
+    // deadline and may never reach the app.
     let cancelled = || app.calls().iter().any(|call| call["cancelled"] == true);
-    nova_testkit::wait_until("all streams have ended in the app", || call_count("FullDuplexCall") >= 13 && cancelled());
+    nova_testkit::wait_until("all streams end in the app", || call_count("FullDuplexCall") >= 13 && cancelled());
     node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
     let received = app.calls();
     assert_eq!(call_count("EmptyCall"), 2);
-    assert_eq!(call_count("UnimplementedCall") + call_count("HalfDuplexCall"), 0, "what is denied never arrives");
-    assert!(received.iter().all(|call| call["deadline"] == true), "deadlines cross: {received:#?}");
+    assert_eq!(
+        call_count("UnimplementedCall") + call_count("HalfDuplexCall"),
+        0,
+        "denied calls should not reach the app"
+    );
+    assert!(received.iter().all(|call| call["deadline"] == true), "deadlines should be propagated: {received:#?}");
     let has_x_identity = |call: &Value| call["xfcc"].to_string().contains("URI=spiffe://dev.invalid/t/t/w/x");
     assert!(received.iter().all(has_x_identity), "{received:#?}");
-    let (denied, allowed): (Vec<_>, Vec<_>) =
-        node.audit_records().into_iter().filter(|record| record["kind"] == "request").partition(|record| record["verdict"] == "deny");
-    // One line a call; a call that its client gave up at once may have a line and not have reached the app.
+    let (denied, allowed): (Vec<_>, Vec<_>) = node
+        .audit_records()
+        .into_iter()
+        .filter(|record| record["kind"] == "request")
+        .partition(|record| record["verdict"] == "deny");
+    // Each call has one record. A call that the client abandons immediately may be recorded without
+    // reaching the app.
     let (arrived, mut recorded) = (count_by_field(&received, "method"), count_by_field(&allowed, "path"));
     for call in ["StreamingInputCall", "FullDuplexCall"].map(|call| format!("{service}/{call}")) {
         let abandoned = recorded[&call] - arrived[&call];
@@ -103,7 +112,7 @@ fn grpc_go_passes_interop_cases() {
     assert_eq!(arrived, recorded);
     assert_eq!(denied.len(), 4, "{denied:#?}");
     assert!(denied.iter().all(|record| record["grpc_status"] == 7 && record["reason"] == "l7_mismatch"), "{denied:#?}");
-    // All of it over one connection, which denials leave alone.
+    // All calls share one connection, which survives the denials.
     assert!(denied.iter().chain(&allowed).all(|record| record["src"] == denied[0]["src"]), "{allowed:#?}");
 }
 
@@ -133,11 +142,20 @@ fn grpcurl_is_authorized_per_method() {
         let denied = run_grpcurl(&program, target, &["grpc.testing.TestService/UnimplementedCall"]);
         assert!(!denied.success && denied.stderr.contains("Code: PermissionDenied"), "{denied:#?}");
     }
-    // Whoever has no certificate gets no further than the handshake.
+    // A client without a certificate fails the handshake on the mTLS port.
     let anonymous = ClientTarget { node: &node, port: EDGE_PORT, protocol: "h2" };
     let address = format!("{}:{MTLS_PORT}", anonymous.address());
     let mut command = Command::new(&program);
-    command.args(["-max-time", "20", "-connect-timeout", "5", "-cacert", &anonymous.file("ca.pem"), "-authority", SERVER_NAME]);
+    command.args([
+        "-max-time",
+        "20",
+        "-connect-timeout",
+        "5",
+        "-cacert",
+        &anonymous.file("ca.pem"),
+        "-authority",
+        SERVER_NAME,
+    ]);
     assert!(!run(node.dir.path(), command.args([address.as_str(), "list"])).success);
     let call_count = |method: &str| app.calls().iter().filter(|call| call["method"] == method).count();
     assert_eq!(call_count("/grpc.testing.TestService/EmptyCall"), 2);

@@ -1,26 +1,27 @@
-//! Whether a client got what it should have got, judged by what it says, what the app saw and what the audit log says.
+//! Verifies a client's report against the expected responses, the app's request log and the audit
+//! log.
 
 use std::collections::BTreeSet;
 
-use nova_testkit::{header, has_fields};
+use nova_testkit::{has_fields, header};
 use serde_json::{Value, json};
 
-use super::app::{RecordingApp, BODY_LEN, ReceivedRequest, CONCURRENT_REQUESTS};
-use super::stage::{MTLS_PORT, ClientTarget};
+use super::app::{BODY_LEN, CONCURRENT_REQUESTS, ReceivedRequest, RecordingApp};
+use super::stage::{ClientTarget, MTLS_PORT};
 
 const GET_TARGET: &str = "/v1/orders/42?color=blue&color=%20red";
 
-/// What a client can do, and what of it it can tell.
+/// The features that a client supports and reports.
 pub(crate) struct ClientFeatures {
     pub(crate) protocol: &'static str,
-    /// It can wait for 100.
+    /// Whether the client supports `Expect: 100-continue`.
     pub(crate) supports_expect: bool,
-    /// It says whether 100 came.
+    /// Whether the client reports receiving `100 Continue`.
     pub(crate) reports_continue: bool,
     pub(crate) reports_trailers: bool,
-    /// A second way to call, with one call and one refusal.
+    /// Whether the client also makes one allowed and one denied request with Python's urllib.
     pub(crate) urllib: bool,
-    /// Connections in all, where that is certain.
+    /// Total number of connections, if deterministic.
     pub(crate) connections: Option<usize>,
 }
 
@@ -37,8 +38,13 @@ impl Default for ClientFeatures {
     }
 }
 
-pub(crate) fn verify_report(target: ClientTarget<'_>, app: &RecordingApp, features: &ClientFeatures, results: &[Value]) {
-    let calls: Vec<&str> = results.iter().map(|result| result["call"].as_str().expect("a call")).collect();
+pub(crate) fn verify_report(
+    target: ClientTarget<'_>,
+    app: &RecordingApp,
+    features: &ClientFeatures,
+    results: &[Value],
+) {
+    let calls: Vec<&str> = results.iter().map(|result| result["call"].as_str().unwrap()).collect();
     let mut expected = vec!["get", "echo", "expect", "head", "none", "denied", "reuse", "together"];
     expected.retain(|call| features.supports_expect || *call != "expect");
     expected.extend(features.urllib.then_some("urllib"));
@@ -53,7 +59,7 @@ pub(crate) fn verify_report(target: ClientTarget<'_>, app: &RecordingApp, featur
 
 fn verify_result(features: &ClientFeatures, result: &Value) {
     let assert_fields = |fields: Value| {
-        for (name, value) in fields.as_object().expect("fields") {
+        for (name, value) in fields.as_object().unwrap() {
             assert_eq!(&result[name], value, "{name} of {result}");
         }
     };
@@ -61,8 +67,10 @@ fn verify_result(features: &ClientFeatures, result: &Value) {
     if !result["status"].is_null() {
         assert_fields(json!({"protocol": features.protocol}));
     }
-    match result["call"].as_str().expect("a call") {
-        "get" => assert_fields(json!({"status": 200, "body": format!("GET {GET_TARGET} HTTP/1.1"), "type": "text/plain"})),
+    match result["call"].as_str().unwrap() {
+        "get" => {
+            assert_fields(json!({"status": 200, "body": format!("GET {GET_TARGET} HTTP/1.1"), "type": "text/plain"}))
+        }
         call @ ("echo" | "expect") => {
             assert_fields(json!({"status": 200, "length": BODY_LEN, "same": true}));
             if features.reports_trailers {
@@ -100,7 +108,10 @@ fn verify_app_requests(target: ClientTarget<'_>, app: &RecordingApp, features: &
         let head = &request.head;
         assert_eq!(header(head, "x-forwarded-for").as_deref(), Some("127.0.0.1"), "{head}");
         let identity = header(head, "x-forwarded-client-cert");
-        assert_eq!(identity.is_some_and(|xfcc| xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x")), target.port == MTLS_PORT);
+        assert_eq!(
+            identity.is_some_and(|xfcc| xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x")),
+            target.port == MTLS_PORT
+        );
         for name in ["upgrade", "http2-settings", "connection", "keep-alive", "expect"] {
             assert_eq!(header(head, name), None, "{name} of {head}");
         }
@@ -112,20 +123,24 @@ fn verify_app_requests(target: ClientTarget<'_>, app: &RecordingApp, features: &
 fn verify_audit_log(target: ClientTarget<'_>, app: &RecordingApp, features: &ClientFeatures, results: &[Value]) {
     let node = target.node;
     let peer = (target.port == MTLS_PORT).then_some("spiffe://dev.invalid/t/t/w/x");
-    let allowed = node.wait_for_records(app.requests().len(), |record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
+    let allowed = node.wait_for_records(app.requests().len(), |record| {
+        has_fields(record, &[("kind", "request"), ("verdict", "allow")])
+    });
     let denials = 2 + usize::from(features.urllib);
-    let denied = node.wait_for_records(denials, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    let denied =
+        node.wait_for_records(denials, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
     node.wait_for_records(allowed.len() + denied.len(), |record| record["kind"] == "request");
     assert!(allowed.iter().all(|record| record["peer"].as_str() == peer && record["src"].is_string()), "{allowed:#?}");
     assert!(denied.iter().all(|record| record["reason"] == "l7_mismatch" && record["status"] == 403), "{denied:#?}");
-    for result in results.iter().filter(|result| result["call"].as_str().is_some_and(|call| call.starts_with("denied"))) {
+    for result in results.iter().filter(|result| result["call"].as_str().is_some_and(|call| call.starts_with("denied")))
+    {
         assert!(denied.iter().any(|record| record["decision_id"] == result["decision_id"]), "{result}");
     }
     let sources = |records: &[&Value]| {
-        records.iter().map(|record| record["src"].as_str().expect("a source").to_owned()).collect::<BTreeSet<_>>()
+        records.iter().map(|record| record["src"].as_str().unwrap().to_owned()).collect::<BTreeSet<_>>()
     };
     let all: Vec<&Value> = allowed.iter().chain(&denied).collect();
-    // One after the other, a refusal among them, goes over one connection.
+    // Sequential requests share one connection, even across a denial.
     let is_sequential = |record: &&Value| record["path"] == "/v1/orders/42" || record["path"] == "/v1/orders/19";
     let sequential: Vec<&Value> = all.iter().copied().filter(is_sequential).collect();
     assert!(sequential.iter().any(|record| record["verdict"] == "deny"), "{sequential:#?}");

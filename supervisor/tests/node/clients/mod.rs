@@ -1,6 +1,7 @@
-//! Programs that people call services with, against the real supervisor and a guest with the real relay.
+//! Interoperability of real HTTP clients with the supervisor and a guest that runs the real relay.
 //!
-//! Each runs the same list of calls; `judge` compares what it says with what the app saw and with the audit log.
+//! Every client makes the same sequence of requests. Its report is checked against the app's
+//! request log and the audit log.
 
 mod app;
 mod curl;
@@ -16,12 +17,17 @@ use std::process::Command;
 use nova_testkit::programs::{go_clients, installed, java_program, run, script};
 
 use judge::{ClientFeatures, verify_report};
-use stage::{EDGE_PORT, MTLS_PORT, PLAIN_PORT, ClientTarget};
+use stage::{ClientTarget, EDGE_PORT, MTLS_PORT, PLAIN_PORT};
 
 const HTTP2: &str = "HTTP/2.0";
 
-/// Runs one of our clients against a port and judges it.
-fn run_client(port: u16, protocol: &'static str, features: &ClientFeatures, command: impl FnOnce(ClientTarget<'_>) -> Command) {
+/// Runs a client program against `port` and verifies its report.
+fn run_client(
+    port: u16,
+    protocol: &'static str,
+    features: &ClientFeatures,
+    command: impl FnOnce(ClientTarget<'_>) -> Command,
+) {
     let (node, app) = stage::start_http_node();
     let target = ClientTarget { node: &node, port, protocol };
     let results = run(node.dir.path(), command(target).args(target.arguments())).json_lines();
@@ -44,7 +50,7 @@ fn curl_http1() {
 #[test]
 #[ignore = "interop: needs curl"]
 fn curl_http2() {
-    // One connection for all that one process does, however much at once.
+    // Each curl process uses one connection, even for parallel requests.
     run_curl(EDGE_PORT, "h2", &ClientFeatures { protocol: HTTP2, connections: Some(3), ..ClientFeatures::default() });
 }
 

@@ -1,4 +1,4 @@
-//! A host outside that is a server of Go: which version it is spoken to in is its own choice.
+//! Egress to a Go HTTPS server, which selects the HTTP version through ALPN.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,35 +6,36 @@ use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 
 use nova_testkit::programs::{KillOnDrop, go_clients};
-use nova_testkit::{GuestStream, Node, POD_X, issue_cert, read_response, read_head};
+use nova_testkit::{GuestStream, Node, POD_X, issue_cert, read_head, read_response};
 use serde_json::Value;
 
 const HOST: &str = "api.test:9443";
 
-/// The server at the address of `api.test`. `http2` is Go's own switch.
+/// Starts the server at the address of `api.test`. HTTP/2 is disabled through `GODEBUG` unless
+/// `http2` is set.
 fn start(node: &Node, program: &std::path::Path, http2: bool) -> KillOnDrop {
     let (cert, key) = (node.dir.path().join("api.crt"), node.dir.path().join("api.key"));
     let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
-    fs::write(&cert, certificate.chain_pem()).expect("written");
-    fs::write(&key, certificate.key_pem().as_bytes()).expect("written");
+    fs::write(&cert, certificate.chain_pem()).unwrap();
+    fs::write(&key, certificate.key_pem().as_bytes()).unwrap();
     let mut command = Command::new(program);
     command.arg("https-app").arg("--cert").arg(cert).arg("--key").arg(key);
     command.arg("--address").arg(format!("{}:9443", node.ip(80))).stdin(Stdio::null()).stdout(Stdio::piped());
     if !http2 {
         command.env("GODEBUG", "http2server=0");
     }
-    let mut process = KillOnDrop(command.spawn().expect("the server starts"));
+    let mut process = KillOnDrop(command.spawn().unwrap());
     let mut line = String::new();
-    BufReader::new(process.0.stdout.take().expect("a pipe")).read_line(&mut line).expect("a line");
+    BufReader::new(process.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert_eq!(line, "listening\n");
     process
 }
 
 fn get(link: &mut GuestStream, target: &str) -> Value {
     link.send(format!("GET http://{HOST}{target} HTTP/1.1\r\nHost: {HOST}\r\n\r\n"));
-    let response = read_response(link).expect("an answer");
+    let response = read_response(link).unwrap();
     assert_eq!(response.status, 200, "{response:?}");
-    serde_json::from_slice(&response.body).expect("JSON")
+    serde_json::from_slice(&response.body).unwrap()
 }
 
 #[test]
@@ -47,10 +48,10 @@ fn negotiates_version_with_go_server() {
         let mut links: Vec<_> = (0..16).map(|_| node.connect_proxy(POD_X)).collect();
         let request = format!("GET http://{HOST}/v1/a%20b?c=d HTTP/1.1\r\nHost: {HOST}\r\n\r\n");
         links.iter_mut().for_each(|link| link.send(&request));
-        let bodies = links.iter_mut().map(|link| read_response(link).expect("an answer").body);
-        let reports: Vec<Value> = bodies.map(|body| serde_json::from_slice(&body).expect("JSON")).collect();
+        let bodies = links.iter_mut().map(|link| read_response(link).unwrap().body);
+        let reports: Vec<Value> = bodies.map(|body| serde_json::from_slice(&body).unwrap()).collect();
         for report in &reports {
-            let fields = ["protocol", "host", "target", "forwarded"].map(|name| report[name].as_str().expect("text"));
+            let fields = ["protocol", "host", "target", "forwarded"].map(|name| report[name].as_str().unwrap());
             assert_eq!(fields, [protocol, HOST, "/v1/a%20b?c=d", ""], "{report}");
         }
         let connections: BTreeSet<_> = reports.iter().map(|report| report["from"].to_string()).collect();
@@ -60,7 +61,7 @@ fn negotiates_version_with_go_server() {
     }
 }
 
-/// A long body of no announced length, with trailers both ways.
+/// Uploads a large chunked body and checks trailers in both directions.
 fn upload(link: &mut GuestStream) {
     link.send(format!(
         "POST http://{HOST}/v1/c HTTP/1.1\r\nHost: {HOST}\r\nTE: trailers\r\nTrailer: x-end\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -70,12 +71,12 @@ fn upload(link: &mut GuestStream) {
         link.send(format!("{:x}\r\n{chunk}\r\n", chunk.len()));
     }
     link.send("0\r\nx-end: yes\r\n\r\n");
-    let head = read_head(link).expect("an answer");
+    let head = read_head(link).unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && head.to_ascii_lowercase().contains("trailer: x-sum"), "{head}");
     let mut body = Vec::new();
     while !body.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
-        link.read_exact(&mut byte).expect("more");
+        link.read_exact(&mut byte).unwrap();
         body.push(byte[0]);
     }
     let body = String::from_utf8_lossy(&body).to_ascii_lowercase();

@@ -1,4 +1,5 @@
-//! The node that the clients call: real supervisor, real relay, and how a client gets there.
+//! The node under test, with a real supervisor and relay, and the connection parameters for
+//! clients.
 
 use std::fs;
 
@@ -9,11 +10,9 @@ use serde_json::json;
 use super::app::RecordingApp;
 
 pub(crate) const SERVER_NAME: &str = "service-a.t.nova";
-/// Mutual TLS.
 pub(crate) const MTLS_PORT: u16 = 8443;
-/// A server certificate, TLS 1.2 as well.
+/// Port with server-only TLS, which also accepts TLS 1.2.
 pub(crate) const EDGE_PORT: u16 = 9443;
-/// No TLS.
 pub(crate) const PLAIN_PORT: u16 = 8080;
 
 const HTTP_RULES: &str = "rules:
@@ -22,14 +21,15 @@ const HTTP_RULES: &str = "rules:
   - {id: outside-to-plain, tenant: t, from: {cidr: 127.0.0.1/32}, to: {workload: service-a, port: plain}, http: {methods: [GET, HEAD, POST], paths: ['/v1/orders/**']}}
 ";
 
-/// A node whose service-a is an HTTP/1.1 app.
+/// Starts a node whose service-a is an HTTP/1.1 app.
 pub(crate) fn start_http_node() -> (Node, RecordingApp) {
     let app = RecordingApp::start();
     let node = start_node("http", app.port, HTTP_RULES);
     (node, app)
 }
 
-/// A node whose service-a listens on the guest's port `target`, for three ports of this protocol.
+/// Starts a node whose service-a exposes mTLS, TLS and plaintext ports of `protocol`, all forwarded
+/// to guest port `target_port`.
 pub(crate) fn start_node(protocol: &str, target_port: u16, rules: &str) -> Node {
     let ports = json!([
         {"name": "mtls", "port": MTLS_PORT, "mode": "mtls"},
@@ -49,13 +49,13 @@ pub(crate) fn start_node(protocol: &str, target_port: u16, rules: &str) -> Node 
     for (file, text) in
         [("ca.pem", node.ca.certificate_pem()), ("x.crt", x.chain_pem()), ("x.key", x.key_pem().to_string())]
     {
-        fs::write(node.dir.path().join(file), text).expect("written");
+        fs::write(node.dir.path().join(file), text).unwrap();
     }
-    fs::write(node.dir.path().join("hosts"), format!("{} {SERVER_NAME}\n", node.ip(21))).expect("written");
+    fs::write(node.dir.path().join("hosts"), format!("{} {SERVER_NAME}\n", node.ip(21))).unwrap();
     node
 }
 
-/// Where a client goes, and as whom.
+/// The port and HTTP version that a client uses. The port determines its credentials.
 #[derive(Clone, Copy)]
 pub(crate) struct ClientTarget<'a> {
     pub(crate) node: &'a Node,
@@ -78,7 +78,7 @@ impl ClientTarget<'_> {
         self.node.dir.path().join(name).display().to_string()
     }
 
-    /// What all our clients understand.
+    /// Returns the command-line flags that all test clients accept.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let mut pairs = vec![("url", self.url()), ("connect", self.address()), ("protocol", self.protocol.to_owned())];
         if self.port != PLAIN_PORT {

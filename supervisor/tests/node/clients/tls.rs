@@ -1,4 +1,4 @@
-//! What the ports offer, asked by openssl and curl: each connection proves itself anew, and none is negotiated twice.
+//! Checks with openssl and curl that TLS session resumption and renegotiation are disabled.
 
 use std::fs;
 use std::path::Path;
@@ -7,12 +7,20 @@ use std::process::{Command, Stdio};
 use nova_testkit::Node;
 use nova_testkit::programs::{ProcessOutput, installed, run, run_with_input};
 
-use super::stage::{self, EDGE_PORT, MTLS_PORT, SERVER_NAME, ClientTarget};
+use super::stage::{self, ClientTarget, EDGE_PORT, MTLS_PORT, SERVER_NAME};
 
 fn s_client(openssl: &Path, target: ClientTarget<'_>, args: &[&str]) -> Command {
     let mut command = Command::new(openssl);
-    command.args(["s_client", "-connect", &format!("{}:{}", target.address(), target.port), "-servername", SERVER_NAME]);
-    command.args(["-CAfile", &target.file("ca.pem"), "-verify_return_error", "-verify_hostname", SERVER_NAME]).args(args);
+    command.args([
+        "s_client",
+        "-connect",
+        &format!("{}:{}", target.address(), target.port),
+        "-servername",
+        SERVER_NAME,
+    ]);
+    command
+        .args(["-CAfile", &target.file("ca.pem"), "-verify_return_error", "-verify_hostname", SERVER_NAME])
+        .args(args);
     if target.port == MTLS_PORT {
         command.args(["-cert", &target.file("x.crt"), "-key", &target.file("x.key")]);
     }
@@ -40,9 +48,12 @@ fn openssl_cannot_resume_session() {
     for (target, version) in targets(&node) {
         let file = target.file(&format!("session{version}-{}", target.port));
         assert_full_handshake(&run(node.dir.path(), &mut s_client(&openssl, target, &[version, "-sess_out", &file])));
-        // Nothing to save means nothing to take up.
-        let saved: &[&str] = if fs::exists(&file).expect("looked") { &["-sess_in", &file] } else { &[] };
-        assert_full_handshake(&run(node.dir.path(), &mut s_client(&openssl, target, &[&[version][..], saved].concat())));
+        // If no session was saved, there is none to resume.
+        let saved: &[&str] = if fs::exists(&file).unwrap() { &["-sess_in", &file] } else { &[] };
+        assert_full_handshake(&run(
+            node.dir.path(),
+            &mut s_client(&openssl, target, &[&[version][..], saved].concat()),
+        ));
         let reconnected = run(node.dir.path(), &mut s_client(&openssl, target, &[version, "-reconnect"]));
         assert_full_handshake(&reconnected);
         assert_eq!(reconnected.stdout.matches("New, TLSv1.").count(), 6, "{reconnected:#?}");
@@ -56,8 +67,8 @@ fn openssl_cannot_renegotiate_tls12() {
     let (node, _app) = stage::start_http_node();
     let target = ClientTarget { node: &node, port: EDGE_PORT, protocol: "h1" };
     let input = target.file("renegotiate");
-    fs::write(&input, "R\n").expect("written");
-    let input = Stdio::from(fs::File::open(&input).expect("written"));
+    fs::write(&input, "R\n").unwrap();
+    let input = Stdio::from(fs::File::open(&input).unwrap());
     let output = run_with_input(input, node.dir.path(), &mut s_client(&openssl, target, &["-tls1_2"]));
     assert!(output.stdout.contains("RENEGOTIATING") || output.stderr.contains("RENEGOTIATING"), "{output:#?}");
     assert!(!output.success && output.stderr.contains("no renegotiation"), "{output:#?}");
@@ -72,7 +83,12 @@ fn curl_does_not_reuse_session_id() {
         let target = ClientTarget { node: &node, port, protocol: "h1" };
         let mut command = Command::new(&curl);
         command.args(["-q", "-sSv", "--max-time", "20", "--http1.1", "-H", "Connection: close"]);
-        command.args(["--resolve", &format!("{SERVER_NAME}:{port}:{}", target.address()), "--cacert", &target.file("ca.pem")]);
+        command.args([
+            "--resolve",
+            &format!("{SERVER_NAME}:{port}:{}", target.address()),
+            "--cacert",
+            &target.file("ca.pem"),
+        ]);
         command.args([&format!("--tlsv{version}"), "--tls-max", version]);
         if port == MTLS_PORT {
             command.args(["--cert", &target.file("x.crt"), "--key", &target.file("x.key")]);

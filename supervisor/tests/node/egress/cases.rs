@@ -1,22 +1,21 @@
-//! The L7 cases: what is asked, and what must become of it on every way.
+//! L7 test cases: requests and their expected outcome in each egress mode.
 
-use super::ways::{TestRequest, EgressMode};
+use super::ways::{EgressMode, TestRequest};
 use super::world::Target;
 
-/// What must become of a request.
+/// The expected outcome of a request.
 #[derive(Debug, Clone)]
 pub(crate) enum Outcome {
-    /// It reaches the target; these stand in what the target got.
+    /// The request is forwarded, and the upstream's copy contains each of these strings.
     Forwarded(Vec<String>),
-    /// It is refused with this status and this reason in its record.
+    /// The request is denied with this status and audit reason.
     Denied(u16, &'static str),
-    /// A call of gRPC is refused with this status of gRPC.
+    /// The gRPC call is denied with this `grpc-status` and audit reason.
     GrpcDenied(u16, &'static str),
-    /// It breaks the rules of HTTP/2 itself: its stream is reset, and no record is about it.
+    /// The request violates HTTP/2 itself, so its stream is reset without an audit record.
     Reset,
 }
 
-/// A case on one way.
 pub(crate) struct Case<'a> {
     pub(crate) name: &'static str,
     pub(crate) request: TestRequest<'a>,
@@ -33,7 +32,7 @@ fn forwarded(parts: &[&str]) -> Outcome {
     Outcome::Forwarded(parts.iter().map(|part| (*part).to_owned()).collect())
 }
 
-/// All cases, as they are on this way to this target.
+/// Returns all cases for an egress mode and target.
 pub(crate) fn all_cases(mode: EgressMode, target: Target) -> Vec<Case<'static>> {
     let mut cases = request_cases(target);
     cases.extend(path_cases());
@@ -64,19 +63,39 @@ fn request_cases(target: Target) -> Vec<Case<'static>> {
             request: request("GET", "/v1/orders/1?a=%20&b=../c//d"),
             expected: forwarded(&["GET /v1/orders/1?a=%20&b=../c//d HTTP/"]),
         },
-        Case { name: "unreserved", request: request("GET", "/v1/orders/%61"), expected: forwarded(&["GET /v1/orders/a HTTP/"]) },
-        Case { name: "one dot", request: request("GET", "/v1/./orders/./1"), expected: forwarded(&["GET /v1/orders/1 HTTP/"]) },
         Case {
-            name: "raw letters",
+            name: "unreserved",
+            request: request("GET", "/v1/orders/%61"),
+            expected: forwarded(&["GET /v1/orders/a HTTP/"]),
+        },
+        Case {
+            name: "one dot",
+            request: request("GET", "/v1/./orders/./1"),
+            expected: forwarded(&["GET /v1/orders/1 HTTP/"]),
+        },
+        Case {
+            name: "unescaped characters",
             request: request("GET", "/v1/orders/a|b^{\"c\"}?q={a}|^\\d"),
             expected: forwarded(&["GET /v1/orders/a%7Cb%5E%7B%22c%22%7D?q={a}|^\\d HTTP/"]),
         },
         Case { name: "head", request: request("HEAD", ORDER_PATH), expected: forwarded(&["HEAD /v1/orders/1 HTTP/"]) },
-        Case { name: "body", request: with_body("hello"), expected: forwarded(&["POST /v1/orders/1 HTTP/", "\r\n\r\nhello"]) },
+        Case {
+            name: "body",
+            request: with_body("hello"),
+            expected: forwarded(&["POST /v1/orders/1 HTTP/", "\r\n\r\nhello"]),
+        },
         Case { name: "method", request: request("DELETE", ORDER_PATH), expected: Outcome::Denied(403, "l7_mismatch") },
-        Case { name: "method in lower case", request: request("get", ORDER_PATH), expected: Outcome::Denied(403, "l7_mismatch") },
+        Case {
+            name: "method in lower case",
+            request: request("get", ORDER_PATH),
+            expected: Outcome::Denied(403, "l7_mismatch"),
+        },
         Case { name: "path", request: request("GET", "/v1/files/1"), expected: Outcome::Denied(403, "l7_mismatch") },
-        Case { name: "path in capitals", request: request("GET", "/V1/orders/1"), expected: Outcome::Denied(403, "l7_mismatch") },
+        Case {
+            name: "path in upper case",
+            request: request("GET", "/V1/orders/1"),
+            expected: Outcome::Denied(403, "l7_mismatch"),
+        },
         Case { name: "grpc", request: grpc, expected: Outcome::GrpcDenied(7, "l7_mismatch") },
         Case { name: "trace", request: request("TRACE", ORDER_PATH), expected: Outcome::Denied(400, "unsupported") },
         Case { name: "track", request: request("TRACK", ORDER_PATH), expected: Outcome::Denied(400, "unsupported") },
@@ -97,21 +116,24 @@ fn path_cases() -> Vec<Case<'static>> {
         "/v1/orders/%00",
         "/v1/orders/%zz",
     ];
-    let denied = |path, reason| Case { name: path, request: request("GET", path), expected: Outcome::Denied(400, reason) };
+    let denied =
+        |path, reason| Case { name: path, request: request("GET", path), expected: Outcome::Denied(400, reason) };
     let mut cases: Vec<_> = bad_paths.map(|path| denied(path, "bad_path")).into();
-    // Rules may accept these, and here none does.
+    // A rule can opt in to these paths, but none of the test rules does.
     cases.extend(["/v1//orders/1", "//v1/orders/1"].map(|path| denied(path, "empty_segment")));
     cases.push(denied("/v1/orders/00%253A00", "escaped_percent"));
     cases
 }
 
-/// Servers read an escaped slash in two ways: it passes as it is where a rule accepts it, and nowhere else.
+/// Servers disagree on the meaning of `%2F`, so it is forwarded, unchanged, only where a rule opts
+/// in.
 fn escaped_slash_cases(target: Target) -> Vec<Case<'static>> {
     let (granted_path, other_path) = match target.accepts_slash() {
         true => (forwarded(&["GET /@scope%2Fpkg HTTP/"]), Outcome::Denied(403, "l7_mismatch")),
         false => (Outcome::Denied(400, "escaped_slash"), Outcome::Denied(400, "escaped_slash")),
     };
-    let case = |path, expected: &Outcome| Case { name: path, request: request("GET", path), expected: expected.clone() };
+    let case =
+        |path, expected: &Outcome| Case { name: path, request: request("GET", path), expected: expected.clone() };
     vec![
         case("/@scope%2Fpkg", &granted_path),
         case("/@scope%2fpkg", &granted_path),
@@ -122,7 +144,7 @@ fn escaped_slash_cases(target: Target) -> Vec<Case<'static>> {
     ]
 }
 
-/// Overrides that name a method which no rule allows.
+/// Method overrides that name a method no rule allows.
 fn method_override_cases() -> Vec<Case<'static>> {
     let headers =
         ["X-HTTP-Method-Override", "X-HTTP-Method", "X-Method-Override", "X_HTTP_Method_Override", "x.method.override"];
@@ -134,14 +156,18 @@ fn method_override_cases() -> Vec<Case<'static>> {
     ];
     let by_header = |name| Case {
         name,
-        request: TestRequest { headers: vec![("Content-Length", "0"), (name, "DELETE")], ..request("POST", ORDER_PATH) },
+        request: TestRequest {
+            headers: vec![("Content-Length", "0"), (name, "DELETE")],
+            ..request("POST", ORDER_PATH)
+        },
         expected: Outcome::Denied(403, "l7_mismatch"),
     };
-    let by_query = |path| Case { name: path, request: request("GET", path), expected: Outcome::Denied(403, "l7_mismatch") };
+    let by_query =
+        |path| Case { name: path, request: request("GET", path), expected: Outcome::Denied(403, "l7_mismatch") };
     headers.into_iter().map(by_header).chain(queries.into_iter().map(by_query)).collect()
 }
 
-/// Headers that are removed. Each value says `evil`, which no target may see.
+/// Headers that must be stripped. Each value contains `evil`, which must never reach an upstream.
 fn header_cases(mode: EgressMode) -> Vec<Case<'static>> {
     let removed = [
         "X-Original-URL",
@@ -166,12 +192,12 @@ fn header_cases(mode: EgressMode) -> Vec<Case<'static>> {
             expected: forwarded(&["GET /v1/orders/1"]),
         })
         .into();
-    // Fields of one connection: HTTP/2 has none of them.
+    // Connection-specific headers, which HTTP/2 forbids (RFC 9113, section 8.2.2).
     let hop_by_hop: [(&str, &[(&str, &str)]); 4] = [
         ("Proxy-Connection", &[("Proxy-Connection", "evil")]),
         ("named by Connection", &[("Connection", "close, X-Hop"), ("X-Hop", "evil")]),
         ("Keep-Alive", &[("Keep-Alive", "evil=1")]),
-        ("another TE", &[("TE", "evil, trailers")]),
+        ("other TE value", &[("TE", "evil, trailers")]),
     ];
     cases.extend(hop_by_hop.map(|(name, headers)| Case {
         name,
@@ -179,7 +205,7 @@ fn header_cases(mode: EgressMode) -> Vec<Case<'static>> {
         expected: if mode.is_h2() { Outcome::Reset } else { forwarded(&["GET /v1/orders/1"]) },
     }));
     cases.push(Case {
-        name: "beyond ASCII",
+        name: "non-ASCII value",
         request: TestRequest { headers: vec![("X-Name", "Bj\u{f8}rn")], ..request("GET", ORDER_PATH) },
         expected: forwarded(&["x-name: Bj\u{f8}rn\r\n"]),
     });
@@ -191,12 +217,12 @@ fn header_cases(mode: EgressMode) -> Vec<Case<'static>> {
     cases
 }
 
-/// One place says where a request goes.
+/// Requests whose `Host` differs from the target. The destination must have a single source.
 fn destination_cases(mode: EgressMode) -> Vec<Case<'static>> {
     let host_mismatch = || match mode {
-        // The target decides, and Host is made from it.
+        // The request target determines the destination, and `Host` is rewritten to match.
         EgressMode::AbsoluteForm | EgressMode::Socket => forwarded(&["GET /v1/orders/1"]),
-        // The authority is the target, and another one is another destination.
+        // `:authority` is the request target, so a different value is a different destination.
         EgressMode::SocketH2 => Outcome::Denied(403, "no_grant"),
         EgressMode::ConnectPlaintext
         | EgressMode::ConnectH2
@@ -208,10 +234,16 @@ fn destination_cases(mode: EgressMode) -> Vec<Case<'static>> {
         | EgressMode::InterceptedH2 => Outcome::Denied(400, "bad_destination"),
     };
     let names = ["evil.test", "evil.test:8080", "plain.test:1", "10.0.0.1"];
-    names.map(|name| Case { name, request: TestRequest { host: Some(name), ..request("GET", ORDER_PATH) }, expected: host_mismatch() }).into()
+    names
+        .map(|name| Case {
+            name,
+            request: TestRequest { host: Some(name), ..request("GET", ORDER_PATH) },
+            expected: host_mismatch(),
+        })
+        .into()
 }
 
-/// Other protocols.
+/// Protocol upgrades.
 fn upgrade_cases(mode: EgressMode) -> Vec<Case<'static>> {
     let websocket = vec![
         ("Connection", "Upgrade"),
@@ -242,7 +274,8 @@ fn upgrade_cases(mode: EgressMode) -> Vec<Case<'static>> {
     ]
 }
 
-/// Messages that two parsers could read in two ways. In HTTP/2 the stream frames them.
+/// Ambiguous framing that could enable request smuggling. In HTTP/2, the stream delimits the
+/// message.
 fn framing_cases(mode: EgressMode) -> Vec<Case<'static>> {
     let duplicate_length = vec![("Content-Length", "5"), ("Content-Length", "5")];
     let length_and_chunked = vec![("Content-Length", "5"), ("Transfer-Encoding", "chunked")];
@@ -250,18 +283,22 @@ fn framing_cases(mode: EgressMode) -> Vec<Case<'static>> {
     let post = |headers| TestRequest { headers, body: "hello", ..request("POST", ORDER_PATH) };
     let malformed = || if mode.is_h2() { Outcome::Reset } else { Outcome::Denied(400, "malformed") };
     vec![
-        Case { name: "length twice", request: post(duplicate_length), expected: Outcome::Denied(400, "malformed") },
+        Case { name: "duplicate length", request: post(duplicate_length), expected: Outcome::Denied(400, "malformed") },
         Case { name: "length and chunked", request: post(length_and_chunked), expected: malformed() },
         Case { name: "signed length", request: post(signed_length), expected: malformed() },
         Case {
             name: "body of a GET",
-            request: TestRequest { headers: vec![("Content-Length", "5")], body: "hello", ..request("GET", ORDER_PATH) },
+            request: TestRequest {
+                headers: vec![("Content-Length", "5")],
+                body: "hello",
+                ..request("GET", ORDER_PATH)
+            },
             expected: forwarded(&["GET /v1/orders/1 HTTP/", "content-length: 5\r\n", "\r\n\r\nhello"]),
         },
         Case {
             name: "quotes in a query",
             request: request("GET", "/v1/orders/1?q=\"a\"&<b>=`"),
-            // The library that reads HTTP/2 takes no such target.
+            // The h2 crate rejects this request target.
             expected: if mode.is_h2() { Outcome::Reset } else { forwarded(&["GET /v1/orders/1?q=\"a\"&<b>=` HTTP/"]) },
         },
     ]

@@ -1,27 +1,28 @@
-//! `Expect: 100-continue` on its way out.
+//! `Expect: 100-continue` on egress.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use nova_testkit::{Node, Upstream, POD_X, read_response, read_head, wait_until};
+use nova_testkit::{Node, POD_X, Upstream, read_head, read_response, wait_until};
 
 const REQUEST: &str = "PUT http://plain.test:8080/k HTTP/1.1\r\nHost: plain.test:8080\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n";
 const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine";
-/// A destination that is silent for a second gets the body, also one that a busy machine holds up for so long.
+/// Lower bound for the one-second wait after which the body is sent without a 100 response. A
+/// loaded machine can also trigger this.
 const CONTINUE_TIMEOUT: Duration = Duration::from_millis(900);
 
 fn upstream(node: &Node, serve: impl Fn(TcpStream) + Send + Sync + 'static) -> Upstream {
     Upstream::start(&format!("{}:8080", node.ip(80)), serve)
 }
 
-/// Answers with 200 when it has the head and these four bytes.
+/// Reads the four-byte body and responds with 200.
 fn read_body_and_respond(stream: &mut TcpStream) {
     let mut body = [0; 4];
-    stream.read_exact(&mut body).expect("the body");
+    stream.read_exact(&mut body).unwrap();
     assert_eq!(&body, b"data");
-    stream.write_all(OK_RESPONSE.as_bytes()).expect("sent");
+    stream.write_all(OK_RESPONSE.as_bytes()).unwrap();
 }
 
 #[test]
@@ -32,22 +33,25 @@ fn relays_100_continue() {
     let _upstream = upstream(&node, move |mut stream| {
         while let Ok(head) = read_head(&mut stream) {
             assert!(head.to_ascii_lowercase().contains("expect: 100-continue\r\n"), "{head}");
-            stream.set_read_timeout(Some(Duration::from_millis(200))).expect("set");
+            stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
             let has_body = stream.peek(&mut [0; 4]).is_ok();
-            assert!(!has_body || shared_sent_at.lock().expect("no panic").elapsed() > CONTINUE_TIMEOUT, "a body that nobody asked for");
-            stream.set_read_timeout(None).expect("set");
-            stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").expect("sent");
+            assert!(
+                !has_body || shared_sent_at.lock().unwrap().elapsed() > CONTINUE_TIMEOUT,
+                "body was sent before 100 Continue"
+            );
+            stream.set_read_timeout(None).unwrap();
+            stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap();
             read_body_and_respond(&mut stream);
         }
     });
     let mut link = node.connect_proxy(POD_X);
-    // Twice on one connection: it stays in order.
+    // Send two requests to check that the connection stays in sync.
     for _ in 0..2 {
-        *sent_at.lock().expect("no panic") = Instant::now();
+        *sent_at.lock().unwrap() = Instant::now();
         link.send(REQUEST);
-        assert!(read_head(&mut link).expect("an interim answer").starts_with("HTTP/1.1 100"));
+        assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 100"));
         link.send("data");
-        let response = read_response(&mut link).expect("an answer");
+        let response = read_response(&mut link).unwrap();
         assert_eq!((response.status, response.text().as_str()), (200, "fine"), "{response:?}");
     }
 }
@@ -60,7 +64,7 @@ fn skips_body_when_upstream_rejects() {
             let _ = stream.write_all(b"HTTP/1.1 417 Expectation Failed\r\nContent-Length: 2\r\n\r\nno");
             let mut remaining = Vec::new();
             let _ = stream.read_to_end(&mut remaining);
-            assert_eq!(remaining, b"", "a body behind a refusal");
+            assert_eq!(remaining, b"", "body was sent after the rejection");
         }
     });
     let mut attempts = 0;
@@ -69,36 +73,36 @@ fn skips_body_when_upstream_rejects() {
         let mut link = node.connect_proxy(POD_X);
         let sent_at = Instant::now();
         link.send(REQUEST);
-        let head = read_head(&mut link).expect("an answer");
+        let head = read_head(&mut link).unwrap();
         if !head.starts_with("HTTP/1.1 100") || sent_at.elapsed() < CONTINUE_TIMEOUT || attempts == 10 {
             break (link, head);
         }
     };
-    // The first head is the final one: no 100 was said.
+    // The first head is the final response, with no 100 before it.
     assert!(head.starts_with("HTTP/1.1 417"), "{head}");
     let mut body = [0; 2];
-    link.read_exact(&mut body).expect("its body");
+    link.read_exact(&mut body).unwrap();
     assert_eq!(&body, b"no");
-    // Whether the app sends the body now is not known, so nothing that comes is a request.
+    // The app may or may not send the body now, so the connection cannot be reused.
     link.wait_closed();
     assert_eq!(upstream.accepted(), attempts);
-    wait_until("nothing is left open", || node.open_connections("x") == 0);
+    wait_until("all connections are closed", || node.open_connections("x") == 0);
 }
 
 #[test]
 fn sends_body_after_continue_timeout() {
     let node = Node::start();
     let _upstream = upstream(&node, |mut stream| {
-        read_head(&mut stream).expect("a head");
+        read_head(&mut stream).unwrap();
         read_body_and_respond(&mut stream);
     });
     let mut link = node.connect_proxy(POD_X);
     let start = Instant::now();
     link.send(REQUEST);
-    assert!(read_head(&mut link).expect("an interim answer").starts_with("HTTP/1.1 100"));
+    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 100"));
     assert!(start.elapsed() >= CONTINUE_TIMEOUT, "{:?}", start.elapsed());
     link.send("data");
-    assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut link).unwrap().status, 200);
 }
 
 #[test]
@@ -106,6 +110,6 @@ fn denied_request_gets_no_100_continue() {
     let node = Node::start();
     let mut link = node.connect_proxy(POD_X);
     link.send(REQUEST.replace("PUT", "DELETE"));
-    let head = read_head(&mut link).expect("an answer");
+    let head = read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 403"), "{head}");
 }

@@ -1,11 +1,11 @@
-//! HTTP/2 by prior knowledge inside a tunnel.
+//! HTTP/2 with prior knowledge inside a tunnel.
 
 use nova_testkit::h2::{self, CANCEL, Event, H2Conn, NO_ERROR};
 use nova_testkit::{GuestStream, Node, RULES, Upstream, has_fields, rows, wait_until};
 use serde_json::json;
 
 use super::ways::connect;
-use super::world::{Target, Fixture};
+use super::world::{Fixture, Target};
 
 fn open_h2_tunnel(fixture: &Fixture) -> H2Conn<GuestStream> {
     H2Conn::client(connect(&fixture.node, Target::Plain))
@@ -26,21 +26,22 @@ fn authorizes_each_stream() {
     }
     let mut statuses = Vec::new();
     while statuses.len() < 3 {
-        if let Event::Headers { stream, fields, .. } = h2.next_event().expect("an answer") {
-            statuses.push((stream, h2::find_field(&fields, ":status").expect("a status").to_owned()));
+        if let Event::Headers { stream, fields, .. } = h2.next_event().unwrap() {
+            statuses.push((stream, h2::find_field(&fields, ":status").unwrap().to_owned()));
         }
     }
     statuses.sort();
     assert_eq!(statuses, [(1, "200".into()), (3, "403".into()), (5, "200".into())]);
     let mut requests = fixture.requests();
     requests.sort();
-    // In HTTP/2 as well: the app knows that its destination understands it.
+    // The upstream also gets HTTP/2, since prior knowledge means that it supports the protocol.
     assert!(
         requests[0].starts_with("GET /v1/orders/1 HTTP/2") && requests[1].starts_with("GET /v1/orders/2 HTTP/2"),
         "{requests:#?}"
     );
-    assert_eq!(fixture.accepted(), 1, "one connection for both");
-    let records = fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "request"), ("phase", "request")]));
+    assert_eq!(fixture.accepted(), 1, "both requests should share one connection");
+    let records =
+        fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "request"), ("phase", "request")]));
     assert_eq!(records.iter().filter(|record| record["verdict"] == "deny").count(), 1, "{records:#?}");
 }
 
@@ -73,7 +74,7 @@ fn resets_stream_on_revocation() {
     });
     let mut h2 = H2Conn::client(connect(&node, Target::Plain));
     h2.headers(1, &head("GET", "/slow"), true);
-    wait_until("the request is on its way", || upstream.accepted() == 1);
+    wait_until("the request is in flight", || upstream.accepted() == 1);
     let narrowed_rule = json!({"id": "x-to-plain-2", "http": {"methods": ["POST"]}});
     node.publish(&rows::edit_rule(RULES, "x-to-plain", narrowed_rule));
     let reply = h2.read_response(1);
@@ -87,9 +88,9 @@ fn closes_and_audits_protocol_error() {
     let mut h2 = open_h2_tunnel(&fixture);
     h2.request(2, "GET", "/v1/orders/1");
     assert!(h2.read_goaway().is_some_and(|code| code != NO_ERROR));
-    fixture
-        .node
-        .wait_for_record(|record| has_fields(record, &[("kind", "request"), ("reason", "malformed"), ("detail", "h2_protocol")]));
+    fixture.node.wait_for_record(|record| {
+        has_fields(record, &[("kind", "request"), ("reason", "malformed"), ("detail", "h2_protocol")])
+    });
     assert!(fixture.requests().is_empty());
 }
 
@@ -98,7 +99,7 @@ fn limits_control_frame_floods() {
     let fixture = Fixture::start();
     let mut h2 = open_h2_tunnel(&fixture);
     let pings = h2::encode_frame(h2::PING, 0, 0, &[0; 8]).repeat(3000);
-    // It may be told to calm down before all of it is sent.
+    // The supervisor may send GOAWAY before all pings are written.
     let _ = h2.try_send_raw(&pings);
     assert_eq!(h2.read_goaway(), Some(h2::ENHANCE_YOUR_CALM));
     fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("detail", "control_flood")]));

@@ -1,10 +1,11 @@
-//! Every L7 case on every way out to every kind of destination: rules that hold on one way hold on all.
+//! Runs every L7 case in every egress mode against every kind of destination, since rules must
+//! apply equally in all modes.
 
 use nova_testkit::{has_fields, wait_until};
 
 use super::cases::{self, Case, Outcome};
-use super::ways::{TestResponse, EgressMode};
-use super::world::{Target, Fixture};
+use super::ways::{EgressMode, TestResponse};
+use super::world::{Fixture, Target};
 
 fn run_matrix(target: Target) {
     let fixture = Fixture::start();
@@ -13,7 +14,7 @@ fn run_matrix(target: Target) {
             check_case(&fixture, mode, target, &case);
         }
     }
-    wait_until("nothing is left open", || fixture.node.open_connections("x") == 0);
+    wait_until("all connections are closed", || fixture.node.open_connections("x") == 0);
 }
 
 #[test]
@@ -51,7 +52,9 @@ fn check_case(fixture: &Fixture, mode: EgressMode, target: Target, case: &Case<'
     match &case.expected {
         Outcome::Forwarded(expected_parts) => {
             assert_eq!(response.status(), Some(200), "{context}: {response:?}");
-            let [request] = forwarded.as_slice() else { panic!("{context}: reached {forwarded:#?}") };
+            let [request] = forwarded.as_slice() else {
+                panic!("{context}: expected one forwarded request, got {forwarded:#?}")
+            };
             assert_forwarded(&context, expected_parts, request);
             assert_response_sanitized(&context, &response);
         }
@@ -75,7 +78,7 @@ fn check_case(fixture: &Fixture, mode: EgressMode, target: Target, case: &Case<'
 }
 
 fn assert_forwarded(context: &str, expected_parts: &[String], request: &str) {
-    // What is said to a server that may not read the body is the supervisor's own.
+    // The supervisor itself adds `Connection: close` when the server might not read the body.
     let lower = request.to_ascii_lowercase().replace("\r\nconnection: close\r\n", "\r\n");
     assert!(!lower.contains("evil"), "{context}: {request}");
     assert_eq!(lower.matches("\r\nhost: ").count(), 1, "{context}: {request}");
@@ -87,7 +90,7 @@ fn assert_forwarded(context: &str, expected_parts: &[String], request: &str) {
     }
 }
 
-/// What a destination may say about where else it is, or in our name, does not reach the app.
+/// Asserts that `Alt-Svc` and forged supervisor headers are stripped from the response.
 fn assert_response_sanitized(context: &str, response: &TestResponse) {
     assert_eq!(response.header("x-kept").as_deref(), Some("1"), "{context}: {response:?}");
     for stripped in ["alt-svc", "x-nova-decision-id"] {
@@ -96,13 +99,17 @@ fn assert_response_sanitized(context: &str, response: &TestResponse) {
 }
 
 fn assert_denial_audited(fixture: &Fixture, context: &str, response: &TestResponse, reason: &str) {
-    let id = response.header("x-nova-decision-id").unwrap_or_else(|| panic!("{context}: no id in {response:?}"));
+    let id =
+        response.header("x-nova-decision-id").unwrap_or_else(|| panic!("{context}: no decision ID in {response:?}"));
     let record = fixture.node.wait_for_record(|record| record["decision_id"] == *id);
-    assert!(has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", reason)]), "{context}: {record}");
-    assert!(record["dest_addr"].is_null(), "{context}: something was dialled: {record}");
+    assert!(
+        has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", reason)]),
+        "{context}: {record}"
+    );
+    assert!(record["dest_addr"].is_null(), "{context}: the upstream was dialed: {record}");
 }
 
 fn assert_not_forwarded(fixture: &Fixture, context: &str, forwarded: &[String], accepted: usize) {
     assert!(forwarded.is_empty(), "{context}: {forwarded:#?}");
-    assert_eq!(fixture.accepted(), accepted, "{context}: a refused request was dialled");
+    assert_eq!(fixture.accepted(), accepted, "{context}: a denied request opened an upstream connection");
 }

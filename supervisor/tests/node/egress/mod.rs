@@ -1,5 +1,5 @@
-//! The HTTP side of egress against the real program: every way out, every case on each of them. What the upstream really got
-//! is the judge.
+//! End-to-end tests of HTTP egress. Every case runs in every egress mode and is checked against the
+//! requests the upstream received.
 
 mod cases;
 mod expect;

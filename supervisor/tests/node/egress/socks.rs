@@ -1,8 +1,8 @@
-//! SOCKS5 (RFC 1928), byte for byte.
+//! Wire-level tests of SOCKS5 (RFC 1928).
 
 use std::io::{Read, Write};
 
-use nova_testkit::{GuestStream, Node, Upstream, POD_X, has_fields};
+use nova_testkit::{GuestStream, Node, POD_X, Upstream, has_fields};
 
 use super::ways::{socks_domain, socks_request};
 
@@ -18,7 +18,7 @@ fn reply_code(node: &Node, command: u8, address_type: u8, address: &[u8], port: 
     let reply = socks_request(&mut link, command, address_type, address, port);
     assert_eq!((reply[0], &reply[2..]), (5, &[0, 1, 0, 0, 0, 0, 0, 0][..]), "{reply:?}");
     if reply[1] != SUCCEEDED {
-        assert_eq!(link.read_remaining().expect("an end in good order"), b"");
+        assert_eq!(link.read_remaining().unwrap(), b"");
     }
     reply[1]
 }
@@ -27,18 +27,22 @@ fn reply_code(node: &Node, command: u8, address_type: u8, address: &[u8], port: 
 fn maps_failures_to_reply_codes() {
     let node = Node::start();
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("evil.test"), 443), NOT_ALLOWED);
-    assert_eq!(reply_code(&node, 1, 3, &socks_domain("tcp.test"), 5432), CONNECTION_REFUSED, "granted, and nobody listens");
+    assert_eq!(
+        reply_code(&node, 1, 3, &socks_domain("tcp.test"), 5432),
+        CONNECTION_REFUSED,
+        "allowed, but the port has no listener"
+    );
     assert_eq!(reply_code(&node, 2, 1, &[1, 1, 1, 1], 443), COMMAND_UNSUPPORTED);
     assert_eq!(reply_code(&node, 3, 3, &socks_domain("tcp.test"), 5432), COMMAND_UNSUPPORTED);
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("tcp.test"), 0), GENERAL_FAILURE);
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 0]);
-    link.read_exact(&mut [0; 2]).expect("a choice");
+    link.read_exact(&mut [0; 2]).unwrap();
     link.send([5, 1, 0, 5]);
     let mut reply = [0; 10];
-    link.read_exact(&mut reply).expect("a reply");
+    link.read_exact(&mut reply).unwrap();
     assert_eq!(reply, [5, ADDRESS_UNSUPPORTED, 0, 1, 0, 0, 0, 0, 0, 0]);
-    // Another node: a dial that failed just now is not tried again.
+    // Use a fresh node, because the circuit breaker blocks a dial that has just failed.
     let node = Node::start();
     let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |_| {});
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("TCP.test"), 5432), SUCCEEDED);
@@ -47,7 +51,7 @@ fn maps_failures_to_reply_codes() {
 #[test]
 fn recognizes_ip_literals_in_any_form() {
     let node = Node::start();
-    let v6: std::net::Ipv6Addr = "2a00:1450:4007:816::200e".parse().expect("an address");
+    let v6: std::net::Ipv6Addr = "2a00:1450:4007:816::200e".parse().unwrap();
     for (address_type, address) in [
         (1, vec![127, 0, 0, 1]),
         (4, v6.octets().to_vec()),
@@ -57,10 +61,14 @@ fn recognizes_ip_literals_in_any_form() {
     ] {
         assert_eq!(reply_code(&node, 1, address_type, &address, 443), NOT_ALLOWED, "{address:?}");
     }
-    // No name is looked for behind an address.
+    // Addresses are never mapped back to host names.
     let records = node.wait_for_records(5, |record| has_fields(record, &[("kind", "request"), ("reason", "no_grant")]));
     assert!(records.iter().all(|record| record["detail"] == "ip_target_no_cidr_rule"), "{records:#?}");
-    assert_eq!(records.iter().filter(|record| record["dest_host"] == "2a00:1450:4007:816::200e").count(), 2, "{records:#?}");
+    assert_eq!(
+        records.iter().filter(|record| record["dest_host"] == "2a00:1450:4007:816::200e").count(),
+        2,
+        "{records:#?}"
+    );
 }
 
 #[test]
@@ -89,12 +97,12 @@ fn supports_only_no_auth_method() {
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 2]);
     let mut selected_method = [0; 2];
-    link.read_exact(&mut selected_method).expect("a choice");
+    link.read_exact(&mut selected_method).unwrap();
     assert_eq!(selected_method, [5, 0xff]);
-    assert_eq!(link.read_remaining().expect("an end in good order"), b"");
+    assert_eq!(link.read_remaining().unwrap(), b"");
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 3, 2, 1, 0]);
-    link.read_exact(&mut selected_method).expect("a choice");
+    link.read_exact(&mut selected_method).unwrap();
     assert_eq!(selected_method, [5, 0]);
 }
 
@@ -117,7 +125,7 @@ fn handles_fragmented_and_pipelined_input() {
         let mut link = node.connect_proxy(POD_X);
         send(&mut link);
         let mut reply = [0; 17];
-        link.read_exact(&mut reply).expect("both replies and the echo");
+        link.read_exact(&mut reply).unwrap();
         assert_eq!(reply[..4], [5, 0, 5, 0]);
         assert_eq!(&reply[12..], b"early");
     }

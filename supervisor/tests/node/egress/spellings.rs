@@ -1,13 +1,13 @@
-//! Targets as clients spell them, and as they reach their destination.
+//! Normalization of request targets between the client and the upstream.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_testkit::h2::{Event, H2Conn, find_field};
-use nova_testkit::{self, Node, Upstream, POD_X, read_response, read_request};
+use nova_testkit::{self, Node, POD_X, Upstream, read_request, read_response};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-/// Answers each request with its target.
+/// Responds to each request with its request target.
 fn echo_target_http1(mut stream: impl Read + Write) {
     while let Ok(request) = read_request(&mut stream) {
         let target = request.split(' ').nth(1).unwrap_or_default();
@@ -22,14 +22,15 @@ fn forwarded_target(node: &Node, target: &str) -> String {
     let mut link = node.connect_proxy(POD_X);
     let host = target.trim_start_matches("http://").split(['/', '?']).next().unwrap_or_default();
     link.send(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    read_response(&mut link).expect("an answer").text()
+    read_response(&mut link).unwrap().text()
 }
 
 #[test]
 fn adds_root_path_to_empty_target() {
     let node = Node::start();
     let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), echo_target_http1);
-    for (sent, expected) in [("?q=1", "/?q=1"), ("?", "/?"), ("", "/"), ("?a=/./b|\"c\"", "/?a=/./b|\"c\""), ("/.?a", "/?a")]
+    for (sent, expected) in
+        [("?q=1", "/?q=1"), ("?", "/?"), ("", "/"), ("?a=/./b|\"c\"", "/?a=/./b|\"c\""), ("/.?a", "/?a")]
     {
         assert_eq!(forwarded_target(&node, &format!("http://plain.test:8080{sent}")), expected);
     }
@@ -46,7 +47,7 @@ fn falls_back_to_http1_for_raw_query() {
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let config = Arc::new(config);
     let _upstream = Upstream::start(&format!("{}:9443", node.ip(80)), move |mut stream| {
-        let mut server = ServerConnection::new(Arc::clone(&config)).expect("a server");
+        let mut server = ServerConnection::new(Arc::clone(&config)).unwrap();
         while server.is_handshaking() {
             if server.complete_io(&mut stream).is_err() {
                 return;

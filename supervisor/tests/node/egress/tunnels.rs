@@ -1,23 +1,23 @@
-//! CONNECT and what comes inside: TLS, servers that speak first, bytes of no protocol.
+//! CONNECT tunnels carrying TLS, server-first protocols and opaque bytes.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use nova_testkit::{self, GuestStream, Node, Upstream, POD_X, has_fields, read_response, read_head};
+use nova_testkit::{self, GuestStream, Node, POD_X, Upstream, has_fields, read_head, read_response};
 use rustls::ClientConnection;
 
 use super::ways::connect;
-use super::world::{Target, Fixture};
+use super::world::{Fixture, Target};
 
 fn open_tunnel(node: &Node, head: &str) -> GuestStream {
     let mut link = node.connect_proxy(POD_X);
     link.send(head);
-    let response = read_head(&mut link).expect("an answer");
+    let response = read_head(&mut link).unwrap();
     assert!(response.get(8..13) == Some(" 200 "), "{head:?}: {response}");
     link
 }
 
-/// A server that says hello first, then echoes.
+/// Starts a server that sends a banner and then echoes its input.
 fn start_banner_server(node: &Node) -> Upstream {
     Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| {
         let _ = stream.write_all(b"220 hi\r\n");
@@ -43,11 +43,11 @@ fn ignores_connect_headers() {
     ] {
         let mut link = open_tunnel(&node, head);
         let mut banner = [0; 8];
-        link.read_exact(&mut banner).expect("the server speaks first");
+        link.read_exact(&mut banner).unwrap();
         assert_eq!(&banner, b"220 hi\r\n");
         link.send("ping");
         let mut echo = [0; 4];
-        link.read_exact(&mut echo).expect("the echo");
+        link.read_exact(&mut echo).unwrap();
         assert_eq!(&echo, b"ping");
     }
     let records = node.wait_for_records(5, |record| has_fields(record, &[("kind", "open"), ("dest_host", "tcp.test")]));
@@ -77,19 +77,19 @@ fn rejects_ambiguous_connect_target() {
     ] {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!("CONNECT {target} HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n"));
-        let response = read_response(&mut link).expect("an answer");
+        let response = read_response(&mut link).unwrap();
         assert_eq!(response.status, 400, "{target}: {response:?}");
-        assert_eq!(link.read_remaining().expect("an end in good order"), b"", "{target}");
+        assert_eq!(link.read_remaining().unwrap(), b"", "{target}");
     }
     for target in ["[::1]:443", "[2001:db8::7]:443"] {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!("CONNECT {target} HTTP/1.1\r\nHost: x\r\n\r\n"));
-        assert_eq!(read_response(&mut link).expect("an answer").status, 403, "{target}");
+        assert_eq!(read_response(&mut link).unwrap().status, 403, "{target}");
     }
-    // A body, or what would be one, belongs to the tunnel.
+    // CONNECT cannot have a body, since any bytes after the head belong to the tunnel.
     let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello");
-    assert_eq!(read_response(&mut link).expect("an answer").status, 400);
+    assert_eq!(read_response(&mut link).unwrap().status, 400);
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn rejects_non_proxy_requests_with_hint() {
     let fixture = Fixture::start();
     let mut link = fixture.node.connect_proxy(POD_X);
     let get = |target: &str| format!("GET {target} HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    // In one write: each is answered for itself, in order.
+    // Pipeline the requests in one write. Each gets its own response, in order.
     let targets = [
         "/",
         "http://plain.test:8080/v1/orders/1",
@@ -106,27 +106,27 @@ fn rejects_non_proxy_requests_with_hint() {
         "http://plain.test:8080/v1/orders/2",
     ];
     link.send(targets.map(get).concat());
-    let responses = targets.map(|_| read_response(&mut link).expect("an answer"));
+    let responses = targets.map(|_| read_response(&mut link).unwrap());
     assert_eq!(responses.each_ref().map(|response| response.status), [400, 200, 400, 403, 200]);
     assert!(responses[0].text().contains("http://host/path") && responses[2].text().contains("CONNECT host:port"));
     assert_eq!(fixture.requests().len(), 2);
-    assert_eq!(fixture.accepted(), 1, "the connection is kept");
-    // HTTP/1.0 as well, whose connection ends unless it asks otherwise.
+    assert_eq!(fixture.accepted(), 1, "the upstream connection should be reused");
+    // HTTP/1.0 also works, and closes the connection by default.
     let mut link = fixture.node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/v1/orders/3 HTTP/1.0\r\n\r\n");
-    let text = String::from_utf8(link.read_remaining().expect("a good end")).expect("text");
+    let text = String::from_utf8(link.read_remaining().unwrap()).unwrap();
     assert!(text.starts_with("HTTP/1.0 200"), "{text}");
-    // HTTP/2 to the proxy itself is no form that it takes.
+    // The proxy port itself does not accept HTTP/2.
     let mut link = fixture.node.connect_proxy(POD_X);
     link.send(nova_testkit::h2::PREFACE);
-    assert_eq!(read_response(&mut link).expect("an answer").status, 400);
+    assert_eq!(read_response(&mut link).unwrap().status, 400);
 }
 
 fn client_hello(name: &str) -> Vec<u8> {
-    let name = name.to_owned().try_into().expect("a name");
-    let mut client = ClientConnection::new(nova_testkit::client_config(None), name).expect("a client");
+    let name = name.to_owned().try_into().unwrap();
+    let mut client = ClientConnection::new(nova_testkit::client_config(None), name).unwrap();
     let mut hello = Vec::new();
-    client.write_tls(&mut hello).expect("written");
+    client.write_tls(&mut hello).unwrap();
     hello
 }
 
@@ -138,31 +138,34 @@ fn closes_tunnel_on_sni_mismatch() {
     let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), move |mut stream| {
         let mut buffer = [0; 4096];
         while let Ok(read @ 1..) = stream.read(&mut buffer) {
-            sink.lock().expect("no panic").extend_from_slice(&buffer[..read]);
+            sink.lock().unwrap().extend_from_slice(&buffer[..read]);
         }
     });
     let head = "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n";
-    // Another name, none (an address has none), and a hello that never ends.
+    // The cases are a different SNI, no SNI (omitted for IP addresses) and an oversized
+    // ClientHello.
     let oversized = [vec![0x16, 3, 1, 0x3f, 0xff, 1, 0, 0xff, 0xff], vec![0; 20_000]].concat();
-    // A warning in front of the hello, which some servers pass over.
+    // Some servers ignore a warning alert that precedes the ClientHello.
     let alert_then_hello = [&[0x15, 3, 1, 0, 2, 1, 90][..], &client_hello("evil.test")].concat();
     for payload in [client_hello("evil.test"), client_hello("192.0.2.1"), oversized, alert_then_hello] {
         let mut link = open_tunnel(&node, head);
         let _ = link.write_all(&payload);
         link.wait_closed();
     }
-    let closes = node.wait_for_records(4, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
+    let closes =
+        node.wait_for_records(4, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
     assert!(closes.iter().all(|record| record["bytes_in"] == 0), "{closes:#?}");
-    assert!(received.lock().expect("no panic").is_empty());
-    // The right name goes on whole: with the CONNECT in one write, and byte by byte.
+    assert!(received.lock().unwrap().is_empty());
+    // A matching ClientHello is forwarded intact, whether it is sent along with the CONNECT or byte
+    // by byte.
     let hello = client_hello("tcp.test");
     let mut link = node.connect_proxy(POD_X);
     link.send([head.as_bytes(), &hello].concat());
-    nova_testkit::wait_until("the hello arrives", || *received.lock().expect("no panic") == hello);
-    received.lock().expect("no panic").clear();
+    nova_testkit::wait_until("the hello arrives", || *received.lock().unwrap() == hello);
+    received.lock().unwrap().clear();
     let mut link = open_tunnel(&node, head);
     hello.iter().for_each(|byte| link.send([*byte]));
-    nova_testkit::wait_until("the hello arrives again", || *received.lock().expect("no panic") == hello);
+    nova_testkit::wait_until("the hello arrives again", || *received.lock().unwrap() == hello);
 }
 
 #[test]
@@ -172,18 +175,18 @@ fn opaque_bytes_need_opaque_grant() {
     let mut link = open_tunnel(&fixture.node, "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
     link.send(b"\x00\x01random");
     let mut echo = [0; 16];
-    link.read_exact(&mut echo).expect("the echo");
+    link.read_exact(&mut echo).unwrap();
     assert_eq!(&echo, b"220 hi\r\n\x00\x01random");
     for payload in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"*1\r\n$4\r\nPING\r\n\r\n"] {
         let mut link = connect(&fixture.node, Target::Plain);
         link.send(payload);
-        let id = nova_testkit::read_response(&mut link).expect("an answer").decision_id();
+        let id = nova_testkit::read_response(&mut link).unwrap().decision_id();
         link.wait_closed();
         let record = fixture.node.wait_for_record(|record| record["decision_id"] == id);
         assert!(has_fields(&record, &[("reason", "malformed"), ("verdict", "deny")]), "{record}");
     }
     assert_eq!(fixture.accepted(), 0);
-    // An app that waits for its server to speak first waits in vain there, and not for ever.
+    // On an L7 tunnel, an app that waits for the server to speak first hits the idle timeout.
     let start = Instant::now();
     let mut link = connect(&fixture.node, Target::Plain);
     link.wait_closed();

@@ -1,11 +1,11 @@
-//! WebSockets of apps towards destinations, and offers of h2c.
+//! WebSocket and h2c upgrades on egress.
 
 use std::io::{Read, Write};
 
 use nova_testkit::{GuestStream, POD_X, has_fields, read_head, wait_until};
 
 use super::ways::connect;
-use super::world::{Target, Fixture};
+use super::world::{Fixture, Target};
 
 const WEBSOCKET_RULE: &str = "  - {id: sockets, tenant: t, from: {workload: x}, to: {external: ws.test, port: 8081, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/chat']}, tls: none, upgrade: [websocket]}\n";
 const HANDSHAKE: &str = "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
@@ -16,7 +16,7 @@ fn start_websocket_server() -> (Fixture, nova_testkit::Upstream) {
     let upstream = nova_testkit::Upstream::start(&format!("{}:8081", fixture.node.ip(80)), |mut stream| {
         let Ok(head) = read_head(&mut stream) else { return };
         assert!(head.to_ascii_lowercase().contains("upgrade: websocket\r\n"), "{head}");
-        // The first frame comes glued to the 101.
+        // Send the first frame in the same write as the 101 response.
         let _ = stream.write_all(
             b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: x\r\n\r\nfirst",
         );
@@ -31,10 +31,10 @@ fn start_websocket_server() -> (Fixture, nova_testkit::Upstream) {
 }
 
 fn assert_upgraded(link: &mut GuestStream) {
-    let head = read_head(link).expect("an answer");
+    let head = read_head(link).unwrap();
     assert!(head.starts_with("HTTP/1.1 101"), "{head}");
     let mut frames = [0; 10];
-    link.read_exact(&mut frames).expect("the first frame and the echo");
+    link.read_exact(&mut frames).unwrap();
     assert_eq!(&frames, b"firstearly");
 }
 
@@ -49,28 +49,29 @@ fn relays_early_websocket_frames() {
     });
     let mut tunnel = fixture.node.connect_proxy(POD_X);
     tunnel.send("CONNECT ws.test:8081 HTTP/1.1\r\nHost: ws.test:8081\r\n\r\n");
-    assert!(read_head(&mut tunnel).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(read_head(&mut tunnel).unwrap().starts_with("HTTP/1.1 200"));
     tunnel.send(format!("GET /chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
     assert_upgraded(&mut tunnel);
     assert_eq!(upstream.accepted(), 3);
     for mut link in [link, ws_link, tunnel] {
         link.finish();
-        assert_eq!(link.read_remaining().expect("a good end"), b"");
+        assert_eq!(link.read_remaining().unwrap(), b"");
     }
-    let records = fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "close"), ("rule", "sockets")]));
+    let records =
+        fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "close"), ("rule", "sockets")]));
     assert!(
         records.iter().all(|record| has_fields(record, &[("close", "done"), ("method", "GET"), ("path", "/chat")])),
         "{records:#?}"
     );
     assert!(records.iter().all(|record| record["bytes_in"] == 5 && record["bytes_out"] == 10), "{records:#?}");
-    // What goes on ends with its grant.
+    // Revoking the grant closes an open WebSocket.
     let mut link = fixture.node.connect_proxy(POD_X);
     link.send(format!("GET http://ws.test:8081/chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
     assert_upgraded(&mut link);
     fixture.node.publish(nova_testkit::RULES);
     link.wait_closed();
     fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "policy_revoked")]));
-    wait_until("nothing is left open", || fixture.node.open_connections("x") == 0);
+    wait_until("all connections are closed", || fixture.node.open_connections("x") == 0);
 }
 
 #[test]
@@ -83,9 +84,9 @@ fn ignores_h2c_upgrade_offer() {
         link.send(format!(
             "GET http://plain.test:8080/v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"
         ));
-        assert_eq!(nova_testkit::read_response(&mut link).expect("an answer").status, 200);
+        assert_eq!(nova_testkit::read_response(&mut link).unwrap().status, 200);
         tunnel.send(format!("GET /v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"));
-        assert_eq!(nova_testkit::read_response(&mut tunnel).expect("an answer").status, 200);
+        assert_eq!(nova_testkit::read_response(&mut tunnel).unwrap().status, 200);
     }
     let requests = fixture.requests().concat().to_ascii_lowercase();
     assert!(!requests.contains("upgrade") && !requests.contains("http2-settings"), "{requests}");

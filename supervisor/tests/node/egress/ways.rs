@@ -1,45 +1,45 @@
-//! Every way on which a request may leave a guest, and asking for something on it.
+//! The egress modes available to a guest, and a client that sends requests in each.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_testkit::h2::{H2Conn, H2Response};
-use nova_testkit::{HttpResponse, GuestStream, Node, POD_X, read_response_with, read_head, boot_token};
+use nova_testkit::{GuestStream, HttpResponse, Node, POD_X, boot_token, read_head, read_response_with};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::world::{Target, Fixture};
+use super::world::{Fixture, Target};
 
-/// A way out.
+/// A combination of egress entry point and HTTP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EgressMode {
     /// `GET http://host/path` to the proxy port.
     AbsoluteForm,
-    /// HTTP/1.1 inside a CONNECT.
+    /// HTTP/1.1 inside a CONNECT tunnel.
     ConnectPlaintext,
-    /// HTTP/2 by prior knowledge inside a CONNECT.
+    /// HTTP/2 with prior knowledge inside a CONNECT tunnel.
     ConnectH2,
-    /// HTTP/1.1 behind SOCKS5.
+    /// HTTP/1.1 over SOCKS5.
     Socks5,
-    /// HTTP/2 behind SOCKS5.
+    /// HTTP/2 over SOCKS5.
     Socks5H2,
-    /// HTTP/1.1 on a fixed dependency.
+    /// HTTP/1.1 to a fixed dependency.
     Dependency,
-    /// HTTP/2 on a fixed dependency, as gRPC over its Unix socket.
+    /// HTTP/2 to a fixed dependency, as gRPC uses over a Unix socket.
     DependencyH2,
     /// `GET http://host/path` to the egress socket.
     Socket,
-    /// HTTP/2 to the egress socket: the authority says where to.
+    /// HTTP/2 to the egress socket, where `:authority` selects the destination.
     SocketH2,
-    /// HTTP/1.1 in TLS of the app, which the supervisor answers.
+    /// HTTP/1.1 over the app's own TLS, which the supervisor intercepts.
     Intercepted,
-    /// HTTP/2 in such TLS.
+    /// HTTP/2 over intercepted TLS.
     InterceptedH2,
 }
 
 impl EgressMode {
-    /// Every one of them: a new way that is not given its place here does not compile.
+    /// Returns every mode. The exhaustive match turns a missing variant into a compile error.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         std::iter::successors(Some(Self::AbsoluteForm), |mode| match mode {
             Self::AbsoluteForm => Some(Self::ConnectPlaintext),
@@ -56,7 +56,7 @@ impl EgressMode {
         })
     }
 
-    /// The ways that there are to `target`.
+    /// Returns the modes that apply to `target`.
     pub(crate) fn all_for(target: Target) -> impl Iterator<Item = Self> {
         Self::all().filter(move |mode| match mode {
             Self::Intercepted | Self::InterceptedH2 => target == Target::Intercept,
@@ -76,7 +76,7 @@ impl EgressMode {
         }
     }
 
-    /// A fresh connection to `target` on which requests can be sent.
+    /// Opens a new connection to `target`.
     pub(crate) fn open(self, fixture: &Fixture, target: Target) -> Client {
         let node = &fixture.node;
         let dependency = || node.guest(POD_X).dial(2, boot_token(POD_X), &target.authority());
@@ -97,32 +97,32 @@ impl EgressMode {
     }
 }
 
-/// TLS of the app inside a CONNECT, which trusts what its guest was told to trust.
+/// Opens a TLS connection inside a CONNECT tunnel, using the guest's trust bundle.
 fn connect_tls(fixture: &Fixture, target: Target, alpn: &[u8]) -> StreamOwned<ClientConnection, GuestStream> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(fixture.trust_pem.as_bytes()) {
-        roots.add(certificate.expect("a certificate")).expect("a root");
+        roots.add(certificate.unwrap()).expect("a root");
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().expect("versions");
+    let builder = builder.with_safe_default_protocol_versions().unwrap();
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![alpn.to_vec()];
-    let name = target.host().try_into().expect("a name");
-    let mut client = ClientConnection::new(Arc::new(config), name).expect("a client");
+    let name = target.host().try_into().unwrap();
+    let mut client = ClientConnection::new(Arc::new(config), name).unwrap();
     let mut link = connect(&fixture.node, target);
     while client.is_handshaking() {
-        client.complete_io(&mut link).expect("a handshake");
+        client.complete_io(&mut link).unwrap();
     }
     assert_eq!(client.alpn_protocol(), Some(alpn));
     StreamOwned::new(client, link)
 }
 
-/// A CONNECT that was answered with 200.
+/// Opens a CONNECT tunnel and asserts that the response is 200.
 pub(crate) fn connect(node: &Node, target: Target) -> GuestStream {
     let mut link = node.connect_proxy(POD_X);
     let authority = target.authority();
     link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
-    let head = read_head(&mut link).expect("an answer");
+    let head = read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     link
 }
@@ -134,46 +134,52 @@ fn connect_socks(node: &Node, target: Target) -> GuestStream {
     link
 }
 
-/// A name as SOCKS5 carries it.
+/// Encodes a host name as a length-prefixed SOCKS5 domain name.
 pub(crate) fn socks_domain(host: &str) -> Vec<u8> {
-    let mut bytes = vec![u8::try_from(host.len()).expect("short")];
+    let mut bytes = vec![u8::try_from(host.len()).unwrap()];
     bytes.extend(host.bytes());
     bytes
 }
 
-/// Negotiates, asks, and gives the whole reply, which is that of the greeting alone if nothing else comes.
-pub(crate) fn socks_request(link: &mut GuestStream, command: u8, address_type: u8, address: &[u8], port: u16) -> Vec<u8> {
+/// Performs SOCKS5 method negotiation, sends a request and returns the ten-byte reply.
+pub(crate) fn socks_request(
+    link: &mut GuestStream,
+    command: u8,
+    address_type: u8,
+    address: &[u8],
+    port: u16,
+) -> Vec<u8> {
     link.send([5, 1, 0]);
     let mut selected_method = [0; 2];
-    link.read_exact(&mut selected_method).expect("a choice");
+    link.read_exact(&mut selected_method).unwrap();
     assert_eq!(selected_method, [5, 0]);
     let mut request = vec![5, command, 0, address_type];
     request.extend(address);
     request.extend(port.to_be_bytes());
     link.send(request);
     let mut reply = vec![0; 10];
-    link.read_exact(&mut reply).expect("a reply");
+    link.read_exact(&mut reply).unwrap();
     reply
 }
 
-/// A request as a test words it, before it is put into the form of a way.
+/// A request that is independent of the egress mode.
 #[derive(Debug, Clone)]
 pub(crate) struct TestRequest<'a> {
     pub(crate) method: &'a str,
     pub(crate) path: &'a str,
-    /// Lines of the head but Host, in this order.
+    /// Headers other than `Host`, in wire order.
     pub(crate) headers: Vec<(&'a str, &'a str)>,
-    /// Another Host, or `:authority`, than that of the target.
+    /// Overrides `Host` or `:authority`, which default to the target's authority.
     pub(crate) host: Option<&'a str>,
     pub(crate) body: &'a str,
 }
 
-/// What came back.
+/// The response to a [`TestRequest`].
 #[derive(Debug)]
 pub(crate) enum TestResponse {
     Http1(HttpResponse),
     Http2(H2Response),
-    /// The connection, or the stream, ended without an answer.
+    /// The connection or stream closed without a response.
     Closed,
 }
 
@@ -203,12 +209,11 @@ impl TestResponse {
     }
 }
 
-/// What a client reads and writes.
 pub(crate) trait Io: Read + Write {}
 
 impl<T: Read + Write> Io for T {}
 
-/// A connection on which an app asks.
+/// An app's HTTP connection.
 pub(crate) enum Client {
     Http1 { io: Box<dyn Io>, prefix: String },
     Http2(Box<H2Conn<Box<dyn Io>>>),
@@ -227,22 +232,28 @@ impl Client {
         Self::Http2(Box::new(H2Conn::client(Box::new(io))))
     }
 
-    /// Sends a request, the first one of the connection, and reads all of its answer.
+    /// Sends the first request on this connection and reads the whole response.
     pub(crate) fn request(&mut self, target: Target, request: &TestRequest<'_>) -> TestResponse {
         let authority = target.authority();
         let host = request.host.unwrap_or(&authority);
         match self {
             Self::Http1 { io, prefix } => {
-                let headers: String = request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+                let headers: String =
+                    request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
                 let TestRequest { method, path, body, .. } = request;
                 let message = format!("{method} {prefix}{path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n{body}");
-                // Whoever refuses the head may be gone before it has all of it.
+                // The supervisor may reject the head and close the connection before the write
+                // completes.
                 let _ = io.write_all(message.as_bytes()).and_then(|()| io.flush());
                 read_response_with(io, request.method == "HEAD").map_or(TestResponse::Closed, TestResponse::Http1)
             }
             Self::Http2(h2) => {
-                let mut fields =
-                    vec![(":method", request.method), (":scheme", "http"), (":authority", host), (":path", request.path)];
+                let mut fields = vec![
+                    (":method", request.method),
+                    (":scheme", "http"),
+                    (":authority", host),
+                    (":path", request.path),
+                ];
                 let lowercased: Vec<_> =
                     request.headers.iter().map(|(name, value)| (name.to_ascii_lowercase(), *value)).collect();
                 fields.extend(lowercased.iter().map(|(name, value)| (name.as_str(), *value)));

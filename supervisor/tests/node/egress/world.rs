@@ -1,38 +1,38 @@
-//! The node of these tests and the destinations that its guest calls.
+//! Fixture for the egress tests: a node and the destinations that its guest calls.
 
 use std::io::Read;
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
 use nova_testkit::h2::{Event, H2Conn, find_field};
-use nova_testkit::{self, POD_A, HTTPS_PORT, Node, NodeOptions, Shared, Upstream, POD_X, read_request, boot_token};
+use nova_testkit::{self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, Shared, Upstream, boot_token, read_request};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
-/// What decides on requests to every target. `/v1/files/**` is granted to nobody.
+/// The L7 grant shared by all targets. No rule allows `/v1/files/**`.
 const HTTP_GRANT: &str = "http: {methods: [GET, HEAD, POST, PUT], paths: ['/v1/orders/**']}";
 
-/// One more of all targets but the first.
+/// An additional grant for every target except [`Target::Plain`].
 const SLASH_GRANT: &str = "http: {methods: [GET], paths: ['/*'], encoded_slash: true}";
 
-/// Fields that no app must see of its destination, in every answer.
+/// Headers added to every HTTP/1 response. Only `X-Kept` may reach the app.
 const RESPONSE_HEADERS: &str = "Alt-Svc: h3=\":443\"\r\nX-Nova-Decision-Id: evil\r\nX-Kept: 1\r\n";
 
-/// A destination.
+/// The kind of destination under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Target {
-    /// A host outside, without TLS.
+    /// A plaintext external host.
     Plain,
-    /// A host outside, to which the supervisor adds TLS.
+    /// An external host with TLS origination.
     Originate,
-    /// A host outside, to which the supervisor adds TLS, and before which it answers TLS of the app's own.
+    /// An external host with TLS origination and interception of the app's own TLS.
     Intercept,
-    /// A workload of the same node.
+    /// A workload on the same node.
     Workload,
 }
 
 impl Target {
-    /// Every one of them: a new one that is not given its place here does not compile.
+    /// Returns every target. The exhaustive match turns a missing variant into a compile error.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         std::iter::successors(Some(Self::Plain), |target| match target {
             Self::Plain => Some(Self::Originate),
@@ -60,7 +60,7 @@ impl Target {
         }
     }
 
-    /// Whether a rule accepts an escaped slash in paths.
+    /// Returns whether a rule for this target accepts `%2F` in paths.
     pub(crate) fn accepts_slash(self) -> bool {
         self != Self::Plain
     }
@@ -70,12 +70,12 @@ impl Target {
     }
 }
 
-/// A node whose guest may call every target, and what these saw.
+/// A node whose guest may call every target, with a log of the requests that the targets received.
 pub(crate) struct Fixture {
     pub(crate) node: Node,
     requests: Shared<Vec<String>>,
     upstreams: [Upstream; 3],
-    /// What the guest is told to trust.
+    /// The guest's trust bundle, in PEM format.
     pub(crate) trust_pem: String,
 }
 
@@ -84,7 +84,7 @@ impl Fixture {
         Self::with("", &[])
     }
 
-    /// The same with more rules, and more names.
+    /// Starts the fixture with additional rules and host names.
     pub(crate) fn with(extra_rules: &str, hosts: &[(&str, &str)]) -> Self {
         let dependencies: Vec<_> = Target::all()
             .map(|target| {
@@ -98,24 +98,26 @@ impl Fixture {
             .chain(&[("look.test", "NET.80")])
             .map(|(name, address)| ((*name).to_owned(), (*address).to_owned()))
             .collect();
-        // Each denial is looked for in the log.
+        // Tests look up every denial in the audit log, so none may be throttled.
         let audit = "denials_per_second = 1000000";
         let node = Node::start_with(NodeOptions { rules: format!("{}{extra_rules}", rules()), hosts, audit, ..plan });
         let requests: Shared<Vec<String>> = Arc::default();
         let start_tls = |target| start_tls_upstream(&node, target, &requests);
-        let upstreams = [start_plain_upstream(&node, &requests), start_tls(Target::Originate), start_tls(Target::Intercept)];
+        let upstreams =
+            [start_plain_upstream(&node, &requests), start_tls(Target::Originate), start_tls(Target::Intercept)];
         let trust_pem = fetch_trust_bundle(&node);
         let log = Arc::clone(&requests);
         node.guest(POD_A).serve(move |link, _| serve_http1(link, &log));
         Self { node, requests, upstreams, trust_pem }
     }
 
-    /// Every request that reached a target, head and body; of HTTP/2 in the form of HTTP/1.
+    /// Returns the head and body of every request that reached a target. HTTP/2 requests are
+    /// rendered in HTTP/1 syntax.
     pub(crate) fn requests(&self) -> Vec<String> {
-        self.requests.lock().expect("no panic").clone()
+        self.requests.lock().unwrap().clone()
     }
 
-    /// Connections that the hosts outside accepted.
+    /// Returns the number of connections accepted by the external hosts.
     pub(crate) fn accepted(&self) -> usize {
         self.upstreams.iter().map(Upstream::accepted).sum()
     }
@@ -147,22 +149,23 @@ fn start_plain_upstream(node: &Node, requests: &Shared<Vec<String>>) -> Upstream
 }
 
 fn start_tls_upstream(node: &Node, target: Target, requests: &Shared<Vec<String>>) -> Upstream {
-    let config = nova_testkit::server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/host", target.host()));
+    let config =
+        nova_testkit::server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/host", target.host()));
     let requests = Arc::clone(requests);
     Upstream::start(&format!("{}:{}", node.ip(80), target.port()), move |stream| {
-        let server = ServerConnection::new(Arc::clone(&config)).expect("a server");
+        let server = ServerConnection::new(Arc::clone(&config)).unwrap();
         serve_http1(StreamOwned::new(server, stream), &requests);
     })
 }
 
-/// Asks as the guest does when it starts.
+/// Fetches the trust bundle as the guest does at boot.
 fn fetch_trust_bundle(node: &Node) -> String {
     let mut link = node.guest(POD_X).dial(6, boot_token(POD_X), "");
     let mut length = [0; 4];
-    link.read_exact(&mut length).expect("a length");
-    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(length)).expect("short")];
-    link.read_exact(&mut pem).expect("a bundle");
-    String::from_utf8(pem).expect("text")
+    link.read_exact(&mut length).unwrap();
+    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(length)).unwrap()];
+    link.read_exact(&mut pem).unwrap();
+    String::from_utf8(pem).unwrap()
 }
 
 fn is_http2(stream: &TcpStream) -> bool {
@@ -178,20 +181,21 @@ fn is_http2(stream: &TcpStream) -> bool {
     false
 }
 
-/// Answers each request with its first line.
+/// Responds to each request with its request line.
 fn serve_http1(mut stream: impl std::io::Read + std::io::Write, requests: &Mutex<Vec<String>>) {
     while let Ok(request) = read_request(&mut stream) {
         let request_line = request.lines().next().unwrap_or_default().to_owned();
         let body = if request_line.starts_with("HEAD ") { "" } else { &request_line };
-        let response = format!("HTTP/1.1 200 OK\r\n{RESPONSE_HEADERS}Content-Length: {}\r\n\r\n{body}", request_line.len());
-        requests.lock().expect("no panic").push(request);
+        let response =
+            format!("HTTP/1.1 200 OK\r\n{RESPONSE_HEADERS}Content-Length: {}\r\n\r\n{body}", request_line.len());
+        requests.lock().unwrap().push(request);
         if stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).is_err() {
             return;
         }
     }
 }
 
-/// The same in HTTP/2.
+/// Like [`serve_http1`], for HTTP/2.
 fn serve_http2(stream: TcpStream, requests: &Mutex<Vec<String>>) {
     let Ok(mut h2) = H2Conn::server(stream) else { return };
     let mut open_streams: Vec<(u32, String)> = Vec::new();
@@ -208,7 +212,7 @@ fn serve_http2(stream: TcpStream, requests: &Mutex<Vec<String>>) {
                 (stream, end)
             }
             Event::Data { stream, bytes, end } => {
-                let (_, request) = open_streams.iter_mut().find(|(id, _)| *id == stream).expect("an open stream");
+                let (_, request) = open_streams.iter_mut().find(|(id, _)| *id == stream).unwrap();
                 request.push_str(&String::from_utf8_lossy(&bytes));
                 (stream, end)
             }
@@ -216,11 +220,11 @@ fn serve_http2(stream: TcpStream, requests: &Mutex<Vec<String>>) {
             Event::GoAway { .. } => return,
         };
         if end {
-            let index = open_streams.iter().position(|(id, _)| *id == stream).expect("an open stream");
+            let index = open_streams.iter().position(|(id, _)| *id == stream).unwrap();
             let request = open_streams.remove(index).1;
             let request_line = request.lines().next().unwrap_or_default().to_owned();
             let is_head = request_line.starts_with("HEAD ");
-            requests.lock().expect("no panic").push(request);
+            requests.lock().unwrap().push(request);
             h2.headers(
                 stream,
                 &[(":status", "200"), ("alt-svc", "h3=\":443\""), ("x-nova-decision-id", "evil"), ("x-kept", "1")],

@@ -1,4 +1,5 @@
-//! The HTTP clients of languages, each with a program of a few lines that says what it got.
+//! Standard HTTP clients of several languages, each driven by a small program that prints its
+//! results.
 
 use std::process::{Command, Stdio};
 
@@ -6,9 +7,10 @@ use nova_testkit::has_fields;
 use nova_testkit::programs::{GrpcApp, go_clients, installed, java_program, run, run_with_env, script};
 use serde_json::{Value, json};
 
-use super::stage::{GRPC_URL, PLAIN_URL, TLS_URL, Fixture};
+use super::stage::{Fixture, GRPC_URL, PLAIN_URL, TLS_URL};
 
-/// Runs a client, which asks for the same four things, and judges what it says.
+/// Runs a client program, which makes the same four requests in every language, and checks its
+/// output.
 fn check_client(mut command: Command, user_agent: &str) {
     let fixture = Fixture::start(Vec::new());
     let ca = fixture.file_path("web.pem");
@@ -18,12 +20,15 @@ fn check_client(mut command: Command, user_agent: &str) {
     let results = run(fixture.node.dir.path(), &mut command).json_lines();
     let expected = [("get", 200), ("secure", 200), ("denied", 403), ("again", 200)];
     let actual: Vec<(&str, Value)> =
-        results.iter().map(|record| (record["call"].as_str().expect("a call"), record["status"].clone())).collect();
+        results.iter().map(|record| (record["call"].as_str().unwrap(), record["status"].clone())).collect();
     assert_eq!(actual, expected.map(|(call, status)| (call, json!(status))), "{results:#?}");
     assert!(fixture.has_received("/files/hello", user_agent), "{:#?}", fixture.requests());
-    let denied = fixture.node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("direction", "egress")]));
+    let denied =
+        fixture.node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("direction", "egress")]));
     assert!(has_fields(&denied, &[("reason", "l7_mismatch"), ("path", "/secret")]), "{denied}");
-    fixture.node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "plain")]));
+    fixture.node.wait_for_records(2, |record| {
+        has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "plain")])
+    });
 }
 
 #[test]
@@ -56,15 +61,23 @@ fn passes_grpc_go_interop_suite() {
     let fixture = Fixture::start(Vec::new());
     let app = GrpcApp::start(&program, &format!("{}:50051", fixture.node.ip(80)));
     let mut command = Command::new(&program);
-    command.args(["grpc", "--url", GRPC_URL]).env("HTTPS_PROXY", format!("http://{}", fixture.proxy)).env_remove("NO_PROXY");
+    command
+        .args(["grpc", "--url", GRPC_URL])
+        .env("HTTPS_PROXY", format!("http://{}", fixture.proxy))
+        .env_remove("NO_PROXY");
     let results = run_with_env(Stdio::null(), fixture.node.dir.path(), command.env_remove("no_proxy")).json_lines();
     assert!(results.iter().all(|record| record["error"].is_null()), "{results:#?}");
     assert_eq!(results.last().map(|record| record["call"].clone()), Some(json!("after_denied")), "{results:#?}");
     let denied: Vec<&Value> = results.iter().filter(|record| record["call"].to_string().contains("denied_")).collect();
     assert_eq!(denied.iter().filter(|record| record["code"] == 7).count(), 4, "{results:#?}");
     let was_called = |call: &str| app.calls().iter().any(|record| record["method"].to_string().contains(call));
-    assert!(was_called("EmptyCall") && !was_called("UnimplementedCall") && !was_called("HalfDuplexCall"), "{:#?}", app.calls());
-    let denials = fixture.node.wait_for_records(4, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    assert!(
+        was_called("EmptyCall") && !was_called("UnimplementedCall") && !was_called("HalfDuplexCall"),
+        "{:#?}",
+        app.calls()
+    );
+    let denials =
+        fixture.node.wait_for_records(4, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
     assert!(denials.iter().all(|record| record["grpc_status"] == 7 && record["direction"] == "egress"), "{denials:#?}");
 }
 

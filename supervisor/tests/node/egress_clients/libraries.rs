@@ -1,5 +1,5 @@
-//! HTTP libraries of Python that are installed besides it, in an app of the guest: what nova-init says in the environment is all
-//! they know.
+//! Third-party Python HTTP libraries, configured only by the environment variables that nova-init
+//! sets.
 
 use std::process::Stdio;
 
@@ -7,9 +7,9 @@ use nova_testkit::programs::{python_with, run_with_env, script};
 use nova_testkit::{Upstream, has_fields};
 use serde_json::{Value, json};
 
-use super::stage::{REDIRECT_PATH, PLAIN_URL, TLS_URL, Fixture};
+use super::stage::{Fixture, PLAIN_URL, REDIRECT_PATH, TLS_URL};
 
-/// What a library does, and what its user gets: a status, or an exception whose text has a part like this.
+/// A library call and its expected result: a status, or a substring of the exception message.
 struct Call {
     spec: Value,
     expected: Result<Value, &'static str>,
@@ -23,12 +23,12 @@ fn call_with(action: &str, url: &str, expected: Result<Value, &'static str>) -> 
     Call { spec: json!({"how": action, "url": url}), expected }
 }
 
-/// Gets it through a proxy that the code names.
+/// Returns a GET call that uses an explicitly configured proxy.
 fn get_via_proxy(proxy: String, url: &str, expected: Result<u16, &'static str>) -> Call {
     Call { spec: json!({"how": "get", "url": url, "proxy": proxy}), expected: expected.map(|status| json!(status)) }
 }
 
-/// What every library does; then `more`.
+/// Runs the calls common to all libraries, followed by `extra_calls`.
 fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture) -> Vec<Call>) -> Fixture {
     let python = python_with(library);
     let fixture = Fixture::start(vec![(REDIRECT_PATH, Vec::new())]);
@@ -36,7 +36,8 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
     let (plain, secure) = (format!("{PLAIN_URL}/files/hello"), format!("{TLS_URL}/files/hello"));
     let proxy_with_login = format!("http://user:hunter2@{}", fixture.proxy);
     let mut calls = vec![
-        // Refusals first: a request, one after a redirect, a tunnel, and an address in the spelling of the library.
+        // Denials come first: a request, a redirected request, a tunnel, and an IPv6 literal as the
+        // library formats it.
         get(&format!("{PLAIN_URL}/secret"), 403),
         get(&format!("{PLAIN_URL}{REDIRECT_PATH}"), 403),
         call_with("get", "https://evil.test/", Err("403")),
@@ -60,12 +61,12 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
             Ok(status) => result["status"] == *status,
             Err(part) => result["error"].as_str().is_some_and(|error| error.contains(part)),
         };
-        assert!(is_match, "{spec}: wanted {expected:?}, got {result}");
+        assert!(is_match, "{spec}: expected {expected:?}, got {result}");
     }
     let requests = fixture.requests();
     assert!(fixture.has_received("/files/hello", user_agent), "{requests:#?}");
     assert!(!requests.iter().any(|request| request.to_ascii_lowercase().contains("proxy-")), "{requests:#?}");
-    // What is not for the proxy went to nobody else.
+    // The loopback request bypassed the proxy.
     assert_eq!(local_server.received().len(), 1);
     let log = format!("{:?}", fixture.node.audit_records());
     assert!(!log.contains("hunter2") && !log.contains("dXNlcjpodW50ZXIy"), "{log}");
@@ -86,7 +87,9 @@ fn proxies_requests_over_http_and_socks() {
         ]
     };
     let fixture = check_library("requests", "python-requests/", socks);
-    let record = fixture.node.wait_for_record(|record| record["detail"] == "ip_target_no_cidr_rule" && record["method"] == "SOCKS5");
+    let record = fixture
+        .node
+        .wait_for_record(|record| record["detail"] == "ip_target_no_cidr_rule" && record["method"] == "SOCKS5");
     assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "no_grant")]), "{record}");
 }
 
@@ -99,10 +102,10 @@ fn proxies_httpx() {
 #[test]
 #[ignore = "interop: needs Python with aiohttp"]
 fn proxies_aiohttp_and_websockets() {
-    let with_scheme = |scheme: &str, url: &str| format!("{scheme}{}", url.split_once(':').expect("a scheme").1);
+    let with_scheme = |scheme: &str, url: &str| format!("{scheme}{}", url.split_once(':').unwrap().1);
     let fixture = check_library("aiohttp", "Python/", |_| {
         vec![
-            // It looks for the host by itself, where nobody is.
+            // Without proxy settings, aiohttp tries to reach the host directly and fails.
             call_with("untold", &format!("{PLAIN_URL}/files/hello"), Err("Cannot connect to host plain.test:8080")),
             call_with("socket", &format!("{}/files/hello", with_scheme("ws:", PLAIN_URL)), Err("403")),
             call_with("socket", &format!("{}/chat", with_scheme("ws:", PLAIN_URL)), Ok(json!(["welcome", "to you"]))),

@@ -1,5 +1,7 @@
-//! Programs that apps call the world with, through the proxy port of a real relay and the real supervisor. Each must get what
-//! a rule grants, over HTTP and over TLS of its own, and read a refusal for what it is.
+//! Interoperability of real HTTP clients with the relay's proxy port and the supervisor.
+//!
+//! Each client must complete allowed requests, over both plaintext and its own TLS, and recognize a
+//! denial.
 
 mod languages;
 mod libraries;

@@ -1,4 +1,4 @@
-//! The node, its guest's relay, and the hosts outside.
+//! Fixture for the client interoperability tests: a node, its guest's relay and the external hosts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,20 +6,20 @@ use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
 
 use nova_testkit::relay::TestRelay;
-use nova_testkit::{self, Node, NodeOptions, Shared, Upstream, POD_X, issue_cert, read_request};
+use nova_testkit::{self, Node, NodeOptions, POD_X, Shared, Upstream, issue_cert, read_request};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
 use super::sockets;
 
-/// Granted request by request.
+/// A plaintext host with per-request HTTP rules.
 pub(crate) const PLAIN_URL: &str = "http://plain.test:8080";
-/// Granted call by call.
+/// A gRPC host with per-method rules.
 pub(crate) const GRPC_URL: &str = "http://grpc.test:50051";
-/// Granted as a connection: TLS of the app's own.
+/// A host with a connection-level grant, for the app's own TLS.
 pub(crate) const TLS_URL: &str = "https://tls.test:9443";
 
-/// Granted, and leads to what is not.
+/// An allowed path that redirects to a denied one.
 pub(crate) const REDIRECT_PATH: &str = "/files/away";
 
 const RULES: &str = "
@@ -31,21 +31,21 @@ rules:
   - {id: secure, tenant: t, from: {workload: x}, to: {external: tls.test, port: 9443, addresses: [NET.80/32]}}
 ";
 
-/// What the hosts outside have.
+/// Paths and contents of the files that the external hosts serve.
 pub(crate) type Files = Vec<(&'static str, Vec<u8>)>;
 
 pub(crate) struct Fixture {
     pub(crate) node: Node,
-    /// `127.0.0.1:port` of the guest's proxy.
+    /// The guest's proxy address, as `127.0.0.1:port`.
     pub(crate) proxy: String,
     relay: TestRelay,
     requests: Shared<Vec<String>>,
-    #[allow(dead_code, reason = "they serve while they live")]
+    #[allow(dead_code, reason = "the servers stop when dropped")]
     hosts: [Upstream; 2],
 }
 
 impl Fixture {
-    /// Whose hosts have these files, and `/files/hello` besides.
+    /// Starts the fixture with hosts that serve `files` and `/files/hello`.
     pub(crate) fn start(mut files: Files) -> Self {
         files.push(("/files/hello", b"hello".to_vec()));
         let node = Node::start_with(NodeOptions {
@@ -54,14 +54,14 @@ impl Fixture {
             half_close: false,
             ..NodeOptions::default()
         });
-        fs::write(node.dir.path().join("web.pem"), node.web_ca.certificate_pem()).expect("written");
+        fs::write(node.dir.path().join("web.pem"), node.web_ca.certificate_pem()).unwrap();
         let (files, requests) = (Arc::new(files), Shared::<Vec<String>>::default());
         let (served_files, log) = (Arc::clone(&files), Arc::clone(&requests));
         let plain = Upstream::start(&format!("{}:8080", node.ip(80)), move |stream| serve(stream, &served_files, &log));
         let config = nova_testkit::server_config(&issue_cert(&node.web_ca, "spiffe://web/tls", "tls.test"));
         let log = Arc::clone(&requests);
         let secure = Upstream::start(&format!("{}:9443", node.ip(80)), move |stream| {
-            let server = ServerConnection::new(Arc::clone(&config)).expect("a server");
+            let server = ServerConnection::new(Arc::clone(&config)).unwrap();
             serve(StreamOwned::new(server, stream), &files, &log);
         });
         let ca_file = node.dir.path().join("web.pem");
@@ -70,7 +70,7 @@ impl Fixture {
         Self { proxy: relay.proxy_addr(), node, relay, requests, hosts: [plain, secure] }
     }
 
-    /// What the guest's app has in its environment, in an image with the CA of the hosts.
+    /// Returns the environment of the guest's app, as in an image that trusts the hosts' CA.
     pub(crate) fn environment(&self) -> BTreeMap<String, String> {
         self.relay.environment()
     }
@@ -80,10 +80,10 @@ impl Fixture {
     }
 
     pub(crate) fn requests(&self) -> Vec<String> {
-        self.requests.lock().expect("no panic").clone()
+        self.requests.lock().unwrap().clone()
     }
 
-    /// Whether a host outside was asked for `path` by a program that calls itself `agent`.
+    /// Returns whether an external host received a request for `path` from `user_agent`.
     pub(crate) fn has_received(&self, path: &str, user_agent: &str) -> bool {
         let user_agent = format!("user-agent: {user_agent}").to_ascii_lowercase();
         self.requests().iter().any(|request| {
@@ -100,7 +100,7 @@ fn serve(mut stream: impl Read + Write, files: &Files, requests: &Mutex<Vec<Stri
         let path = target.split('?').next().unwrap_or_default();
         if sockets::is_upgrade_request(&request) {
             sockets::serve(stream, &request);
-            return requests.lock().expect("no panic").push(request);
+            return requests.lock().unwrap().push(request);
         }
         let found = files.iter().find(|(name, _)| *name == path);
         let (status, body) = found.map_or(("404 Not Found", &b"none"[..]), |(_, body)| ("200 OK", body));
@@ -109,12 +109,17 @@ fn serve(mut stream: impl Read + Write, files: &Files, requests: &Mutex<Vec<Stri
             _ if path.ends_with('/') => "text/html",
             _ => "application/octet-stream",
         };
-        let (status, location) =
-            if path == REDIRECT_PATH { ("302 Found", format!("Location: {PLAIN_URL}/secret\r\n")) } else { (status, String::new()) };
-        let head =
-            format!("HTTP/1.1 {status}\r\n{location}Content-Type: {content_type}\r\nContent-Length: {}\r\n\r\n", body.len());
+        let (status, location) = if path == REDIRECT_PATH {
+            ("302 Found", format!("Location: {PLAIN_URL}/secret\r\n"))
+        } else {
+            (status, String::new())
+        };
+        let head = format!(
+            "HTTP/1.1 {status}\r\n{location}Content-Type: {content_type}\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
         let is_head = method == "HEAD";
-        requests.lock().expect("no panic").push(request);
+        requests.lock().unwrap().push(request);
         let sent = stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(if is_head { b"" } else { body }));
         if sent.and_then(|()| stream.flush()).is_err() {
             return;

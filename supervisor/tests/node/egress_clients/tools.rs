@@ -1,4 +1,4 @@
-//! Tools that fetch things, as people run them.
+//! Package managers and command-line tools running through the proxy.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::process::Command;
 use nova_testkit::has_fields;
 use nova_testkit::programs::{ProcessOutput, installed, run};
 
-use super::stage::{PLAIN_URL, TLS_URL, Fixture};
+use super::stage::{Fixture, PLAIN_URL, TLS_URL};
 
 fn run_and_assert_fetch(fixture: &Fixture, command: &mut Command, path: &str, user_agent: &str) -> ProcessOutput {
     let output = run(fixture.node.dir.path(), command);
@@ -32,7 +32,7 @@ fn curl_works_in_every_proxy_mode() {
     let (plain, secure) = (format!("{PLAIN_URL}/files/hello"), format!("{TLS_URL}/files/hello"));
     for (args, url, expected) in [
         (&["-x", &http][..], &plain, "200 000"),
-        // A tunnel for plain HTTP, in both versions, and HTTP/1.0 to the proxy.
+        // Plain HTTP through a tunnel, as HTTP/1.1 and HTTP/2, then HTTP/1.0 to the proxy.
         (&["-x", &http, "-p"], &plain, "200 200"),
         (&["-x", &http, "-p", "--http2-prior-knowledge"], &plain, "200 200"),
         (&["-x", &http, "--proxy1.0", &fixture.proxy], &secure, "200 200"),
@@ -44,14 +44,15 @@ fn curl_works_in_every_proxy_mode() {
     ] {
         let args = [args, &["--cacert", &ca]].concat();
         if args.contains(&"--http2-prior-knowledge") {
-            // The host speaks HTTP/1.1 alone: the request is granted and the destination fails, which is not a refusal.
+            // The host supports only HTTP/1.1, so the request is allowed but fails upstream. This
+            // is not a denial.
             assert!(get(&args, url).starts_with("502 200"), "{args:?}");
             continue;
         }
         let output = get(&args, url);
         assert!(output.starts_with(expected), "{args:?} {url}: {output}");
     }
-    // Refusals: a request, a tunnel, a name behind SOCKS.
+    // Denials of a request, a tunnel and a SOCKS5 destination.
     assert!(get(&["-x", &http], &format!("{PLAIN_URL}/secret")).starts_with("403 000"));
     assert!(get(&["-x", &http], "https://evil.test/").starts_with("000 403"));
     assert!(get(&["-x", &socks], "https://evil.test/").contains("000 000"));
@@ -64,7 +65,7 @@ fn curl_works_in_every_proxy_mode() {
 #[ignore = "interop: needs Python"]
 fn pip_downloads_wheel() {
     let python = installed("python3");
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().unwrap();
     let wheel = dir.path().join("nova_thing-1.0-py3-none-any.whl");
     let build_script = "import sys, zipfile\nwith zipfile.ZipFile(sys.argv[1], 'w') as wheel:\n    \
         wheel.writestr('nova_thing-1.0.dist-info/METADATA', 'Metadata-Version: 2.1\\nName: nova-thing\\nVersion: 1.0\\n')\n    \
@@ -75,7 +76,7 @@ fn pip_downloads_wheel() {
     let page = b"<a href=\"/files/nova_thing-1.0-py3-none-any.whl\">nova_thing-1.0-py3-none-any.whl</a>".to_vec();
     let fixture = Fixture::start(vec![
         ("/files/simple/nova-thing/", page),
-        ("/files/nova_thing-1.0-py3-none-any.whl", fs::read(&wheel).expect("made")),
+        ("/files/nova_thing-1.0-py3-none-any.whl", fs::read(&wheel).unwrap()),
     ]);
     let mut pip = Command::new(&python);
     pip.args(["-m", "pip", "--isolated", "--no-cache-dir", "--disable-pip-version-check", "download", "--no-deps"]);
@@ -105,13 +106,13 @@ fn npm_views_package() {
 #[ignore = "interop: needs npm"]
 fn npm_scoped_package_needs_encoded_slash() {
     let program = installed("npm");
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().unwrap();
     let (package, app) = (dir.path().join("package"), dir.path().join("app"));
     for dir in [&package, &app] {
-        fs::create_dir(dir).expect("a folder");
+        fs::create_dir(dir).unwrap();
     }
-    fs::write(package.join("package.json"), r#"{"name": "@nova/thing", "version": "1.0.0"}"#).expect("written");
-    fs::write(package.join("index.js"), "module.exports = 'hello'").expect("written");
+    fs::write(package.join("package.json"), r#"{"name": "@nova/thing", "version": "1.0.0"}"#).unwrap();
+    fs::write(package.join("index.js"), "module.exports = 'hello'").unwrap();
     let npm = |command: &mut Command| {
         command.args(["--no-update-notifier", "--fetch-retries", "0", "--no-audit", "--no-fund", "--cache"]);
         command.arg(dir.path().join("cache")).arg("--userconfig").arg(dir.path().join("npmrc"));
@@ -119,18 +120,20 @@ fn npm_scoped_package_needs_encoded_slash() {
     };
     let packed = npm(Command::new(&program).arg("pack").current_dir(&package));
     assert!(packed.success, "{packed:#?}");
-    let tarball = fs::read(package.join("nova-thing-1.0.0.tgz")).expect("packed");
+    let tarball = fs::read(package.join("nova-thing-1.0.0.tgz")).unwrap();
     let metadata = format!(
         r#"{{"name":"@nova/thing","dist-tags":{{"latest":"1.0.0"}},"versions":{{"1.0.0":{{"name":"@nova/thing","version":"1.0.0","dist":{{"tarball":"{PLAIN_URL}/npm/@nova/thing/-/thing-1.0.0.tgz"}}}}}}}}"#
     );
-    let fixture =
-        Fixture::start(vec![("/npm/@nova%2Fthing", metadata.into_bytes()), ("/npm/@nova/thing/-/thing-1.0.0.tgz", tarball)]);
+    let fixture = Fixture::start(vec![
+        ("/npm/@nova%2Fthing", metadata.into_bytes()),
+        ("/npm/@nova/thing/-/thing-1.0.0.tgz", tarball),
+    ]);
     let install = |registry: &str| {
         let mut command = Command::new(&program);
         command.args(["install", "@nova/thing", "--registry", registry, "--proxy"]);
         npm(command.arg(format!("http://{}", fixture.proxy)).current_dir(&app))
     };
-    // The rule for these paths accepts no escaped slash.
+    // The rule for `/files/**` does not accept an encoded slash.
     let denied = install(&format!("{PLAIN_URL}/files/"));
     assert!(!denied.success && denied.stderr.contains("E403"), "{denied:#?}");
     assert!(fixture.requests().is_empty(), "{:#?}", fixture.requests());
@@ -181,16 +184,16 @@ fn cargo_reads_sparse_index() {
         ("/files/index/no/va/nova-thing", index_entry.as_bytes().to_vec()),
     ]);
     let package = PathBuf::from(fixture.file_path("package"));
-    fs::create_dir_all(package.join("src")).expect("a folder");
-    fs::write(package.join("src/lib.rs"), "").expect("written");
+    fs::create_dir_all(package.join("src")).unwrap();
+    fs::write(package.join("src/lib.rs"), "").unwrap();
     let manifest = "[package]\nname = \"p\"\nversion = \"0.1.0\"\nedition = \"2021\"\n[dependencies]\nnova-thing = { version = \"1\", registry = \"test\" }\n[workspace]\n";
-    fs::write(package.join("Cargo.toml"), manifest).expect("written");
+    fs::write(package.join("Cargo.toml"), manifest).unwrap();
     let mut command = Command::new(cargo);
     command.arg("generate-lockfile").current_dir(&package).env("CARGO_HOME", fixture.file_path("cargo"));
     command.env("CARGO_HTTP_PROXY", format!("http://{}", fixture.proxy)).env("CARGO_NET_RETRY", "0");
     command.env("CARGO_REGISTRIES_TEST_INDEX", format!("sparse+{PLAIN_URL}/files/index/"));
     run_and_assert_fetch(&fixture, &mut command, "/files/index/no/va/nova-thing", "cargo/");
-    assert!(fs::read_to_string(package.join("Cargo.lock")).expect("written").contains("nova-thing"));
+    assert!(fs::read_to_string(package.join("Cargo.lock")).unwrap().contains("nova-thing"));
 }
 
 #[test]
@@ -201,10 +204,10 @@ fn apt_updates_package_lists() {
     let fixture =
         Fixture::start(vec![("/files/debian/./Packages", packages.clone()), ("/files/debian/Packages", packages)]);
     let sources = fixture.file_path("sources.list");
-    fs::write(&sources, format!("deb [trusted=yes] {PLAIN_URL}/files/debian/ /\n")).expect("written");
+    fs::write(&sources, format!("deb [trusted=yes] {PLAIN_URL}/files/debian/ /\n")).unwrap();
     let state = PathBuf::from(fixture.file_path("apt"));
-    fs::create_dir_all(state.join("lists/partial")).expect("a folder");
-    fs::create_dir_all(state.join("cache/archives/partial")).expect("a folder");
+    fs::create_dir_all(state.join("lists/partial")).unwrap();
+    fs::create_dir_all(state.join("cache/archives/partial")).unwrap();
     let mut command = Command::new(apt);
     for option in [
         format!("Acquire::http::Proxy=http://{}", fixture.proxy),

@@ -1,22 +1,23 @@
-//! Which calls share a connection to the app.
+//! Pooling of HTTP/2 connections to the app.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nova_testkit::h2::{Event, H2Conn, REFUSED_STREAM, find_field};
-use nova_testkit::{POD_A, AppLog, Node, wait_until};
+use nova_testkit::{AppLog, Node, POD_A, wait_until};
 
-use super::support::{GET, WATCH, connect_as_x, connect, head, message, plan, respond_ok, serve, unary};
+use super::support::{GET, WATCH, connect, connect_as_x, head, message, plan, respond_ok, serve, unary};
 
 #[test]
 fn pools_connections_per_caller() {
     let node = Node::start_with(plan());
-    // Answers only once all are there: each needs a place at the same time.
+    // Respond only after all 60 calls have arrived, so that their streams must be open
+    // concurrently.
     let waiting: Arc<Mutex<Vec<u32>>> = Arc::default();
     serve(&node, move |h2, event, _| {
         let Event::Data { stream, end: true, .. } = event else { return };
-        let mut waiting = waiting.lock().expect("no panic");
+        let mut waiting = waiting.lock().unwrap();
         waiting.push(stream);
         if waiting.len() == 60 {
             for stream in waiting.drain(..) {
@@ -28,11 +29,11 @@ fn pools_connections_per_caller() {
     let streams: Vec<u32> = (0..60).map(|n| 2 * n + 1).collect();
     for stream in &streams {
         h2.headers(*stream, &head(GET, &[]), false);
-        h2.data(*stream, &message("ask"), true);
+        h2.data(*stream, &message("request"), true);
     }
     let mut completed = 0;
     while completed < streams.len() {
-        if let Event::Headers { fields, end: true, .. } = h2.next_event().expect("answers") {
+        if let Event::Headers { fields, end: true, .. } = h2.next_event().unwrap() {
             assert_eq!(find_field(&fields, "grpc-status"), Some("0"), "{fields:?}");
             completed += 1;
         }
@@ -45,7 +46,9 @@ fn pools_connections_per_caller() {
     assert_eq!(connections(), 2);
 }
 
-/// The app allows two streams on a connection. Returns how many are open, and the most that were open on one connection.
+/// Installs an app that allows two concurrent streams per connection.
+///
+/// Returns counters for the currently open streams and the peak number on one connection.
 fn serve_two_at_a_time(node: &Node) -> [Arc<AtomicUsize>; 2] {
     let open = Arc::<AtomicUsize>::default();
     let max_streams = Arc::<AtomicUsize>::default();
@@ -79,19 +82,19 @@ fn opens_more_connections_at_stream_limit() {
     let node = Node::start_with(plan());
     let [open, max_streams] = serve_two_at_a_time(&node);
     let mut h2 = connect_as_x(&node);
-    // The first goes on, so that its connection is not idle when the others come.
+    // Keep the first call open so that its connection is not idle when the others arrive.
     h2.headers(1, &head(WATCH, &[]), false);
-    wait_until("the first is open", || open.load(Ordering::SeqCst) == 1);
-    assert_eq!(unary(&mut h2, 3, GET).status(), 200, "and the settings are known");
+    wait_until("the first stream is open", || open.load(Ordering::SeqCst) == 1);
+    assert_eq!(unary(&mut h2, 3, GET).status(), 200, "this round trip also delivers the app's SETTINGS");
     for stream in [5, 7, 9, 11] {
         h2.headers(stream, &head(WATCH, &[]), false);
     }
-    wait_until("all five are open", || open.load(Ordering::SeqCst) == 5);
+    wait_until("all five streams are open", || open.load(Ordering::SeqCst) == 5);
     assert!(max_streams.load(Ordering::SeqCst) <= 2, "{max_streams:?}");
     for stream in [1, 5, 7, 9, 11] {
         h2.data(stream, &message("bye"), true);
     }
-    wait_until("all five are closed", || open.load(Ordering::SeqCst) == 0);
+    wait_until("all five streams are closed", || open.load(Ordering::SeqCst) == 0);
 }
 
 #[test]
@@ -100,12 +103,12 @@ fn reuses_stream_limit_for_new_connection() {
     let [open, max_streams] = serve_two_at_a_time(&node);
     let mut h2 = connect_as_x(&node);
     assert_eq!(unary(&mut h2, 1, GET).status(), 200);
-    // By then the connection was idle for too long for calls with a body.
+    // After this, the connection has been idle too long to be reused for a call with a body.
     std::thread::sleep(Duration::from_millis(1200));
     for stream in [3, 5, 7, 9, 11] {
         h2.headers(stream, &head(WATCH, &[]), false);
     }
-    wait_until("all five are open", || open.load(Ordering::SeqCst) == 5);
+    wait_until("all five streams are open", || open.load(Ordering::SeqCst) == 5);
     assert!(max_streams.load(Ordering::SeqCst) <= 2, "{max_streams:?}");
 }
 
@@ -122,7 +125,7 @@ fn replaces_connection_with_zero_limit() {
     for stream in [1, 3, 5] {
         assert_eq!(unary(&mut h2, stream, GET).status(), 200, "{stream}");
     }
-    assert_eq!(node.guest(POD_A).app.connections.load(Ordering::SeqCst), 3, "each shut for the others");
+    assert_eq!(node.guest(POD_A).app.connections.load(Ordering::SeqCst), 3, "each call should need a new connection");
 }
 
 #[test]
@@ -131,7 +134,7 @@ fn fails_fast_when_app_allows_no_streams() {
     node.guest(POD_A).serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         h2.settings(&[(3, 0)]);
-        // One may have been on its way before that was known.
+        // A stream may have been opened before the SETTINGS frame arrived.
         while let Ok(event) = h2.next_event() {
             if let Event::Headers { stream, .. } = event {
                 h2.reset(stream, REFUSED_STREAM);
@@ -142,5 +145,7 @@ fn fails_fast_when_app_allows_no_streams() {
     let reply = unary(&mut h2, 1, GET);
     assert!(matches!(reply.get("grpc-status"), Some("4" | "14")), "{reply:?}");
     let reasons = ["upstream_timeout", "upstream_closed"];
-    node.wait_for_record(|record| record["kind"] == "request" && reasons.iter().any(|reason| record["reason"] == *reason));
+    node.wait_for_record(|record| {
+        record["kind"] == "request" && reasons.iter().any(|reason| record["reason"] == *reason)
+    });
 }

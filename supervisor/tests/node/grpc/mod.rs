@@ -1,4 +1,4 @@
-//! gRPC through a port: callers and apps that speak HTTP/2 frame by frame, judged by what each side received.
+//! gRPC ingress, tested with frame-level HTTP/2 clients and apps.
 
 mod bursts;
 mod calls;

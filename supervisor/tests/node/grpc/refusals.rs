@@ -1,12 +1,14 @@
-//! What is refused, by us or because of what an app says.
+//! gRPC denials, and errors caused by a misbehaving app.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_testkit::h2::{DATA, END_HEADERS, Event, H2Conn, HEADERS, PROTOCOL_ERROR, H2Response, find_field};
-use nova_testkit::{POD_A, GuestStream, Node, has_fields};
+use nova_testkit::h2::{DATA, END_HEADERS, Event, H2Conn, H2Response, HEADERS, PROTOCOL_ERROR, find_field};
+use nova_testkit::{GuestStream, Node, POD_A, has_fields};
 
-use super::support::{GET, GRPC_PORT, connect_as_x, connect, received_heads, head, message, plan, respond_ok, serve, unary};
+use super::support::{
+    GET, GRPC_PORT, connect, connect_as_x, head, message, plan, received_heads, respond_ok, serve, unary,
+};
 
 #[test]
 fn denies_with_trailers_only_status_7() {
@@ -14,7 +16,7 @@ fn denies_with_trailers_only_status_7() {
     serve(&node, respond_ok);
     let mut h2 = connect_as_x(&node);
     let mut denials = Vec::new();
-    // A method of no rule, a service of no rule, a workload that is not there.
+    // An ungranted method, an ungranted service and an unknown workload must be indistinguishable.
     for (stream, path, host) in [
         (1, "/orders.v1.Orders/Delete", "service-a.t.nova"),
         (3, "/no.such.Service/Get", "service-a.t.nova"),
@@ -23,25 +25,28 @@ fn denies_with_trailers_only_status_7() {
         let mut fields = head(path, &[]);
         fields[2].1 = host;
         h2.headers(stream, &fields, false);
-        h2.data(stream, &message("ask"), false);
-        let event = h2.next_event().expect("an answer");
+        h2.data(stream, &message("request"), false);
+        let event = h2.next_event().unwrap();
         let Event::Headers { fields, end: true, .. } = event else { unreachable!("{event:?}") };
         for (name, value) in [(":status", "200"), ("content-type", "application/grpc"), ("grpc-status", "7")] {
             assert_eq!(find_field(&fields, name), Some(value), "{fields:?}");
         }
-        let id = find_field(&fields, "x-nova-decision-id").expect("an id").to_owned();
+        let id = find_field(&fields, "x-nova-decision-id").unwrap().to_owned();
         let record = node.wait_for_record(|record| record["decision_id"] == id.as_str());
-        let message = find_field(&fields, "grpc-message").expect("a message");
-        assert!(message.contains("give the decision id") && message.contains(&id), "{message}");
-        assert!(has_fields(&record, &[("verdict", "deny")]) && record["grpc_status"] == 7 && record["status"] == 200, "{record}");
+        let message = find_field(&fields, "grpc-message").unwrap();
+        assert!(message.contains("include the decision id") && message.contains(&id), "{message}");
+        assert!(
+            has_fields(&record, &[("verdict", "deny")]) && record["grpc_status"] == 7 && record["status"] == 200,
+            "{record}"
+        );
         denials.push(format!("{fields:?}").replace(&id, "ID"));
-        // The rest of a refused call is not wanted, and that is no fault.
-        assert_eq!(h2.next_event().expect("a reset"), Event::Reset { stream, code: 0 });
+        // RST_STREAM with NO_ERROR asks the client to stop sending the request body.
+        assert_eq!(h2.next_event().unwrap(), Event::Reset { stream, code: 0 });
     }
     assert!(denials.iter().all(|denial| *denial == denials[0] && !denial.contains("a-rpc")), "{denials:#?}");
     assert_eq!(unary(&mut h2, 7, GET).trailers, [("grpc-status".to_owned(), "0".to_owned())]);
     assert_eq!(received_heads(&node).len(), 1);
-    // The same for callers of HTTP/1.1 and of gRPC in browsers; others read problem details.
+    // HTTP/1.1 and gRPC-Web clients get the same status. Other content types get problem details.
     for (request_type, expected) in [
         ("application/grpc", Some("application/grpc")),
         ("application/grpc+proto", Some("application/grpc")),
@@ -50,13 +55,15 @@ fn denies_with_trailers_only_status_7() {
         ("application/grpcx", None),
         ("text/plain", None),
     ] {
-        let mut h1 = node.connect_mtls(Some(&node.svid("x")), GRPC_PORT).expect("connected");
+        let mut h1 = node.connect_mtls(Some(&node.svid("x")), GRPC_PORT).unwrap();
         let response = h1.round_trip(format!(
             "POST /orders.v1.Orders/Delete HTTP/1.1\r\nHost: a\r\nContent-Type: {request_type}\r\nContent-Length: 0\r\n\r\n"
         ));
         let response_type = response.header("content-type");
         match expected {
-            Some(expected) => assert_eq!((response.status, response_type.as_deref()), (200, Some(expected)), "{request_type}"),
+            Some(expected) => {
+                assert_eq!((response.status, response_type.as_deref()), (200, Some(expected)), "{request_type}")
+            }
             None => assert_eq!(response_type.as_deref(), Some("application/problem+json"), "{request_type}"),
         }
         assert_eq!(response.header("grpc-status").as_deref(), expected.map(|_| "7"), "{request_type}");
@@ -68,21 +75,23 @@ fn maps_errors_to_grpc_status() {
     let node = Node::start_with(plan());
     let mut h2 = connect_as_x(&node);
     let status = |reply: &H2Response| reply.get("grpc-status").map(str::to_owned);
-    // Malformed: 3. The app is not there: 14.
+    // A malformed call gets INVALID_ARGUMENT (3), and an unreachable app UNAVAILABLE (14).
     let malformed = unary(&mut h2, 1, "/orders.v1.Orders/%2e%2e/Get");
     assert_eq!(status(&malformed).as_deref(), Some("3"), "{malformed:?}");
     node.guest(POD_A).serve(|link, _| drop(link));
     let unavailable = unary(&mut h2, 3, GET);
     assert_eq!(status(&unavailable).as_deref(), Some("14"), "{unavailable:?}");
-    let message = unavailable.get("grpc-message").expect("a message");
+    let message = unavailable.get("grpc-message").unwrap();
     assert!(message.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{message:?}");
-    // An app that speaks HTTP/1.1 only.
+    // An app that supports only HTTP/1.1.
     node.guest(POD_A).serve(nova_testkit::serve_ok);
     let mut other = connect_as_x(&node);
     let http1_only = unary(&mut other, 1, GET);
     assert_eq!(status(&http1_only).as_deref(), Some("14"), "{http1_only:?}");
     drop((h2, other));
-    node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("verdict", "error")]) && record["grpc_status"] == 14);
+    node.wait_for_records(2, |record| {
+        has_fields(record, &[("kind", "request"), ("verdict", "error")]) && record["grpc_status"] == 14
+    });
 }
 
 #[test]
@@ -102,7 +111,10 @@ fn validates_http2_responses() {
     ];
     let count = bad_heads.len();
     let responses: Arc<Vec<Vec<(String, String)>>> = Arc::new(
-        bad_heads.iter().map(|fields| fields.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect()).collect(),
+        bad_heads
+            .iter()
+            .map(|fields| fields.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect())
+            .collect(),
     );
     let case_index = Arc::<AtomicUsize>::default();
     let (app_responses, app_index) = (Arc::clone(&responses), Arc::clone(&case_index));
@@ -137,13 +149,13 @@ fn validates_http2_responses() {
         assert_eq!(reply.get("grpc-status"), Some("14"), "{:?}: {reply:?}", responses[n]);
         assert!(!format!("{reply:?}").contains("evil"), "{reply:?}");
     }
-    // What would speak for us goes, in heads and in trailers.
+    // Headers reserved for the supervisor are stripped from both the head and the trailers.
     case_index.store(count, Ordering::SeqCst);
     let mut h2 = connect_as_x(&node);
     let reply = unary(&mut h2, 1, GET);
     assert_eq!(reply.get("x-fine"), Some("fine"), "{reply:?}");
     assert!(!format!("{reply:?}").contains("forged") && reply.get("alt-svc").is_none(), "{reply:?}");
-    // Trailers without end or of a giant's size end the stream as broken, never as whole.
+    // Oversized trailers reset the stream, so the response never appears complete.
     serve(&node, move |h2, event, _| {
         let Event::Headers { stream, .. } = event else { return };
         h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
@@ -160,7 +172,8 @@ fn app_protocol_error_fails_only_its_call() {
     let node = Node::start_with(plan());
     type Violation = fn(&mut H2Conn<GuestStream>, u32);
     let violations: [Violation; 6] = [
-        // A body before any head, a frame of a stream that is not there, HPACK that is none, a giant frame, no HTTP/2, an end.
+        // In order: DATA before HEADERS, a frame on an unopened stream, invalid HPACK, an oversized
+        // frame, HTTP/1.1, and EOF.
         |h2, stream| h2.send(DATA, 0, stream, b"x"),
         |h2, _| h2.send(HEADERS, END_HEADERS, 2, &[0x88]),
         |h2, stream| h2.send(HEADERS, END_HEADERS, stream, &[0xff; 20]),
@@ -181,10 +194,10 @@ fn app_protocol_error_fails_only_its_call() {
     let mut h2 = connect_as_x(&node);
     for n in 0..violations.len() {
         case_index.store(n, Ordering::SeqCst);
-        let stream = 1 + 2 * u32::try_from(n).expect("few");
+        let stream = 1 + 2 * u32::try_from(n).unwrap();
         let reply = unary(&mut h2, stream, GET);
         assert_eq!(reply.get("grpc-status"), Some("14"), "{n}: {reply:?}");
     }
     case_index.store(violations.len(), Ordering::SeqCst);
-    assert_eq!(unary(&mut h2, 99, GET).status(), 200, "the caller's connection goes on");
+    assert_eq!(unary(&mut h2, 99, GET).status(), 200, "the client connection should stay usable");
 }

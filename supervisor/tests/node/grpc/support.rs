@@ -1,11 +1,11 @@
-//! A node with a gRPC port, and what its two sides say.
+//! Fixtures for the gRPC tests: a node with a gRPC port, and client and app helpers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::h2::{Event, H2Conn, H2Response};
-use nova_testkit::{POD_A, AppLog, GuestStream, Node, NodeOptions, RULES, TlsClient};
+use nova_testkit::{AppLog, GuestStream, Node, NodeOptions, POD_A, RULES, TlsClient};
 
 pub(crate) const GRPC_PORT: u16 = 50051;
 pub(crate) const GET: &str = "/orders.v1.Orders/Get";
@@ -39,28 +39,28 @@ pub(crate) fn head<'a>(path: &'a str, extra: &[(&'a str, &'a str)]) -> Vec<(&'a 
     fields
 }
 
-/// A message as gRPC frames it.
+/// Encodes `text` as a length-prefixed gRPC message.
 pub(crate) fn message(text: &str) -> Vec<u8> {
     let mut bytes = vec![0];
-    bytes.extend(u32::try_from(text.len()).expect("short").to_be_bytes());
+    bytes.extend(u32::try_from(text.len()).unwrap().to_be_bytes());
     bytes.extend(text.bytes());
     bytes
 }
 
 pub(crate) fn unary(h2: &mut H2Conn<TlsClient>, stream: u32, path: &str) -> H2Response {
     h2.headers(stream, &head(path, &[]), false);
-    h2.data(stream, &message("ask"), true);
+    h2.data(stream, &message("request"), true);
     h2.read_response(stream)
 }
 
-/// What an app does with what comes on a connection.
+/// An app's handler for HTTP/2 events.
 pub(crate) type Handler = dyn Fn(&mut H2Conn<GuestStream>, Event, &AppLog) + Send + Sync;
 
-/// An app of HTTP/2 whose every connection hands what comes to `handle`.
+/// Installs an HTTP/2 app that passes every event to `handler`.
 pub(crate) fn serve(node: &Node, handler: impl Fn(&mut H2Conn<GuestStream>, Event, &AppLog) + Send + Sync + 'static) {
     let handler: Arc<Handler> = Arc::new(handler);
     node.guest(POD_A).serve(move |link, app| {
-        // The check of the app's health connects and says nothing.
+        // Health checks connect without sending a preface.
         let Ok(mut h2) = H2Conn::server(link) else { return };
         app.connections.fetch_add(1, Ordering::SeqCst);
         while let Ok(event) = h2.next_event() {
@@ -72,11 +72,11 @@ pub(crate) fn serve(node: &Node, handler: impl Fn(&mut H2Conn<GuestStream>, Even
     });
 }
 
-/// Answers each whole call with one message and status 0.
+/// Responds to each complete call with one message and `grpc-status: 0`.
 pub(crate) fn respond_ok(h2: &mut H2Conn<GuestStream>, event: Event, _: &AppLog) {
     if let Event::Data { stream, end: true, .. } | Event::Headers { stream, end: true, .. } = event {
         h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
-        h2.data(stream, &message("answer"), false);
+        h2.data(stream, &message("response"), false);
         h2.headers(stream, &[("grpc-status", "0")], true);
     }
 }

@@ -1,13 +1,13 @@
-//! What an app answers is read as strictly as what callers ask: an answer with two readings becomes 502, and nothing of it
-//! reaches this caller or the next.
+//! Responses are parsed as strictly as requests. An ambiguous response becomes a 502, and none of
+//! it reaches this client or the next.
 
 use nova_testkit::POD_A;
 
-use super::broken_answers::{ClientResult, AfterResponse, check_response, check_responses};
-use super::support::{ORDER_REQUEST, Fixture, read_head_response, read_until_closed};
+use super::broken_answers::{AfterResponse, ClientResult, check_response, check_responses};
+use super::support::{Fixture, ORDER_REQUEST, read_head_response, read_until_closed};
 
 const STATUS_OK: &str = "HTTP/1.1 200 OK\r\n";
-/// A second answer, which waits for whoever asks next.
+/// A smuggled second response, intended for the next client on the connection.
 const POISON: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nEVIL";
 
 fn assert_bad_gateway(fixture: &Fixture, cases: &[String]) {
@@ -51,7 +51,8 @@ fn rejects_invalid_content_length() {
 fn rejects_invalid_transfer_encoding() {
     let response_with = |value: &str| format!("{STATUS_OK}Transfer-Encoding: {value}\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n");
     let http10 = "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n".to_owned();
-    let duplicated = format!("{STATUS_OK}Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n");
+    let duplicated =
+        format!("{STATUS_OK}Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n");
     let folded = format!("{STATUS_OK}Transfer-Encoding:\r\n chunked\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n");
     let mut cases = vec![http10, duplicated, folded];
     cases.extend(["gzip, chunked", "chunked, identity", "xchunked", "chunked;q=1", "identity"].map(response_with));
@@ -95,7 +96,10 @@ fn rejects_invalid_status_line() {
         "\0\0\x12\x04\0\0\0\0\0",
         "",
     ];
-    assert_bad_gateway(&Fixture::start(), &status_lines.map(|record| format!("{record}\r\nContent-Length: 4\r\n\r\nEVIL")));
+    assert_bad_gateway(
+        &Fixture::start(),
+        &status_lines.map(|record| format!("{record}\r\nContent-Length: 4\r\n\r\nEVIL")),
+    );
 }
 
 #[test]
@@ -120,8 +124,18 @@ fn limits_interim_responses() {
         let bytes = format!("{}{final_response}", "HTTP/1.1 100 Continue\r\n\r\n".repeat(count));
         check_response(&fixture, &bytes, AfterResponse::AllowReuse, ClientResult::Complete(200, "fine"));
     }
-    check_response(&fixture, &format!("{}{final_response}", "HTTP/1.1 100 Continue\r\n\r\n".repeat(17)), AfterResponse::ExpectNoReuse, ClientResult::BadGateway);
-    check_response(&fixture, "HTTP/1.1 103 Early Hints\r\nLink: </x>\r\n\r\n", AfterResponse::Repeat, ClientResult::BadGateway);
+    check_response(
+        &fixture,
+        &format!("{}{final_response}", "HTTP/1.1 100 Continue\r\n\r\n".repeat(17)),
+        AfterResponse::ExpectNoReuse,
+        ClientResult::BadGateway,
+    );
+    check_response(
+        &fixture,
+        "HTTP/1.1 103 Early Hints\r\nLink: </x>\r\n\r\n",
+        AfterResponse::Repeat,
+        ClientResult::BadGateway,
+    );
     let interim_with_body = format!("HTTP/1.1 100 Continue\r\nContent-Length: 4\r\n\r\nEVIL{final_response}");
     check_response(&fixture, &interim_with_body, AfterResponse::ExpectNoReuse, ClientResult::BadGateway);
     check_response(&fixture, "HTTP/1.1 100 Continue\r\n\r\n", AfterResponse::Close, ClientResult::BadGateway);
@@ -132,10 +146,20 @@ fn drops_body_of_204_and_304() {
     let fixture = Fixture::start();
     for status in ["204 No Content", "304 Not Modified"] {
         let bytes = format!("HTTP/1.1 {status}\r\n\r\nEVIL{POISON}");
-        check_response(&fixture, &bytes, AfterResponse::ExpectNoReuse, ClientResult::Complete(status[..3].parse().expect("a status"), ""));
+        check_response(
+            &fixture,
+            &bytes,
+            AfterResponse::ExpectNoReuse,
+            ClientResult::Complete(status[..3].parse().unwrap(), ""),
+        );
     }
     for framing in ["Content-Length: 4\r\n\r\nEVIL", "Transfer-Encoding: chunked\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n"] {
-        check_response(&fixture, &format!("HTTP/1.1 204 No Content\r\n{framing}{POISON}"), AfterResponse::ExpectNoReuse, ClientResult::Complete(204, ""));
+        check_response(
+            &fixture,
+            &format!("HTTP/1.1 204 No Content\r\n{framing}{POISON}"),
+            AfterResponse::ExpectNoReuse,
+            ClientResult::Complete(204, ""),
+        );
     }
 }
 
@@ -145,7 +169,7 @@ fn discards_body_of_head_response() {
     fixture.node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = nova_testkit::read_request(&mut link) {
             app.record(&request);
-            // Answers HEAD as GET, and with bytes that look like one more answer.
+            // Treat HEAD like GET, with a body that looks like another response.
             link.send(format!("{STATUS_OK}Content-Length: {}\r\n\r\n{POISON}", POISON.len()));
             if !request.starts_with("HEAD ") {
                 return;
@@ -157,8 +181,8 @@ fn discards_body_of_head_response() {
         tls.send(ORDER_REQUEST.replace("GET", "HEAD"));
         assert_eq!(read_head_response(&mut tls).header("content-length"), Some(POISON.len().to_string()));
         tls.send(ORDER_REQUEST);
-        let next = tls.read_response().expect("an answer");
-        assert_eq!((next.status, next.text().as_str()), (200, POISON), "the answer to GET itself");
+        let next = tls.read_response().unwrap();
+        assert_eq!((next.status, next.text().as_str()), (200, POISON), "expected the response to the GET request");
     }
 }
 
@@ -187,12 +211,22 @@ fn rejects_endless_head() {
 fn accepts_head_at_limits() {
     let fixture = Fixture::start();
     let fields = "a: b\r\n".repeat(99);
-    check_response(&fixture, &format!("{STATUS_OK}{fields}Content-Length: 4\r\n\r\nfine"), AfterResponse::AllowReuse, ClientResult::Complete(200, "fine"));
+    check_response(
+        &fixture,
+        &format!("{STATUS_OK}{fields}Content-Length: 4\r\n\r\nfine"),
+        AfterResponse::AllowReuse,
+        ClientResult::Complete(200, "fine"),
+    );
     let fields = "a: b\r\n".repeat(99);
     let chunked = format!("{STATUS_OK}{fields}Transfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\n\r\n");
     check_response(&fixture, &chunked, AfterResponse::AllowReuse, ClientResult::Complete(200, "fine"));
     let long_value = "y".repeat(65_000);
-    check_response(&fixture, &format!("{STATUS_OK}X: {long_value}\r\nContent-Length: 4\r\n\r\nfine"), AfterResponse::AllowReuse, ClientResult::Complete(200, "fine"));
+    check_response(
+        &fixture,
+        &format!("{STATUS_OK}X: {long_value}\r\nContent-Length: 4\r\n\r\nfine"),
+        AfterResponse::AllowReuse,
+        ClientResult::Complete(200, "fine"),
+    );
 }
 
 #[test]
@@ -203,7 +237,9 @@ fn discards_bytes_after_response() {
         format!("{STATUS_OK}Content-Length: 4\r\n\r\nfineEVIL"),
         format!("{STATUS_OK}Content-Length: 4\r\n\r\nfine\r\n"),
         format!("{STATUS_OK}Transfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\n\r\n{POISON}"),
-        format!("{STATUS_OK}Transfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\nX: y\r\n\r\nHTTP/1.1 100 Continue\r\n\r\n"),
+        format!(
+            "{STATUS_OK}Transfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\nX: y\r\n\r\nHTTP/1.1 100 Continue\r\n\r\n"
+        ),
     ];
     check_responses(&fixture, &cases, AfterResponse::ExpectNoReuse, ClientResult::Complete(200, "fine"));
 }
@@ -227,9 +263,9 @@ fn strips_reserved_response_headers() {
     let mut tls = fixture.connect();
     let response = tls.round_trip(ORDER_REQUEST);
     assert!(!response.head.contains("forged"), "{}", response.head);
-    assert_eq!((response.status, response.text().as_str()), (403, problem), "its body is its own");
+    assert_eq!((response.status, response.text().as_str()), (403, problem), "the body should be unchanged");
     assert_eq!(response.head.matches("set-cookie: ").count(), 2, "{}", response.head);
-    // The supervisor's own denial has an id in its head, and that is the one in the log.
+    // A real denial carries a decision ID that matches the audit log.
     let denial = tls.round_trip(ORDER_REQUEST.replace("GET", "DELETE"));
     fixture.node.wait_for_record(|record| record["decision_id"] == denial.decision_id().as_str());
 }
@@ -251,6 +287,9 @@ fn forwards_sanitized_trailers_on_request() {
         let mut tls = fixture.connect();
         tls.send(format!("{}{request_headers}\r\n", &ORDER_REQUEST[..ORDER_REQUEST.len() - 2]));
         let response = read_until_closed(&mut tls);
-        assert!(response.ends_with(&format!("\r\n\r\n4\r\nfine\r\n0\r\n{trailers}\r\n")), "{request_headers:?}: {response:?}");
+        assert!(
+            response.ends_with(&format!("\r\n\r\n4\r\nfine\r\n0\r\n{trailers}\r\n")),
+            "{request_headers:?}: {response:?}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! A hostile caller and a hostile app: odd cuts, odd moments, odd ends.
+//! Hostile clients and apps: unusual fragmentation, timing and connection teardown.
 
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use nova_testkit::{POD_A, has_fields, read_head, read_request, wait_until};
 
 use super::smuggling::{CHUNKED_HEAD, SMUGGLED, post};
-use super::support::{HOST, ORDER_REQUEST, POST_HEAD, Fixture, ExpectedRequest, get, read_until_closed};
+use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, POST_HEAD, get, read_until_closed};
 
 #[test]
 fn parses_requests_sent_bytewise() {
@@ -21,7 +21,7 @@ fn parses_requests_sent_bytewise() {
     for byte in bytes.as_bytes() {
         tls.send([*byte]);
     }
-    assert_eq!([(); 5].map(|()| tls.read_response().expect("an answer").status), [200, 200, 200, 403, 200]);
+    assert_eq!([(); 5].map(|()| tls.read_response().unwrap().status), [200, 200, 200, 403, 200]);
     let expected_post = || ExpectedRequest::line("POST /v1/orders/42");
     fixture.assert_app_received(&[
         ExpectedRequest::order(),
@@ -36,7 +36,7 @@ fn parses_requests_sent_bytewise() {
             break;
         }
     }
-    assert_eq!(tls.read_response().expect("an answer").status, 400);
+    assert_eq!(tls.read_response().unwrap().status, 400);
     fixture.assert_app_received(&[]);
 }
 
@@ -48,19 +48,21 @@ fn attributes_pipelined_errors_in_order() {
     fixture.node.guest(POD_A).serve(move |mut link, _| {
         if read_request(&mut link).is_ok() {
             app_has_request.store(true, Ordering::SeqCst);
-            wait_until("the app may die", || app_may_close.load(Ordering::SeqCst));
+            wait_until("the test lets the app close", || app_may_close.load(Ordering::SeqCst));
         }
     });
     let mut tls = fixture.connect();
     tls.send(format!("{ORDER_REQUEST}GET /v1/orders/43 HTTP/1.1\n{HOST}\n"));
-    wait_until("the app has the request", || has_request.load(Ordering::SeqCst));
+    wait_until("the app receives the request", || has_request.load(Ordering::SeqCst));
     may_close.store(true, Ordering::SeqCst);
-    assert_eq!([(); 2].map(|()| tls.read_response().expect("an answer").status), [502, 400]);
+    assert_eq!([(); 2].map(|()| tls.read_response().unwrap().status), [502, 400]);
     assert_eq!(read_until_closed(&mut tls), "");
-    fixture
-        .node
-        .wait_for_record(|record| has_fields(record, &[("kind", "request"), ("reason", "upstream_closed"), ("verdict", "error")]));
-    fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("reason", "malformed"), ("detail", "bare_lf")]));
+    fixture.node.wait_for_record(|record| {
+        has_fields(record, &[("kind", "request"), ("reason", "upstream_closed"), ("verdict", "error")])
+    });
+    fixture.node.wait_for_record(|record| {
+        has_fields(record, &[("kind", "connection"), ("reason", "malformed"), ("detail", "bare_lf")])
+    });
 }
 
 #[test]
@@ -69,7 +71,7 @@ fn ignores_requests_after_connection_close() {
     let closing = get("/v1/orders/42", "Connection: close\r\n");
     let mut tls = fixture.connect();
     tls.send(format!("{closing}{SMUGGLED}{SMUGGLED}"));
-    assert_eq!(tls.read_response().expect("an answer").status, 200);
+    assert_eq!(tls.read_response().unwrap().status, 200);
     assert_eq!(read_until_closed(&mut tls), "");
     fixture.wait_until_idle();
     fixture.assert_app_received(&[ExpectedRequest::order()]);
@@ -87,14 +89,14 @@ fn forwards_early_response_to_upload() {
     for _ in 0..5 {
         let mut tls = fixture.connect();
         tls.send(format!("{POST_HEAD}Content-Length: 50000000\r\n\r\n"));
-        // It goes on sending until nobody listens, as clients do that look for an answer only then.
+        // Keep sending until a write fails, like clients that only then look for a response.
         let chunk = [b'x'; 16 * 1024];
         for _ in 0..64 {
             if tls.write_all(&chunk).is_err() {
                 break;
             }
         }
-        let response = tls.read_response().expect("an answer");
+        let response = tls.read_response().unwrap();
         assert_eq!((response.status, response.text().as_str()), (413, "big"));
     }
 }
@@ -119,9 +121,12 @@ fn unsolicited_response_causes_no_desync() {
         let response = fixture.connect().round_trip(get(&path, ""));
         let is_own_response = response.status == 502 || ["EVIL", &path].contains(&response.text().as_str());
         assert!(is_own_response, "{path}: {response:?}");
-        // The second answer is there before the next caller is: nobody could tell one that comes later from its own.
+        // Wait for the app's second response before the next client connects. If it arrived later,
+        // no proxy could tell it from that client's response.
         let matches_path = |request: &String| request.contains(&format!("{path} "));
-        wait_until("the app has answered too", || response.status == 502 || fixture.node.guest(POD_A).app.requests().iter().any(matches_path));
+        wait_until("the app sends its second response", || {
+            response.status == 502 || fixture.node.guest(POD_A).app.requests().iter().any(matches_path)
+        });
     }
 }
 
@@ -136,7 +141,7 @@ fn drops_non_ascii_reason_phrase() {
     let mut tls = fixture.connect();
     tls.send(get("/v1/orders/42", "Connection: close\r\n"));
     let mut response = Vec::new();
-    tls.read_to_end(&mut response).expect("a good end");
+    tls.read_to_end(&mut response).unwrap();
     let response = String::from_utf8_lossy(&response);
     assert!(response.starts_with("HTTP/1.1 299 <none>\r\n") || response.starts_with("HTTP/1.1 299 \r\n"), "{response}");
     assert!(response.contains("filename=\"caf\u{e9}\""), "{response}");
@@ -146,7 +151,7 @@ fn drops_non_ascii_reason_phrase() {
 fn times_out_trickled_head() {
     let fixture = Fixture::start();
     let mut tls = fixture.connect();
-    tls.tcp().set_read_timeout(Some(Duration::from_millis(200))).expect("set");
+    tls.tcp().set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let mut received = Vec::new();
     for byte in get("/v1/orders/42", &"X: y\r\n".repeat(90)).as_bytes() {
         if tls.write_all(&[*byte]).is_err() {
@@ -178,11 +183,15 @@ fn checks_requests_after_declined_upgrade() {
         upgrade("POST", "Content-Length: 5\r\n", "hello"),
     );
     let expected_post = ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello");
-    fixture.assert_serves(bytes, &[200, 403, 403, 200, 200], &[ExpectedRequest::order(), expected_post, ExpectedRequest::order()]);
+    fixture.assert_serves(
+        bytes,
+        &[200, 403, 403, 200, 200],
+        &[ExpectedRequest::order(), expected_post, ExpectedRequest::order()],
+    );
     let malformed = upgrade("POST", "Transfer-Encoding: chunked\r\n", "5;x\r\nhello\r\n0\r\n\r\n");
     let mut tls = fixture.connect();
     tls.send(format!("{malformed}{SMUGGLED}"));
-    assert_eq!(tls.read_response().expect("an answer").status, 400);
+    assert_eq!(tls.read_response().unwrap().status, 400);
     assert_eq!(read_until_closed(&mut tls), "");
     fixture.wait_until_idle();
     assert!(!fixture.node.guest(POD_A).app.requests().iter().any(|request| request.contains("SMUGGLED")));
@@ -193,10 +202,10 @@ fn unread_body_is_not_smuggled() {
     let fixture = Fixture::start();
     fixture.node.guest(POD_A).serve(|mut link, app| {
         while let Ok(head) = read_head(&mut link) {
-            // Takes a refused expectation for a promise that no body comes.
+            // This app assumes that no body follows a rejected expectation.
             if !head.to_ascii_lowercase().contains("expect:") && head.starts_with("POST ") {
                 let mut body = vec![0; SMUGGLED.len()];
-                link.read_exact(&mut body).expect("the body");
+                link.read_exact(&mut body).unwrap();
             }
             app.record(&head);
             link.send("HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n");
@@ -204,7 +213,7 @@ fn unread_body_is_not_smuggled() {
     });
     let mut tls = fixture.connect();
     tls.send(post(&format!("Expect: 100-continue\r\nContent-Length: {}\r\n", SMUGGLED.len()), SMUGGLED));
-    assert_eq!(tls.read_response().expect("an answer").status, 401);
+    assert_eq!(tls.read_response().unwrap().status, 401);
     assert_eq!(tls.round_trip(ORDER_REQUEST).status, 401);
     let requests = fixture.node.guest(POD_A).app.requests();
     assert!(requests.len() == 2 && !requests.concat().contains("SMUGGLED"), "{requests:#?}");

@@ -1,13 +1,13 @@
-//! Identity headers at the app: ours and no other.
+//! The app receives only the identity headers that the supervisor sets.
 
 use std::io::Write;
 
 use nova_testkit::{dial, read_response};
 
 use super::broken_answers::with_plain_port;
-use super::support::{HOST, ORDER_REQUEST, Fixture, ExpectedRequest, get};
+use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get};
 
-/// Names by which some server or framework learns who calls, from where, over what.
+/// Headers that servers and frameworks trust for the client's identity, address or protocol.
 const IDENTITY_HEADERS: &[&str] = &[
     "X-Forwarded-Client-Cert",
     "X-Forwarded-For",
@@ -38,7 +38,7 @@ const IDENTITY_HEADERS: &[&str] = &[
     "X-Rewrite-URL",
 ];
 
-/// The spellings that CGI-like servers read as one name.
+/// Returns spellings of `name` that CGI-style servers normalize to the same variable.
 fn name_variants(name: &str) -> Vec<String> {
     let mut variants = vec![name.to_owned(), name.to_lowercase(), name.to_uppercase()];
     for separator in ["_", ".", "~", "+", "!"] {
@@ -65,7 +65,8 @@ fn connection_cannot_strip_injected_headers() {
         let headers = format!("Connection: {name}, X-Named\r\nX-Named: evil\r\n{name}x: kept\r\n");
         let similar_header = format!("{}x: kept", name.to_lowercase());
         let is_reserved = name.to_lowercase().starts_with("x");
-        let expected = if is_reserved { ExpectedRequest::order() } else { ExpectedRequest::order().header(&similar_header) };
+        let expected =
+            if is_reserved { ExpectedRequest::order() } else { ExpectedRequest::order().header(&similar_header) };
         fixture.assert_serves(get("/v1/orders/42", &headers), &[200], &[expected]);
     }
 }
@@ -73,13 +74,13 @@ fn connection_cannot_strip_injected_headers() {
 #[test]
 fn plaintext_port_adds_only_address() {
     let fixture = Fixture::with(with_plain_port());
-    let mut tcp = dial(&fixture.node.ip(99), &format!("{}:8080", fixture.node.ip(21))).expect("connected");
+    let mut tcp = dial(&fixture.node.ip(99), &format!("{}:8080", fixture.node.ip(21))).unwrap();
     let spoofed = format!(
         "GET /v1/orders/42 HTTP/1.1\r\n{HOST}X-Forwarded-Client-Cert: URI=spiffe://evil\r\n\
         x_spiffe_id: spiffe://evil\r\nX-Forwarded-For: 6.6.6.6\r\n\r\n"
     );
-    tcp.write_all(spoofed.as_bytes()).expect("sent");
-    assert_eq!(read_response(&mut tcp).expect("an answer").status, 200);
+    tcp.write_all(spoofed.as_bytes()).unwrap();
+    assert_eq!(read_response(&mut tcp).unwrap().status, 200);
     let requests = fixture.node.guest(nova_testkit::POD_A).app.requests();
     let expected = format!(
         "GET /v1/orders/42 HTTP/1.1\r\nhost: service-a.t.nova\r\nx-forwarded-for: {}\r\nx-forwarded-proto: http\r\n\r\n",
@@ -98,7 +99,7 @@ fn accepts_head_at_limits() {
     let expected = (0..99).fold(ExpectedRequest::order(), |expected, _| expected.header("a: b"));
     fixture.assert_serves(get("/v1/orders/42", &headers(99)), &[200], &[expected]);
     fixture.assert_rejects_and_closes(431, &[get("/v1/orders/42", &headers(100))]);
-    // The same for the length of a head: what the supervisor adds is not the caller's fault.
+    // Likewise for the head size: headers added by the supervisor do not count against the limit.
     let overhead = ORDER_REQUEST.len() + "X: \r\n".len();
     let request_of_size = |bytes: usize| get("/v1/orders/42", &format!("X: {}\r\n", "y".repeat(bytes - overhead)));
     let value = format!("x: {}", "y".repeat(64 * 1024 - overhead));

@@ -1,8 +1,8 @@
-//! Items 31 to 41: which destination a request names.
+//! A request must name exactly one destination (items 31 to 41 of the request smuggling checklist).
 
-use nova_testkit::{POD_A, POD_B, HTTPS_PORT, NodeOptions, RULES, TlsClient, client_config, dial, has_fields};
+use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, POD_B, RULES, TlsClient, client_config, dial, has_fields};
 
-use super::support::{HOST, ORDER_REQUEST, Fixture, ExpectedRequest, get};
+use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get};
 
 #[test]
 fn absolute_target_must_match_host() {
@@ -30,7 +30,10 @@ fn absolute_target_must_match_host() {
         ],
     );
     let records = fixture.node.wait_for_records(4, |record| has_fields(record, &[("detail", "authority_mismatch")]));
-    assert!(records.iter().all(|record| has_fields(record, &[("reason", "bad_destination"), ("dest_host", "https")])), "{records:#?}");
+    assert!(
+        records.iter().all(|record| has_fields(record, &[("reason", "bad_destination"), ("dest_host", "https")])),
+        "{records:#?}"
+    );
     for target in ["http://service-a.t.nova/v1/orders/42", "HTTP://SERVICE-A.t.nova.:80/v1/orders/42"] {
         fixture.assert_serves(absolute(target, HOST), &[200], &[ExpectedRequest::order()]);
     }
@@ -45,20 +48,24 @@ fn absolute_target_must_match_host() {
 fn rejects_connect() {
     let fixture = Fixture::start();
     let connect = |host: &str| format!("CONNECT service-a.t.nova:8443 HTTP/1.1\r\n{host}\r\n{ORDER_REQUEST}");
-    fixture.assert_rejects_and_closes(400, &[connect(HOST), connect("Host: service-a.t.nova:8443\r\n"), connect("Host: b.t.nova\r\n")]);
+    fixture.assert_rejects_and_closes(
+        400,
+        &[connect(HOST), connect("Host: service-a.t.nova:8443\r\n"), connect("Host: b.t.nova\r\n")],
+    );
 }
 
 #[test]
 fn sni_and_host_do_not_route() {
     let fixture = Fixture::start();
-    let tcp = dial(&fixture.node.ip(99), &format!("{}:{HTTPS_PORT}", fixture.node.ip(21))).expect("connected");
-    let mut tls = TlsClient::handshake(tcp, client_config(Some(&fixture.x)), "b.t.nova").expect("a handshake");
+    let tcp = dial(&fixture.node.ip(99), &format!("{}:{HTTPS_PORT}", fixture.node.ip(21))).unwrap();
+    let mut tls = TlsClient::handshake(tcp, client_config(Some(&fixture.x)), "b.t.nova").unwrap();
     assert_eq!(tls.round_trip("GET /v1/orders/42 HTTP/1.1\r\nHost: b.t.nova\r\n\r\n").status, 200);
-    // What is granted for service-a is what counts, and b grants x nothing.
+    // The rules of service-a apply, regardless of SNI and `Host`. Workload b grants x nothing.
     assert_eq!(tls.round_trip("GET /anything HTTP/1.1\r\nHost: b.t.nova\r\n\r\n").status, 403);
     fixture.assert_app_received(&[ExpectedRequest::order().host("b.t.nova")]);
     assert!(fixture.node.guest(POD_B).app.requests().is_empty());
-    let records = fixture.node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    let records =
+        fixture.node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
     assert!(records.iter().all(|record| record["workload"] == "service-a"), "{records:#?}");
 }
 
@@ -122,7 +129,7 @@ fn rejects_wrong_target_form() {
             post("service-a.t.nova:8443"),
         ],
     );
-    // `*` belongs to OPTIONS, and only a rule that says so grants it.
+    // The asterisk form is valid for OPTIONS, but needs a rule that grants it explicitly.
     fixture.assert_denies(403, &[format!("OPTIONS * HTTP/1.1\r\n{HOST}\r\n")]);
 }
 
@@ -140,7 +147,10 @@ fn accepts_only_http_schemes() {
 fn rejects_invalid_ports() {
     let fixture = Fixture::start();
     let connect = |port: &str| format!("CONNECT service-a.t.nova{port} HTTP/1.1\r\n{HOST}\r\n{ORDER_REQUEST}");
-    fixture.assert_rejects_and_closes(400, &[":0", ":65536", ":99999", ":+443", ":0443", ":443x", ":", "", ":443:443", ":-1"].map(connect));
+    fixture.assert_rejects_and_closes(
+        400,
+        &[":0", ":65536", ":99999", ":+443", ":0443", ":443x", ":", "", ":443:443", ":-1"].map(connect),
+    );
     let host = |port: &str| format!("GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova{port}\r\n\r\n");
     fixture.assert_rejects_and_closes(400, &[":+443", ":", ":443x", ":443:443", ":-1", ":4 43", ":\t443"].map(host));
     fixture.assert_denies(400, &[":0", ":65536", ":99999", ":0443"].map(host));
@@ -183,7 +193,8 @@ fn rejects_non_http_prefix() {
 
 #[test]
 fn never_acts_as_forward_proxy() {
-    // The port is no proxy: nothing loops through it, and nothing about hops is believed or added.
+    // An ingress port is not a forward proxy: requests cannot loop through it, and it neither
+    // interprets nor adds `Via` or `Max-Forwards`.
     let rules = format!(
         "{RULES}  - id: x-to-b\n    tenant: t\n    from: {{workload: x}}\n    to: {{workload: b, port: https}}\n"
     );

@@ -1,9 +1,10 @@
-//! Items 51 to 59: what else belongs to a message, and how messages follow each other.
+//! Trailers, pipelining, versions and hop-by-hop headers (items 51 to 59 of the request smuggling
+//! checklist).
 
 use nova_testkit::read_head;
 
 use super::smuggling::{CHUNKED_HEAD, SMUGGLED, post};
-use super::support::{HOST, ORDER_REQUEST, Fixture, ExpectedRequest, read_head_response, get, read_until_closed};
+use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get, read_head_response, read_until_closed};
 
 #[test]
 fn validates_request_trailers() {
@@ -35,16 +36,20 @@ fn validates_request_trailers() {
 fn authorizes_each_pipelined_request() {
     let fixture = Fixture::start();
     let denied = ORDER_REQUEST.replace("GET", "DELETE");
-    fixture.assert_serves(format!("{ORDER_REQUEST}{denied}{ORDER_REQUEST}{denied}"), &[200, 403, 200, 403], &[ExpectedRequest::order(), ExpectedRequest::order()]);
+    fixture.assert_serves(
+        format!("{ORDER_REQUEST}{denied}{ORDER_REQUEST}{denied}"),
+        &[200, 403, 200, 403],
+        &[ExpectedRequest::order(), ExpectedRequest::order()],
+    );
     let with_body =
         format!("DELETE /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: {}\r\n\r\n{SMUGGLED}", SMUGGLED.len());
-    // What was the body of a denied request is not the next one.
+    // The body of a denied request must not be parsed as the next request.
     fixture.assert_serves(format!("{with_body}{ORDER_REQUEST}"), &[403, 200], &[ExpectedRequest::order()]);
     let malformed = ORDER_REQUEST.replace("HTTP/1.1\r\n", "HTTP/1.1\n");
     let mut tls = fixture.connect();
     tls.send(format!("{ORDER_REQUEST}{malformed}{SMUGGLED}"));
-    assert_eq!(tls.read_response().expect("the good one is served").status, 200);
-    assert_eq!(tls.read_response().expect("the bad one is refused").status, 400);
+    assert_eq!(tls.read_response().unwrap().status, 200);
+    assert_eq!(tls.read_response().unwrap().status, 400);
     assert_eq!(read_until_closed(&mut tls), "");
     fixture.assert_app_received(&[ExpectedRequest::order()]);
 }
@@ -54,8 +59,15 @@ fn handles_bodyless_methods() {
     let fixture = Fixture::start();
     let head = format!("TRACE /v1/orders/42 HTTP/1.1\r\n{HOST}");
     let sized = format!("{head}Content-Length: {}\r\n\r\n{SMUGGLED}", SMUGGLED.len());
-    fixture.assert_rejects_and_closes(400, &[sized, format!("{head}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}")]);
-    fixture.assert_serves(get("/v1/orders/42", "Content-Length: 0\r\n"), &[200], &[ExpectedRequest::order().header("content-length: 0")]);
+    fixture.assert_rejects_and_closes(
+        400,
+        &[sized, format!("{head}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}")],
+    );
+    fixture.assert_serves(
+        get("/v1/orders/42", "Content-Length: 0\r\n"),
+        &[200],
+        &[ExpectedRequest::order().header("content-length: 0")],
+    );
     let mut tls = fixture.connect();
     tls.send(ORDER_REQUEST.replace("GET", "HEAD"));
     assert_eq!(read_head_response(&mut tls).status, 200);
@@ -81,13 +93,13 @@ fn accepts_only_http_1_0_and_1_1() {
     fixture.assert_rejects_and_closes(400, &versions.map(version));
     let mut tls = fixture.connect();
     tls.send(version(" HTTP/1.0"));
-    let head = read_head(&mut tls).expect("an answer");
+    let head = read_head(&mut tls).unwrap();
     assert!(head.starts_with("HTTP/1.0 200 ") && !head.to_ascii_lowercase().contains("transfer-encoding"), "{head}");
     assert_eq!(read_until_closed(&mut tls), "GET /v1/orders/42 HTTP/1.1");
-    // Load balancers ask so whether a server is there.
+    // Load balancers send health checks like this one, without a `Host` header.
     let mut tls = fixture.connect();
     tls.send("GET /v1/orders/42 HTTP/1.0\r\n\r\n");
-    assert!(read_head(&mut tls).expect("an answer").starts_with("HTTP/1.0 200 "));
+    assert!(read_head(&mut tls).unwrap().starts_with("HTTP/1.0 200 "));
     fixture.assert_app_received(&[ExpectedRequest::order(), ExpectedRequest::order().host("service-a")]);
 }
 
@@ -102,9 +114,10 @@ fn ignores_h2c_upgrade_offer() {
         assert!(response.head.starts_with("HTTP/1.1 200 ") && response.header("upgrade").is_none(), "{response:?}");
     }
     fixture.assert_app_received(&[ExpectedRequest::order(), ExpectedRequest::order(), ExpectedRequest::order()]);
-    // Who takes the offer for accepted speaks HTTP/2 on a connection that is HTTP/1.1.
+    // A client that assumes the upgrade succeeded sends HTTP/2 on a connection that is still
+    // HTTP/1.1.
     tls.send(format!("{h2c_request}PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"));
-    assert_eq!([(); 2].map(|()| tls.read_response().expect("an answer").status), [200, 400]);
+    assert_eq!([(); 2].map(|()| tls.read_response().unwrap().status), [200, 400]);
     assert_eq!(read_until_closed(&mut tls), "");
     let h2c_post = post(&format!("{offer}Content-Length: 5\r\n"), "hello");
     fixture.assert_app_received(&[ExpectedRequest::order()]);
@@ -139,7 +152,11 @@ fn strips_proxy_and_reserved_headers() {
     let headers = "Proxy-Authorization: Basic dTpw\r\nProxy-Connection: keep-alive\r\nProxy-Authenticate: Basic\r\n\
         Proxy_Authorization: Basic dTpw\r\nProxy: http://evil.test\r\nTE: gzip, deflate\r\nX-Nova-Decision-Id: 1\r\n\
         X_NOVA_PEER: evil\r\nx-nova: evil\r\nX-Forwarded-Client-Cert: evil\r\nAuthorization: Bearer kept\r\n";
-    fixture.assert_serves(get("/v1/orders/42", headers), &[200], &[ExpectedRequest::order().header("authorization: Bearer kept")]);
+    fixture.assert_serves(
+        get("/v1/orders/42", headers),
+        &[200],
+        &[ExpectedRequest::order().header("authorization: Bearer kept")],
+    );
     fixture.assert_serves(
         get("/v1/orders/42", "TE: gzip, trailers\r\nConnection: TE\r\n"),
         &[200],
@@ -151,20 +168,29 @@ fn strips_proxy_and_reserved_headers() {
 fn sends_100_continue_only_if_allowed() {
     let fixture = Fixture::start();
     let with_expect = |value: &str| post(&format!("Content-Length: 5\r\nExpect: {value}\r\n"), "hello");
-    fixture.assert_rejects_and_closes(400, &["200-ok", "", "100-continue, x", "x", "100 continue", "100-continue;q=1"].map(with_expect));
-    fixture.assert_rejects_and_closes(400, &[post("Expect: 100-continue\r\nExpect: 100-continue\r\nContent-Length: 5\r\n", "hello")]);
+    fixture.assert_rejects_and_closes(
+        400,
+        &["200-ok", "", "100-continue, x", "x", "100 continue", "100-continue;q=1"].map(with_expect),
+    );
+    fixture.assert_rejects_and_closes(
+        400,
+        &[post("Expect: 100-continue\r\nExpect: 100-continue\r\nContent-Length: 5\r\n", "hello")],
+    );
     let head = |method: &str| {
         format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: 5\r\nExpect: 100-Continue\r\n\r\n")
     };
     let mut tls = fixture.connect();
     tls.send(head("DELETE"));
-    let response_head = read_head(&mut tls).expect("an answer");
-    assert!(response_head.starts_with("HTTP/1.1 403 "), "a body that nobody wants was asked for: {response_head}");
+    let response_head = read_head(&mut tls).unwrap();
+    assert!(
+        response_head.starts_with("HTTP/1.1 403 "),
+        "a denied request should not get 100 Continue: {response_head}"
+    );
     let mut tls = fixture.connect();
     tls.send(head("POST"));
-    assert!(read_head(&mut tls).expect("an answer").starts_with("HTTP/1.1 100 "));
+    assert!(read_head(&mut tls).unwrap().starts_with("HTTP/1.1 100 "));
     tls.send("hello");
-    assert_eq!(tls.read_response().expect("an answer").status, 200);
+    assert_eq!(tls.read_response().unwrap().status, 200);
     let expected = ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello");
     fixture.assert_app_received(&[expected]);
 }

@@ -1,5 +1,5 @@
-//! HTTP/1 at an ingress port, judged from outside: raw bytes go in, and what counts is which bytes the app behind the port
-//! received and which the caller read. Numbers in names are those of the check list of request identity and smuggling.
+//! Black-box tests of HTTP/1 ingress. Each test writes raw bytes and checks the bytes that the app
+//! and the client receive.
 
 mod answers;
 mod attacks;

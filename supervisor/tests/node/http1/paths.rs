@@ -1,11 +1,12 @@
-//! Items 60 to 62: the path that is decided is the path that is sent, and the method too.
+//! The path and method that policy evaluates are the ones that are forwarded (items 60 to 62 of the
+//! request smuggling checklist).
 
-use nova_testkit::{POD_A, NodeOptions, decision_input, has_fields, read_request};
+use nova_testkit::{NodeOptions, POD_A, decision_input, has_fields, read_request};
 use serde_json::{Value, json};
 
-use super::support::{HOST, Fixture, ExpectedRequest, get};
+use super::support::{ExpectedRequest, Fixture, HOST, get};
 
-/// Everything that means `/v1/admin` to some server, or nothing to another.
+/// Paths that servers interpret differently. Some resolve to `/v1/admin`, and others are invalid.
 const AMBIGUOUS_PATHS: &[&str] = &[
     "/v1/orders/../admin",
     "/v1/orders/..",
@@ -54,12 +55,17 @@ fn rejects_ambiguous_path_before_policy() {
     let fixture = Fixture::start();
     let cases: Vec<_> = AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect();
     fixture.assert_denies(400, &cases);
-    let records = fixture.node.wait_for_records(cases.len(), |record| has_fields(record, &[("kind", "request"), ("reason", "bad_path")]));
-    // Nothing was decided, and nothing of the path is in the log as if it had been one.
-    assert!(records.iter().all(|record| decision_input(record).is_null() && record["path"] == "unparsed"), "{records:#?}");
+    let records = fixture
+        .node
+        .wait_for_records(cases.len(), |record| has_fields(record, &[("kind", "request"), ("reason", "bad_path")]));
+    // Policy was not evaluated, and the invalid path does not appear in the audit log.
+    assert!(
+        records.iter().all(|record| decision_input(record).is_null() && record["path"] == "unparsed"),
+        "{records:#?}"
+    );
 }
 
-/// The rules with a change of those for requests to service-a.
+/// Starts a fixture with `change` applied to the rules for requests to service-a.
 fn start_with_rule_change(change: Value) -> Fixture {
     Fixture::with(NodeOptions::default().edit_rule("x-to-a", change.clone()).edit_rule("partner-to-a", change))
 }
@@ -72,9 +78,13 @@ fn rejects_encoded_slash_even_in_audit_mode() {
         fixture.assert_denies(400, &paths.map(|path| get(path, "")));
         let denial = [("kind", "request"), ("verdict", "deny"), ("reason", "escaped_slash")];
         let records = fixture.node.wait_for_records(paths.len(), |record| has_fields(record, &denial));
-        // It was decided, on this pair and in the one spelling.
-        let encoded = |record: &Value| decision_input(record)["path"].as_str().is_some_and(|encoded| encoded.contains("%2F"));
-        assert!(records.iter().all(|record| encoded(record) && decision_input(record)["peer"] == record["peer"]), "{mode}: {records:#?}");
+        // Policy was evaluated for this peer, on the normalized path.
+        let encoded =
+            |record: &Value| decision_input(record)["path"].as_str().is_some_and(|encoded| encoded.contains("%2F"));
+        assert!(
+            records.iter().all(|record| encoded(record) && decision_input(record)["peer"] == record["peer"]),
+            "{mode}: {records:#?}"
+        );
         let response = fixture.connect().round_trip(get(paths[0], ""));
         assert!(response.text().contains("encoded_slash"), "{response:?}");
     }
@@ -90,10 +100,12 @@ fn forwards_encoded_slash_when_allowed() {
     ] {
         fixture.assert_serves(get(sent, ""), &[200], &[ExpectedRequest::line(&format!("GET {forwarded}"))]);
         let path = forwarded.split('?').next().unwrap_or_default();
-        let records = fixture.node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("path", path)]));
+        let records =
+            fixture.node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("path", path)]));
         assert_eq!(decision_input(&records[0])["path"], path, "{records:#?}");
     }
-    // A slash it is not, so what it is in front of is not below the prefix; and what is ambiguous stays refused.
+    // `%2F` is not a separator, so these paths are outside the prefix. Ambiguous paths are still
+    // rejected.
     fixture.assert_denies(403, &[get("/v1/orders%2F42", ""), get("/v1%2Forders/42", "")]);
     fixture.assert_denies(400, &AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect::<Vec<_>>());
 }
@@ -120,7 +132,7 @@ fn matches_every_path_interpretation() {
     for path in ["/v1/orders/ts=00%253A00/p", "/v1/orders/a//b///c//", "/v1/orders//%2520x?a=//%2520"] {
         fixture.assert_serves(get(path, ""), &[200], &[ExpectedRequest::line(&format!("GET {path}"))]);
     }
-    // Merged they are below the prefix, and as they stand they are not.
+    // These paths match the prefix only after merging slashes, but every interpretation must match.
     fixture.assert_denies(403, &["/v1//orders/42", "//v1/orders/42", "/v1//orders//42"].map(|path| get(path, "")));
     fixture.assert_denies(400, &AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect::<Vec<_>>());
     fixture.assert_denies(400, &[get("/v1/orders/g%2Fp", "")]);
@@ -150,7 +162,8 @@ fn evaluates_path_as_forwarded() {
     ] {
         fixture.assert_serves(get(sent, ""), &[200], &[ExpectedRequest::line(&format!("GET {forwarded}"))]);
         let path = forwarded.split('?').next().unwrap_or_default();
-        let records = fixture.node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("path", path)]));
+        let records =
+            fixture.node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("path", path)]));
         assert_eq!(decision_input(&records[0])["path"], path, "{records:#?}");
     }
 }
@@ -193,20 +206,21 @@ fn denies_method_override_parameter() {
 #[test]
 fn always_rejects_trace_and_track() {
     let fixture = Fixture::with(NodeOptions::default().edit_rule("x-to-a", json!({"http": {"methods": null}})));
-    let request = |method: &str| format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}Authorization: Bearer SECRET\r\n\r\n");
+    let request =
+        |method: &str| format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}Authorization: Bearer SECRET\r\n\r\n");
     for method in ["TRACE", "TRACK", "trace", "Track", "connect", "Connect"] {
         let mut tls = fixture.connect();
         let response = tls.round_trip(request(method));
         assert_eq!(response.status, 400, "{method}: {response:?}");
         assert!(!format!("{}{}", response.head, response.text()).contains("SECRET"), "{response:?}");
-        // What a guest's proxy takes is of no use to whoever calls a service.
+        // Advice about the guest's proxy would not help a client of a service.
         assert!(
-            response.text().contains("call the service with another one") && !response.text().contains("proxy"),
+            response.text().contains("use a method other than CONNECT or TRACE") && !response.text().contains("proxy"),
             "{response:?}"
         );
     }
     fixture.assert_app_received(&[]);
-    // The rule is for every method indeed.
+    // Confirm that the rule does allow any other method.
     let expected = ExpectedRequest::line("PURGE /v1/orders/42").header("authorization: Bearer SECRET");
     fixture.assert_serves(request("PURGE"), &[200], &[expected]);
 }

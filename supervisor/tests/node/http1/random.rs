@@ -1,17 +1,18 @@
-//! Mutated streams of requests, against an app that reads as carelessly as any: whatever it takes for a request was decided.
+//! Property tests that send mutated HTTP/1 streams to an app with a lenient parser. Every request
+//! it parses must have been authorized.
 
 use std::cell::Cell;
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use nova_testkit::{POD_A, AppLog, HTTPS_PORT, GuestStream, wait_until};
+use nova_testkit::{AppLog, GuestStream, HTTPS_PORT, POD_A, wait_until};
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 
 use super::broken_answers::{AfterResponse, serve_once};
-use super::support::{HOST, ORDER_REQUEST, Fixture, read_until_closed};
+use super::support::{Fixture, HOST, ORDER_REQUEST, read_until_closed};
 
-/// A request that no rule grants, where a careless parser may find it.
+/// A request that no rule allows, embedded where a lenient parser may find it.
 const FORBIDDEN_REQUEST: &str = "DELETE /v1/admin?evil HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
 fn sample_requests() -> Vec<String> {
@@ -33,7 +34,7 @@ fn sample_requests() -> Vec<String> {
     ]
 }
 
-/// What makes one parser differ from another.
+/// Generates fragments that are known to cause parser differentials.
 fn fragments() -> impl Strategy<Value = String> {
     let candidates = [
         "\r\nTransfer-Encoding: chunked",
@@ -75,7 +76,7 @@ fn request_streams() -> impl Strategy<Value = Vec<u8>> {
 
 fn mutate(mut text: String, edits: Vec<(prop::sample::Index, bool, String)>) -> String {
     for (offset, replace, fragment) in edits {
-        // All of it is ASCII.
+        // The text is ASCII, so every index is a character boundary.
         let offset = offset.index(text.len());
         text.replace_range(offset..offset + usize::from(replace), &fragment);
     }
@@ -97,19 +98,19 @@ fn mutated_requests_cannot_bypass_policy() {
         let responses = read_until_closed(&mut tls);
         drop(tls);
         fixture.wait_until_idle();
-        let heads = std::mem::take(&mut *fixture.node.guest(POD_A).app.requests.lock().expect("no panic"));
+        let heads = std::mem::take(&mut *fixture.node.guest(POD_A).app.requests.lock().unwrap());
         arrived.set(arrived.get() + heads.len());
         for head in &heads {
             prop_assert!(
                 is_authorized(head, &xfcc),
-                "{:?} became {head:?}, answers {responses:?}",
+                "{:?} was forwarded as {head:?}, responses: {responses:?}",
                 String::from_utf8_lossy(&bytes)
             );
         }
         Ok(())
     });
     assert!(outcome.is_ok(), "{outcome:?}");
-    assert!(arrived.get() > 100, "only {} requests arrived, which shows nothing", arrived.get());
+    assert!(arrived.get() > 100, "only {} requests reached the app, too few to be meaningful", arrived.get());
 }
 
 fn response_streams() -> impl Strategy<Value = String> {
@@ -137,21 +138,22 @@ fn mutated_responses_cannot_poison_pool() {
         fixture.clear_requests();
         serve_once(&fixture, &bytes, AfterResponse::ExpectNoReuse);
         let identity = fixture.node.svid("x");
-        let mut tls = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).expect("connected");
-        // An answer without end is given up: by then it has come as far as it will.
-        tls.tcp().set_read_timeout(Some(Duration::from_millis(300))).expect("set");
+        let mut tls = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap();
+        // An incomplete response never finishes, so stop reading once all of it has had time to
+        // arrive.
+        tls.tcp().set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         tls.send(ORDER_REQUEST);
-        wait_until("the app is asked", || !fixture.node.guest(POD_A).app.requests().is_empty());
+        wait_until("the app receives the request", || !fixture.node.guest(POD_A).app.requests().is_empty());
         let first = tls.read_response();
         if first.is_err() {
             drop(tls);
             fixture.wait_until_idle();
         }
-        let next = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).expect("connected").round_trip(ORDER_REQUEST);
+        let next = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap().round_trip(ORDER_REQUEST);
         prop_assert_eq!(
             (next.status, next.text()),
             (200, "honest".to_owned()),
-            "after {:?}, answered {:?}",
+            "app sent {:?}, first response: {:?}",
             bytes,
             first
         );
@@ -179,7 +181,8 @@ fn is_authorized(head: &str, xfcc: &str) -> bool {
         && count_header("content-length") + count_header("transfer-encoding") <= 1
 }
 
-/// Reads lines that end in LF, the first length it finds before any coding, and sizes up to whatever is no digit.
+/// Serves requests with a deliberately lenient parser, which accepts bare LF, prefers the first
+/// `Content-Length` to `Transfer-Encoding`, and ignores trailing garbage in sizes.
 fn serve_leniently(mut link: GuestStream, app: &AppLog) {
     let (mut buffer, mut chunk) = (Vec::new(), [0; 4096]);
     while let Ok(read @ 1..) = link.read(&mut chunk) {

@@ -1,15 +1,16 @@
-//! What real clients and servers send although no document asks for it, and what stays refused beside it.
+//! Nonstandard but harmless messages from real clients and servers, and the similar ones that must
+//! still be rejected.
 
 use std::io::{Read, Write};
 
-use nova_testkit::{POD_A, AppLog, GuestStream, NodeOptions, header, decision_input, read_head};
+use nova_testkit::{AppLog, GuestStream, NodeOptions, POD_A, decision_input, header, read_head};
 use serde_json::json;
 
-use super::broken_answers::{ClientResult, AfterResponse, check_response};
+use super::broken_answers::{AfterResponse, ClientResult, check_response};
 use super::smuggling::{SMUGGLED, post};
-use super::support::{HOST, ORDER_REQUEST, Fixture, ExpectedRequest, get, read_until_closed};
+use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get, read_until_closed};
 
-/// The rules with every method that may have a body nobody expects.
+/// Starts a fixture that allows every method, including those that rarely have a body.
 fn start_with_all_methods() -> Fixture {
     Fixture::with(NodeOptions::default().edit_rule("x-to-a", json!({"http": {"methods": ["*"]}})))
 }
@@ -19,22 +20,28 @@ fn forwards_unusual_body_then_closes() {
     let fixture = start_with_all_methods();
     for method in ["GET", "DELETE", "OPTIONS"] {
         let head = format!("{method} /v1/orders/_search HTTP/1.1\r\n{HOST}");
-        let base_request = || ExpectedRequest::line(&format!("{method} /v1/orders/_search")).header("connection: close");
+        let base_request =
+            || ExpectedRequest::line(&format!("{method} /v1/orders/_search")).header("connection: close");
         let sized = format!("{head}Content-Length: 5\r\n\r\nhello{ORDER_REQUEST}");
         let expected = base_request().header("content-length: 5").body("hello");
         fixture.assert_serves(sized, &[200, 200], &[expected, ExpectedRequest::order()]);
-        let chunked = format!("{head}Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n1\r\n!\r\n0\r\n\r\n{ORDER_REQUEST}");
+        let chunked =
+            format!("{head}Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n1\r\n!\r\n0\r\n\r\n{ORDER_REQUEST}");
         let expected = base_request().header("transfer-encoding: chunked").body("hello!|");
         fixture.assert_serves(chunked, &[200, 200], &[expected, ExpectedRequest::order()]);
     }
     let mut tls = fixture.connect();
     tls.send(format!("HEAD /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: 5\r\n\r\nhello"));
     assert_eq!(super::support::read_head_response(&mut tls).status, 200);
-    let expected = ExpectedRequest::line("HEAD /v1/orders/42").header("connection: close").header("content-length: 5").body("hello");
+    let expected = ExpectedRequest::line("HEAD /v1/orders/42")
+        .header("connection: close")
+        .header("content-length: 5")
+        .body("hello");
     fixture.assert_app_received(&[expected]);
 }
 
-/// Reads no body, as many servers do for a GET, and takes what follows for the next request unless nothing may follow.
+/// Serves requests without reading their bodies, as many servers do for GET. Any body is parsed as
+/// the next request unless the head has `Connection: close`.
 fn serve_ignoring_bodies(mut link: GuestStream, app: &AppLog) {
     while let Ok(head) = read_head(&mut link) {
         app.record(&head);
@@ -61,19 +68,19 @@ fn unread_get_body_is_not_smuggled() {
             tls.send(format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}{framed_body}"));
             let status = match method {
                 "HEAD" => super::support::read_head_response(&mut tls).status,
-                _ => tls.read_response().expect("an answer").status,
+                _ => tls.read_response().unwrap().status,
             };
             assert_eq!(status, 200, "{method}");
             assert_eq!(fixture.connect().round_trip(ORDER_REQUEST).status, 200, "{method}");
             drop(tls);
             fixture.wait_until_idle();
-            let requests = std::mem::take(&mut *fixture.node.guest(POD_A).app.requests.lock().expect("no panic"));
+            let requests = std::mem::take(&mut *fixture.node.guest(POD_A).app.requests.lock().unwrap());
             assert!(requests.len() == 2 && !requests.concat().contains("SMUGGLED"), "{method}: {requests:#?}");
         }
     }
 }
 
-/// Sends back every field that it gets and whose name begins with `x-kept`.
+/// Echoes every request header whose name starts with `x-kept`.
 fn echo_headers(mut link: GuestStream, _: &AppLog) {
     let mut head = Vec::new();
     let mut byte = [0];
@@ -112,7 +119,7 @@ fn preserves_non_ascii_header_values() {
         let mut response = Vec::new();
         while !response.ends_with(b"\r\n\r\n") {
             let mut byte = [0];
-            tls.read_exact(&mut byte).expect("an answer");
+            tls.read_exact(&mut byte).unwrap();
             response.push(byte[0]);
         }
         let line = [b"x-kept: ", value, b"\r\n"].concat();
@@ -129,7 +136,9 @@ fn rejects_non_ascii_framing_headers() {
     };
     let cases: Vec<_> = ["Content-Length", "Transfer-Encoding", "Connection", "Upgrade", "TE", "Trailer", "Expect"]
         .into_iter()
-        .flat_map(|name| [request_with(name, b"close\xe9"), request_with(name, b"\xa05"), request_with(name, b"chunked\xff")])
+        .flat_map(|name| {
+            [request_with(name, b"close\xe9"), request_with(name, b"\xa05"), request_with(name, b"chunked\xff")]
+        })
         .collect();
     fixture.assert_rejects_and_closes(400, &cases);
     fixture.assert_rejects_and_closes(400, &[b"GET /v1/orders/42 HTTP/1.1\r\nHost: service-\xe0.t.nova\r\n\r\n"]);
@@ -157,10 +166,11 @@ fn percent_encodes_raw_path_characters() {
     }
     let records = fixture.node.wait_for_records(paths.len(), |record| record["kind"] == "request");
     assert!(records.iter().all(|record| decision_input(record)["path"] == record["path"]), "{records:#?}");
-    let mut logged: Vec<_> = records.iter().map(|record| record["path"].as_str().unwrap_or_default().to_owned()).collect();
+    let mut logged: Vec<_> =
+        records.iter().map(|record| record["path"].as_str().unwrap_or_default().to_owned()).collect();
     logged.sort_unstable();
     paths.sort_unstable();
-    assert_eq!(logged, paths, "the log says what was sent");
+    assert_eq!(logged, paths, "the audit log should record the forwarded paths");
     let rejected = ["/v1/orders/a\\b", "/v1/orders/<a>", "/v1/orders/>", "/v1/orders/..|/../x"];
     fixture.assert_denies(400, &rejected.map(|path| get(path, "")));
 }
@@ -185,13 +195,13 @@ fn preserves_query_bytes() {
         let line = format!("GET /v1/orders/42?{query} HTTP/1.1");
         assert_eq!((response.status, response.text()), (200, line), "{query}");
     }
-    // Many in one write, and between others, come out as they went in.
+    // The queries also survive pipelining between ordinary requests.
     let pipelined: String =
         queries.iter().map(|query| format!("{ORDER_REQUEST}{}", get(&format!("/v1/orders/7?{query}"), ""))).collect();
     tls.send(pipelined);
     for query in queries {
-        assert_eq!(tls.read_response().expect("an answer").text(), "GET /v1/orders/42 HTTP/1.1");
-        assert_eq!(tls.read_response().expect("an answer").text(), format!("GET /v1/orders/7?{query} HTTP/1.1"));
+        assert_eq!(tls.read_response().unwrap().text(), "GET /v1/orders/42 HTTP/1.1");
+        assert_eq!(tls.read_response().unwrap().text(), format!("GET /v1/orders/7?{query} HTTP/1.1"));
     }
     fixture.clear_requests();
     let targets: [&[u8]; 6] = [b"?a#b", b"?a b", b"?a\tb", b"?a\x7f", b"?caf\xc3\xa9", b"?\xc2\xa2"];
@@ -226,7 +236,7 @@ fn drops_dot_and_rejects_dot_dot() {
         "/v1/orders/%252e/42",
     ];
     fixture.assert_denies(400, &rejected.map(|path| get(path, "")));
-    // What is left is what is decided.
+    // Policy is evaluated on the normalized path.
     fixture.assert_denies(403, &[get("/v1/./admin", ""), get("/v1/./orders", "")]);
 }
 
@@ -259,7 +269,11 @@ fn allows_override_with_same_method() {
     let fixture = Fixture::start();
     for (name, value) in [("X-HTTP-Method-Override", "GET"), ("x-http-method", "get"), ("X-Method-Override", " GET ")] {
         let header_line = format!("{}: {}", name.to_lowercase(), value.trim());
-        fixture.assert_serves(get("/v1/orders/42", &format!("{name}:{value}\r\n")), &[200], &[ExpectedRequest::order().header(&header_line)]);
+        fixture.assert_serves(
+            get("/v1/orders/42", &format!("{name}:{value}\r\n")),
+            &[200],
+            &[ExpectedRequest::order().header(&header_line)],
+        );
     }
     for query in
         ["_method=GET", "a=1&_method=get", "_method=%47ET", "X-HTTP-Method-Override=GET", "_method=GET&_method=GET"]
@@ -294,9 +308,14 @@ fn strips_response_chunk_extensions() {
         "0000000000000000000005\r\nhello\r\n0\r\n\r\n",
         "5;\r\nhello\r\n0\r\n\r\n",
     ] {
-        check_response(&fixture, &chunked_response(body), AfterResponse::AllowReuse, ClientResult::Complete(200, "hello"));
+        check_response(
+            &fixture,
+            &chunked_response(body),
+            AfterResponse::AllowReuse,
+            ClientResult::Complete(200, "hello"),
+        );
     }
-    // More of them than a parser puts up with that counts what it skips.
+    // Send more extension bytes than a parser with a cumulative limit would accept.
     let long_body = format!("{}0\r\n\r\n", "1;signature=0123456789abcdef0123456789abcdef\r\nx\r\n".repeat(2000));
     fixture.node.guest(POD_A).serve(move |mut link, _| {
         while read_head(&mut link).is_ok() {
@@ -317,19 +336,24 @@ fn strips_response_chunk_extensions() {
     }
 }
 
-/// The problem that a refusal came with, and the line of its decision id.
+/// Sends a request that must be rejected, and returns the problem's `detail` and the matching audit
+/// record.
 fn send_rejected(fixture: &Fixture, request: impl AsRef<[u8]>) -> (String, serde_json::Value) {
     let mut tls = fixture.connect();
     tls.send(&request);
-    let response = tls.read_response().expect("an answer");
-    let problem: serde_json::Value = serde_json::from_slice(&response.body).expect("problem details");
+    let response = tls.read_response().unwrap();
+    let problem: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
     let id = response.decision_id();
-    assert_eq!((&problem["decision_id"], &problem["status"]), (&id.clone().into(), &response.status.into()), "{problem}");
+    assert_eq!(
+        (&problem["decision_id"], &problem["status"]),
+        (&id.clone().into(), &response.status.into()),
+        "{problem}"
+    );
     drop(tls);
     let record = fixture.node.wait_for_record(|record| record["decision_id"] == *id);
     assert_eq!(record["fault"], problem["detail"], "{record}");
     assert_eq!(record["status"], problem["status"], "{record}");
-    (problem["detail"].as_str().expect("a text").to_owned(), record)
+    (problem["detail"].as_str().unwrap().to_owned(), record)
 }
 
 #[test]
@@ -346,9 +370,17 @@ fn reports_fault_to_client_and_audit_log() {
         (request_with("X Note: a\r\n").into(), "bad_header_name", &["line 3"]),
         (request_with("Content_Length: 5\r\n").into(), "bad_header_name", &["Content_Length"]),
         (request_with("Host: other\r\n").into(), "duplicate_host", &["Host"]),
-        (request_with("Content-Length: 5\r\nContent-Length: 5\r\n").into(), "duplicate_content_length", &["Content-Length"]),
+        (
+            request_with("Content-Length: 5\r\nContent-Length: 5\r\n").into(),
+            "duplicate_content_length",
+            &["Content-Length"],
+        ),
         (request_with("Content-Length: SECRET\r\n").into(), "bad_content_length", &["Content-Length"]),
-        (request_with("Transfer-Encoding: SECRET\r\n").into(), "bad_transfer_encoding", &["Transfer-Encoding", "chunked"]),
+        (
+            request_with("Transfer-Encoding: SECRET\r\n").into(),
+            "bad_transfer_encoding",
+            &["Transfer-Encoding", "chunked"],
+        ),
         (request_with("Expect: SECRET\r\n").into(), "bad_expect", &["Expect"]),
         (request_with(&"X: y\r\n".repeat(101)).into(), "too_many_headers", &["100"]),
         (
@@ -369,18 +401,18 @@ fn reports_fault_to_client_and_audit_log() {
     for (request, detail, parts) in cases {
         let context = String::from_utf8_lossy(&request).chars().take(200).collect::<String>();
         let (text, record) = send_rejected(&fixture, &request);
-        assert!(parts.iter().all(|part| text.contains(part)), "{context:?}: {text:?} without one of {parts:?}");
+        assert!(parts.iter().all(|part| text.contains(part)), "{context:?}: {text:?} is missing one of {parts:?}");
         assert!(!text.contains("SECRET") && !record.to_string().contains("SECRET"), "{context:?}: {record}");
         assert!(detail.is_empty() || record["detail"] == detail, "{context:?}: {record}");
     }
-    // In a body, where the request is on its way already.
+    // An error in the body, after the head has been forwarded.
     let chunked = post("Transfer-Encoding: chunked\r\n", "5\r\nhello\r\nSECRET\r\n");
     let (text, record) = send_rejected(&fixture, chunked);
     assert!(text.contains("chunk") && record["detail"] == "bad_chunk", "{record}");
-    // Bytes that are no request at all.
+    // Input that is not HTTP at all.
     let mut tls = fixture.connect();
     tls.send(b"\x16\x03\x01SECRET\r\n");
-    let response = tls.read_response().expect("an answer");
+    let response = tls.read_response().unwrap();
     assert!(response.status == 400 && !response.text().contains("SECRET"), "{response:?}");
     assert_eq!(read_until_closed(&mut tls), "");
 }

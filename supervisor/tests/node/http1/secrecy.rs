@@ -1,22 +1,27 @@
-//! What an outsider learns from refusals: nothing; and what the operator learns from the log: everything.
+//! Denials disclose nothing to the client, while the audit log gives the operator the full context.
 
 use std::io::{Read, Write};
 
-use nova_testkit::{POD_A, HTTPS_PORT, RAW_PORT, TlsClient, dial, has_fields, issue_cert};
+use nova_testkit::{HTTPS_PORT, POD_A, RAW_PORT, TlsClient, dial, has_fields, issue_cert};
 
-use super::support::{HOST, ORDER_REQUEST, Fixture, get, read_until_closed};
+use super::support::{Fixture, HOST, ORDER_REQUEST, get, read_until_closed};
 
-/// An answer without what may differ: the decision id and the date.
-fn normalized_denial(fixture: &Fixture, identity: &nova_supervisor::identity::IssuedCertificate, request: &str) -> String {
-    let mut tls = fixture.node.connect_mtls(Some(identity), HTTPS_PORT).expect("connected");
+/// Sends `request` and renders the response without its variable parts, the decision ID and the
+/// date.
+fn normalized_denial(
+    fixture: &Fixture,
+    identity: &nova_supervisor::identity::IssuedCertificate,
+    request: &str,
+) -> String {
+    let mut tls = fixture.node.connect_mtls(Some(identity), HTTPS_PORT).unwrap();
     let response = tls.round_trip(request);
     let id = response.decision_id();
     let head: String =
         response.head.lines().filter(|line| !line.starts_with("date: ")).map(|line| format!("{line}\n")).collect();
     let text = response.text();
-    // Ids grow with the number of decisions.
+    // Decision IDs vary in length.
     let (length, without_id) = (text.len(), text.len() - id.len());
-    let head = head.replace(&format!("content-length: {length}"), &format!("content-length: {without_id} and the id"));
+    let head = head.replace(&format!("content-length: {length}"), &format!("content-length: {without_id} + ID"));
     format!("{head}\n{text}").replace(&id, "ID")
 }
 
@@ -26,7 +31,8 @@ fn denials_are_indistinguishable() {
     let partner = issue_cert(&fixture.node.partner_ca, "spiffe://partner/billing", "billing.partner.test");
     let baseline = normalized_denial(&fixture, &fixture.x, &get("/v1/admin", ""));
     for (identity, request) in [
-        // Known to the app or not, granted to somebody else or to nobody, by method, by path or by host.
+        // Cover known and unknown paths, grants held by another peer or by none, and mismatches of
+        // method, path and host.
         (&fixture.x, get("/", "")),
         (&fixture.x, get("/no/such/path", "")),
         (&fixture.x, get("/v1/orders", "")),
@@ -60,7 +66,7 @@ fn sends_nothing_to_peer_without_grant() {
     let fixture = Fixture::start();
     let b = fixture.node.svid("b");
     for port in [HTTPS_PORT, 7443] {
-        let mut tls = fixture.node.connect_mtls(Some(&b), port).expect("its certificate is good");
+        let mut tls = fixture.node.connect_mtls(Some(&b), port).unwrap();
         let _ = tls.write_all(ORDER_REQUEST.as_bytes());
         assert_eq!(read_until_closed(&mut tls), "", "port {port}");
     }
@@ -69,7 +75,7 @@ fn sends_nothing_to_peer_without_grant() {
         read_until_closed(&mut tcp)
     });
     assert!(read.as_ref().map_or(true, String::is_empty), "{read:?}");
-    // Nothing of the supervisor's own is to be found on a workload's address.
+    // The supervisor exposes none of its own endpoints on a workload's address.
     for path in ["/metrics", "/readyz", "/healthz", "/admin", "/"] {
         assert_eq!(fixture.connect().round_trip(get(path, "")).status, 403, "{path}");
     }
@@ -123,11 +129,16 @@ fn prevents_audit_log_injection() {
     let mut text = String::new();
     std::fs::File::open(fixture.node.dir.path().join("audit.jsonl"))
         .and_then(|mut log| log.read_to_string(&mut text))
-        .expect("a log");
+        .unwrap();
     assert!(text.bytes().all(|byte| byte == b'\n' || (b' '..0x7f).contains(&byte)), "{text}");
-    let allowed =
-        fixture.node.audit_records().iter().filter(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")])).count();
-    // The two that are paths: of escaped separators of lines that no log splits at, and of an apostrophe.
+    let allowed = fixture
+        .node
+        .audit_records()
+        .iter()
+        .filter(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]))
+        .count();
+    // Only two targets are valid paths: the one with percent-encoded Unicode line separators and
+    // the one with an apostrophe.
     assert_eq!(allowed, 2);
 }
 
@@ -144,7 +155,9 @@ fn audits_peer_of_unparsable_request() {
         let mut tls = fixture.connect();
         assert_eq!(tls.round_trip(request).status, 400);
     }
-    let records = fixture.node.wait_for_records(malformed.len(), |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
+    let records = fixture.node.wait_for_records(malformed.len(), |record| {
+        has_fields(record, &[("direction", "ingress"), ("verdict", "deny")])
+    });
     for record in &records {
         let expected = [("workload", "service-a"), ("peer", "spiffe://dev.invalid/t/t/w/x"), ("path", "unparsed")];
         assert!(has_fields(record, &expected), "{record:#}");

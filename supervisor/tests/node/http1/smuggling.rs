@@ -1,10 +1,10 @@
-//! Items 42 to 50: where a message ends.
+//! Message framing (items 42 to 50 of the request smuggling checklist).
 
 use nova_testkit::has_fields;
 
-use super::support::{HOST, ORDER_REQUEST, POST_HEAD, Fixture, ExpectedRequest, get};
+use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, POST_HEAD, get};
 
-/// What a server that ends the message elsewhere would take for a request.
+/// A request that a server would execute if it disagreed about where the enclosing message ends.
 pub(crate) const SMUGGLED: &str = "GET /v1/orders/SMUGGLED HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 pub(crate) const CHUNKED_HEAD: &str =
     "POST /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\nTransfer-Encoding: chunked\r\n\r\n";
@@ -27,8 +27,13 @@ fn rejects_length_with_chunked() {
         post(&format!("{length}Transfer-Encoding: identity\r\n"), &body),
     ];
     fixture.assert_rejects_and_closes(400, &cases);
-    let records = fixture.node.wait_for_records(6, |record| has_fields(record, &[("reason", "malformed"), ("detail", "length_and_chunked")]));
-    assert!(records.iter().all(|record| has_fields(record, &[("kind", "connection"), ("verdict", "deny")])), "{records:#?}");
+    let records = fixture
+        .node
+        .wait_for_records(6, |record| has_fields(record, &[("reason", "malformed"), ("detail", "length_and_chunked")]));
+    assert!(
+        records.iter().all(|record| has_fields(record, &[("kind", "connection"), ("verdict", "deny")])),
+        "{records:#?}"
+    );
 }
 
 #[test]
@@ -84,7 +89,10 @@ fn accepts_only_single_chunked_coding() {
     fixture.assert_serves(
         format!("{CHUNKED_HEAD}5\r\nhello\r\n0\r\n\r\n{ORDER_REQUEST}"),
         &[200, 200],
-        &[ExpectedRequest::line("POST /v1/orders/42").header("transfer-encoding: chunked").body("hello|"), ExpectedRequest::order()],
+        &[
+            ExpectedRequest::line("POST /v1/orders/42").header("transfer-encoding: chunked").body("hello|"),
+            ExpectedRequest::order(),
+        ],
     );
 }
 
@@ -165,7 +173,7 @@ fn rejects_control_and_non_ascii_bytes() {
     let fixture = Fixture::start();
     let mut cases = Vec::new();
     for byte in [0x00, 0x01, 0x08, 0x0b, 0x0c, 0x1b, 0x1f, 0x7f, 0x80, 0xa0, 0xc3, 0xff] {
-        // What is beyond ASCII may stand in a value, and nowhere else.
+        // Non-ASCII bytes are allowed only in header values.
         let in_value = ("GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\nX: a", "b\r\n\r\n");
         for (before, after) in [
             if byte < 0x80 { in_value } else { ("GET /v1", "/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n") },
@@ -204,7 +212,10 @@ fn rejects_non_decimal_content_length() {
     fixture.assert_serves(
         post("Content-Length: 5\r\n", &format!("hello{ORDER_REQUEST}")),
         &[200, 200],
-        &[ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello"), ExpectedRequest::order()],
+        &[
+            ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello"),
+            ExpectedRequest::order(),
+        ],
     );
 }
 

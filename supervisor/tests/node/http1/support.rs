@@ -1,19 +1,22 @@
-//! A caller with a grant, and an app that writes down every byte it gets.
+//! Fixture for the HTTP/1 tests: an authorized client and an app that records every byte it
+//! receives.
 
 use std::io::{Read, Write};
 
 use nova_supervisor::identity::IssuedCertificate;
-use nova_testkit::{POD_A, AppLog, HTTPS_PORT, GuestStream, Node, NodeOptions, TlsClient, read_response_with, read_request, wait_until};
+use nova_testkit::{
+    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, TlsClient, read_request, read_response_with, wait_until,
+};
 
 pub(crate) const HOST: &str = "Host: service-a.t.nova\r\n";
 pub(crate) const ORDER_REQUEST: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
-/// Up to the framing headers.
+/// The start of a POST head, without framing headers.
 pub(crate) const POST_HEAD: &str = "POST /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n";
 
-/// Marks what the app got of a request that never became whole.
+/// Marks a recorded request that the app received only in part.
 const PARTIAL_PREFIX: &str = "PART OF ";
 
-/// `GET` of a target, with more header lines.
+/// Builds a GET request for `target` with additional header lines.
 pub(crate) fn get(target: &str, headers: &str) -> String {
     format!("GET {target} HTTP/1.1\r\n{HOST}{headers}\r\n")
 }
@@ -36,10 +39,10 @@ impl Fixture {
     }
 
     pub(crate) fn connect(&self) -> TlsClient {
-        self.node.connect_mtls(Some(&self.x), HTTPS_PORT).expect("the caller has a grant")
+        self.node.connect_mtls(Some(&self.x), HTTPS_PORT).unwrap()
     }
 
-    /// Each of these is answered with `status`, the connection ends after it, and the app gets nothing.
+    /// Asserts that each case gets `status`, closes the connection and never reaches the app.
     #[track_caller]
     pub(crate) fn assert_rejects_and_closes(&self, status: u16, cases: &[impl AsRef<[u8]>]) {
         for case in cases {
@@ -48,13 +51,14 @@ impl Fixture {
             tls.send(case);
             let response = tls.read_response().unwrap_or_else(|error| panic!("{context:?}: {error}"));
             assert_eq!(response.status, status, "{context:?}: {response:?}");
-            assert_eq!(read_until_closed(&mut tls), "", "{context:?}: something follows the refusal");
+            assert_eq!(read_until_closed(&mut tls), "", "{context:?}: unexpected bytes after the rejection");
         }
         self.assert_app_received(&[]);
         self.assert_still_serves();
     }
 
-    /// Each of these is answered with `status`, the app gets nothing, and the next request of the connection is served.
+    /// Asserts that each case gets `status` and never reaches the app, and that the connection
+    /// stays usable.
     #[track_caller]
     pub(crate) fn assert_denies(&self, status: u16, cases: &[impl AsRef<[u8]>]) {
         for case in cases {
@@ -68,7 +72,8 @@ impl Fixture {
         }
     }
 
-    /// The head is good and what follows is not: the caller is told, and what the app got is never a whole request.
+    /// Asserts that a valid `head` followed by each invalid body gets a 400, and that the app never
+    /// receives a complete request.
     #[track_caller]
     pub(crate) fn assert_rejects_body(&self, head: &str, bodies: &[&str]) {
         for body in bodies {
@@ -80,28 +85,30 @@ impl Fixture {
             self.wait_until_idle();
             let requests = self.node.guest(POD_A).app.requests();
             let is_partial = |request: &String| request.starts_with(PARTIAL_PREFIX) && !request.contains("SMUGGLED");
-            assert!(requests.iter().all(is_partial), "{body:?}: the app got {requests:?}");
+            assert!(requests.iter().all(is_partial), "{body:?}: the app received {requests:?}");
         }
         self.node.guest(POD_A).wait_idle();
         self.clear_requests();
         self.assert_still_serves();
     }
 
-    /// One connection, one write; the answers in order, and exactly these requests at the app.
+    /// Sends `bytes` in one write, then asserts the response statuses in order and the exact
+    /// requests that the app received.
     #[track_caller]
     pub(crate) fn assert_serves(&self, bytes: impl AsRef<[u8]>, statuses: &[u16], expected: &[ExpectedRequest]) {
         let mut tls = self.connect();
         tls.send(&bytes);
         let context = String::from_utf8_lossy(bytes.as_ref());
         for (index, status) in statuses.iter().enumerate() {
-            let response = tls.read_response().unwrap_or_else(|error| panic!("{context:?}, answer {index}: {error}"));
-            assert_eq!(response.status, *status, "{context:?}, answer {index}: {response:?}");
+            let response = tls.read_response().unwrap_or_else(|error| panic!("{context:?}, response {index}: {error}"));
+            assert_eq!(response.status, *status, "{context:?}, response {index}: {response:?}");
         }
         drop(tls);
         self.assert_app_received(expected);
     }
 
-    /// A caller of the same pool gets its own answer: nothing was left behind for it.
+    /// Asserts that a new client sharing the connection pool gets its own response rather than
+    /// leftover bytes.
     #[track_caller]
     pub(crate) fn assert_still_serves(&self) {
         let response = self.connect().round_trip(ORDER_REQUEST);
@@ -109,31 +116,35 @@ impl Fixture {
         self.assert_app_received(&[ExpectedRequest::order()]);
     }
 
-    /// What the app got since the last look, once no caller is connected any more or has anything under way.
+    /// Asserts that the app received exactly `expected` since the last check, and clears its log.
+    ///
+    /// No request may be in flight.
     #[track_caller]
     pub(crate) fn assert_app_received(&self, expected: &[ExpectedRequest]) {
-        let requests = std::mem::take(&mut *self.node.guest(POD_A).app.requests.lock().expect("no panic"));
+        let requests = std::mem::take(&mut *self.node.guest(POD_A).app.requests.lock().unwrap());
         let actual: Vec<_> = requests.iter().map(|raw| ExpectedRequest::parse(raw)).collect();
-        let expected: Vec<_> = expected.iter().map(|expected| expected.clone().with_proxy_headers(&self.xfcc(), &self.node)).collect();
-        assert_eq!(actual, expected, "at the app: {requests:#?}");
+        let expected: Vec<_> =
+            expected.iter().map(|expected| expected.clone().with_proxy_headers(&self.xfcc(), &self.node)).collect();
+        assert_eq!(actual, expected, "the app received: {requests:#?}");
     }
 
     pub(crate) fn clear_requests(&self) {
-        self.node.guest(POD_A).app.requests.lock().expect("no panic").clear();
+        self.node.guest(POD_A).app.requests.lock().unwrap().clear();
     }
 
     pub(crate) fn wait_until_idle(&self) {
-        wait_until("nothing is left open", || self.node.open_connections("service-a") == 0);
+        wait_until("all connections are closed", || self.node.open_connections("service-a") == 0);
     }
 
-    /// The verified caller, as the app must see it.
+    /// Returns the `X-Forwarded-Client-Cert` value that the app should receive.
     pub(crate) fn xfcc(&self) -> String {
         let hash = hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &self.x.chain[0]));
         format!("By=spiffe://dev.invalid/t/t/w/service-a;Hash={hash};URI=spiffe://dev.invalid/t/t/w/x")
     }
 }
 
-/// A request as the app must get it: its line, its headers in no particular order, its body and trailers.
+/// A request as the app should receive it. Header order is ignored, and trailers are part of
+/// `body`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ExpectedRequest {
     line: String,
@@ -142,7 +153,8 @@ pub(crate) struct ExpectedRequest {
 }
 
 impl ExpectedRequest {
-    /// Method and target; the headers that the supervisor sets come by themselves.
+    /// Creates an expectation from a method and target. Headers added by the supervisor are
+    /// implied.
     pub(crate) fn line(line: &str) -> Self {
         let headers = vec!["host: service-a.t.nova".to_owned()];
         Self { line: format!("{line} HTTP/1.1"), headers, body: String::new() }
@@ -186,21 +198,22 @@ impl ExpectedRequest {
     }
 }
 
-/// The data of chunks, however it was cut, and the trailers as they stand.
+/// Decodes a chunked body into `data|trailers`, ignoring chunk boundaries.
 fn decode_chunked(chunks: &str) -> String {
     let (mut data, mut remaining) = (String::new(), chunks);
     while let Some((size, after)) = remaining.split_once("\r\n") {
-        let size = usize::from_str_radix(size, 16).unwrap_or_else(|_| panic!("broken chunks {chunks:?}"));
+        let size = usize::from_str_radix(size, 16).unwrap_or_else(|_| panic!("invalid chunked body: {chunks:?}"));
         if size == 0 {
             return format!("{data}|{}", after.trim_end_matches("\r\n"));
         }
         data.push_str(&after[..size]);
-        remaining = after[size..].strip_prefix("\r\n").unwrap_or_else(|| panic!("broken chunks {chunks:?}"));
+        remaining = after[size..].strip_prefix("\r\n").unwrap_or_else(|| panic!("invalid chunked body: {chunks:?}"));
     }
-    panic!("chunks without end {chunks:?}")
+    panic!("unterminated chunked body: {chunks:?}")
 }
 
-/// An app that answers each request with its first line and notes the bytes it got, also those of half a request.
+/// Responds to each request with its request line and records the raw bytes, including those of
+/// partial requests.
 pub(crate) fn serve_and_record(mut link: GuestStream, app: &AppLog) {
     loop {
         let mut tee = Tee { inner: &mut link, captured: Vec::new() };
@@ -235,7 +248,7 @@ impl Read for Tee<'_> {
     }
 }
 
-/// What is still to come, to the end of the connection in whichever way that is.
+/// Reads until the connection closes, cleanly or not.
 pub(crate) fn read_until_closed(reader: &mut impl Read) -> String {
     let mut received = Vec::new();
     let mut buf = [0; 4096];
@@ -243,14 +256,14 @@ pub(crate) fn read_until_closed(reader: &mut impl Read) -> String {
         match reader.read(&mut buf) {
             Ok(read @ 1..) => received.extend_from_slice(&buf[..read]),
             Err(error) if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) => {
-                panic!("the connection does not end, after {:?}", String::from_utf8_lossy(&received))
+                panic!("the connection stayed open after {:?}", String::from_utf8_lossy(&received))
             }
             Ok(0) | Err(_) => return String::from_utf8_lossy(&received).into_owned(),
         }
     }
 }
 
-/// The answer to a HEAD.
+/// Reads the response to a HEAD request.
 pub(crate) fn read_head_response(reader: &mut impl Read) -> nova_testkit::HttpResponse {
-    read_response_with(reader, true).expect("an answer")
+    read_response_with(reader, true).unwrap()
 }

@@ -1,9 +1,9 @@
-//! What ends streams and connections before their peers do.
+//! Streams and connections terminated by revocation, maximum lifetime or drain.
 
 use std::time::Duration;
 
 use nova_testkit::h2::{CANCEL, END_HEADERS, END_STREAM, Event, HEADERS, NO_ERROR, encode_frame, request_headers};
-use nova_testkit::{POD_A, Node, hpack_of, has_fields, read_request, rows, wait_until};
+use nova_testkit::{Node, POD_A, has_fields, hpack_of, read_request, rows, wait_until};
 use serde_json::json;
 
 use super::support::{connect_as_x, endless_app, plan};
@@ -16,21 +16,21 @@ fn revokes_stream_or_connection() {
     h2.request(1, "GET", "/v1/orders/endless");
     h2.headers(3, &request_headers("POST", "/v1/orders/endless"), true);
     for _ in 0..4 {
-        let event = h2.next_event().expect("both begin");
+        let event = h2.next_event().unwrap();
         assert!(matches!(event, Event::Headers { .. } | Event::Data { .. }), "{event:?}");
     }
-    // The same rules again: nothing happens. Without POST: one stream goes.
+    // Republishing the same rules has no effect. Removing POST resets only that stream.
     let rules = plan().rules;
     node.publish(&rules);
     node.publish(&rows::edit_rule(&rules, "x-to-a", json!({"http": {"methods": ["GET"]}})));
-    assert_eq!(h2.next_event().expect("goes on"), Event::Reset { stream: 3, code: CANCEL });
+    assert_eq!(h2.next_event().unwrap(), Event::Reset { stream: 3, code: CANCEL });
     assert_eq!(h2.round_trip(5, "GET", "/v1/orders/short").status(), 200);
     let revoked = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("method", "POST")]));
     assert!(has_fields(&revoked, &[("verdict", "allow"), ("close", "policy_revoked")]), "{revoked}");
-    // Without the pair: all of it goes.
+    // Revoking the caller's access closes the whole connection.
     node.publish(&rows::edit_rule(&rules, "x-to-a", json!({"from": {"workload": "b"}})));
     assert_eq!(h2.read_goaway(), Some(NO_ERROR));
-    assert_eq!(h2.read_goaway(), None, "and then the end");
+    assert_eq!(h2.read_goaway(), None, "the connection should close after GOAWAY");
     let closed = node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
     assert_eq!(closed["close"], "policy_revoked");
 }
@@ -42,12 +42,14 @@ fn closes_client_that_ignores_goaway() {
     let mut h2 = connect_as_x(&node);
     let fields = hpack_of(&request_headers("GET", "/v1/orders/1"));
     let mut streams = (1..).step_by(2);
-    wait_until("it is closed", || {
-        // What comes back is never read, and a ping neither.
-        let request = encode_frame(HEADERS, END_HEADERS | END_STREAM, streams.next().expect("a number"), &fields);
+    wait_until("the connection is closed", || {
+        // The client never reads, so it never acknowledges the PING that follows GOAWAY.
+        let request = encode_frame(HEADERS, END_HEADERS | END_STREAM, streams.next().unwrap(), &fields);
         let _ = h2.try_send_raw(&request);
         std::thread::sleep(Duration::from_millis(50));
-        node.audit_records().iter().any(|record| has_fields(record, &[("kind", "connection"), ("close", "max_lifetime")]))
+        node.audit_records()
+            .iter()
+            .any(|record| has_fields(record, &[("kind", "connection"), ("close", "max_lifetime")]))
     });
     let unserved = [("kind", "request"), ("reason", "max_lifetime"), ("detail", "unserved")];
     assert!(node.audit_records().iter().any(|record| has_fields(record, &unserved)));
@@ -60,7 +62,6 @@ fn drain_sends_goaway_and_finishes_streams() {
         while let Ok(request) = read_request(&mut link) {
             app.record(&request);
             link.send("HTTP/1.1 200 OK\r\nContent-Length: 12\r\n\r\nfirst ");
-            // Ends 3 s later.
             std::thread::sleep(Duration::from_secs(3));
             link.send("second");
         }
@@ -69,7 +70,7 @@ fn drain_sends_goaway_and_finishes_streams() {
     let mut idle = connect_as_x(&node);
     assert_eq!(idle.round_trip(1, "DELETE", "/v1/orders/1").status(), 403);
     h2.request(1, "GET", "/v1/orders/1");
-    let event = h2.next_event().expect("the answer begins");
+    let event = h2.next_event().unwrap();
     assert!(matches!(event, Event::Headers { .. }), "{event:?}");
     node.drain("service-a");
     assert_eq!(idle.read_goaway(), Some(NO_ERROR));
@@ -84,6 +85,6 @@ fn drain_sends_goaway_and_finishes_streams() {
         }
     }
     assert!(has_goaway);
-    assert_eq!(body, b"first second", "every byte of the answer in progress arrives");
-    wait_until("nothing is left open", || node.connections().is_empty());
+    assert_eq!(body, b"first second", "the in-flight response should arrive in full");
+    wait_until("all connections are closed", || node.connections().is_empty());
 }

@@ -1,5 +1,7 @@
-//! Callers that cost more than they pay: each is ended with the code that says so or bounded, what it made the supervisor and
-//! the app do is counted, and another endpoint is served meanwhile.
+//! HTTP/2 denial-of-service attacks.
+//!
+//! Each attack must be bounded or terminated with the right error code, cause limited work in the
+//! supervisor and the app, and leave other endpoints unaffected.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,14 +10,14 @@ use nova_testkit::h2::{
     CANCEL, CONTINUATION, DATA, END_HEADERS, ENHANCE_YOUR_CALM, Event, H2Conn, HEADERS, PING, PREFACE, PRIORITY,
     RST_STREAM, SETTINGS, WINDOW_UPDATE, encode_frame, request_headers,
 };
-use nova_testkit::{self, POD_A, Node, NodeOptions, TlsClient, has_fields, wait_until};
+use nova_testkit::{self, Node, NodeOptions, POD_A, TlsClient, has_fields, wait_until};
 use serde_json::Value;
 
 use super::support::{self, connect_plaintext};
 
 const REFUSED_STREAM: u32 = 7;
 
-/// With a rule for another endpoint, which is served meanwhile.
+/// Returns the node options with an additional rule for a bystander endpoint.
 fn plan() -> NodeOptions {
     let plan = support::plan();
     let rule = "  - id: x-to-b
@@ -31,19 +33,19 @@ fn connect(node: &Node) -> H2Conn<TcpStream> {
     H2Conn::client(connect_plaintext(node))
 }
 
-/// Another workload of the node answers a caller.
+/// Asserts that another workload on the node still serves requests.
 fn assert_bystander_serves(node: &Node) {
     let address = format!("{}:8443", node.ip(31));
-    let mut tls = TlsClient::connect(&node.ip(99), &address, Some(&node.svid("x"))).expect("connected");
+    let mut tls = TlsClient::connect(&node.ip(99), &address, Some(&node.svid("x"))).unwrap();
     assert_eq!(tls.round_trip("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n").status, 200);
 }
 
 fn resident_bytes(node: &Node) -> u64 {
-    let statm = std::fs::read_to_string(format!("/proc/{}/statm", node.pid)).expect("it runs");
-    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).expect("a number") * 4096
+    let statm = std::fs::read_to_string(format!("/proc/{}/statm", node.pid)).unwrap();
+    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap() * 4096
 }
 
-/// Sends `bytes` `times` or until the other side takes no more.
+/// Sends `bytes` about `times` times, stopping early if a write fails.
 fn flood(h2: &mut H2Conn<TcpStream>, bytes: &[u8], times: usize) {
     let batch = bytes.repeat(64.min(times));
     for _ in 0..times.div_ceil(64) {
@@ -58,11 +60,11 @@ fn assert_enhance_your_calm(node: &Node, mut h2: H2Conn<TcpStream>, details: &[&
     drop(h2);
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("dest_host", "plain")]));
     let detail = record["detail"].as_str().unwrap_or_default();
-    // What was asked before the flood may have been served.
+    // Requests sent before the flood may have been served.
     let is_failure = record["verdict"] == "deny" || record["verdict"] == "error";
     assert!(details.contains(&detail) && is_failure && record["reason"] == "malformed", "{record}");
     assert_bystander_serves(node);
-    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
+    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
 }
 
 #[test]
@@ -96,7 +98,7 @@ fn stops_empty_data_flood() {
     flood(&mut h2, &encode_frame(DATA, 0, 1, &[]), 1_000_000);
     assert_enhance_your_calm(&node, h2, &["control_flood", "h2_flood"]);
     assert!(resident_bytes(&node) < before + (8 << 20), "{before} {}", resident_bytes(&node));
-    assert_eq!(node.guest(POD_A).app.requests(), [""; 0], "no whole request");
+    assert_eq!(node.guest(POD_A).app.requests(), [""; 0], "the app should not receive a complete request");
 }
 
 #[test]
@@ -143,7 +145,7 @@ fn stops_repeated_resets_of_one_stream() {
 #[ignore = "stress: needs a free CPU core"]
 fn stops_resets_of_forwarded_streams() {
     let node = Node::start_with(plan());
-    // The app takes requests and answers none.
+    // The app reads requests but never responds.
     node.guest(POD_A).serve(|mut link, app| {
         if let Ok(request) = nova_testkit::read_request(&mut link) {
             app.record(&request);
@@ -151,16 +153,18 @@ fn stops_resets_of_forwarded_streams() {
         }
     });
     let mut h2 = connect(&node);
-    // The budget is 200 resets and refills over time. Each round's resets go in one write, so the outcome does not depend on speed:
-    // the first round is within the budget, and the second, of as many streams as may be open, exceeds it.
+    // The budget is 200 resets and refills over time. Each round sends its resets in one write, so
+    // the outcome does not depend on speed. The first round is within the budget, and the second,
+    // with the maximum number of open streams, exceeds it.
     for round in [0..200_u32, 200..450] {
         let streams = round.clone().map(|n| 1 + 2 * n);
         for stream in streams.clone() {
             h2.headers(stream, &request_headers("GET", "/v1/orders/1"), true);
         }
-        wait_until("the app has every request", || node.guest(POD_A).app.requests().len() == round.end as usize);
-        let resets: Vec<u8> = streams.flat_map(|stream| encode_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())).collect();
-        h2.try_send_raw(&resets).expect("the connection is open");
+        wait_until("the app receives every request", || node.guest(POD_A).app.requests().len() == round.end as usize);
+        let resets: Vec<u8> =
+            streams.flat_map(|stream| encode_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())).collect();
+        h2.try_send_raw(&resets).unwrap();
     }
     assert_enhance_your_calm(&node, h2, &["reset_flood"]);
 }
@@ -190,7 +194,8 @@ fn rejects_hpack_bomb() {
     let node = Node::start_with(plan());
     let mut h2 = connect(&node);
     let before = resident_bytes(&node);
-    // One field of 4000 bytes that the reader is to remember, then as many times as fits: one byte each.
+    // HPACK bomb: add a 4000-byte field to the dynamic table, then reference it repeatedly at one
+    // byte each.
     let mut block = nova_testkit::hpack_of(&request_headers("GET", "/v1/orders/1"));
     block.extend([0x40, 1, b'x', 0x7f, 0xa1, 0x1e]);
     block.extend([b'y'; 4000]);
@@ -223,15 +228,15 @@ fn limits_header_size_and_count() {
         h2.try_read_response(stream)
     };
     let mut h2 = connect(&node);
-    assert_eq!(send(&mut h2, 1, &[("x", &"y".repeat(60_000))]).expect("an answer").status(), 200);
+    assert_eq!(send(&mut h2, 1, &[("x", &"y".repeat(60_000))]).unwrap().status(), 200);
     let oversized = send(&mut h2, 3, &[("x", &"y".repeat(66_000))]);
     assert!(oversized.as_ref().map_or(true, |reply| reply.reset.is_some() || reply.status() == 431), "{oversized:?}");
     let mut h2 = connect(&node);
     let names: Vec<_> = (0..120).map(|n| format!("x-{n}")).collect();
     let fields: Vec<_> = names.iter().map(|name| (name.as_str(), "y")).collect();
-    // With the four that every request has, of which none is a field of HTTP/1.
-    assert_eq!(send(&mut h2, 1, &fields[..100]).expect("an answer").status(), 200);
-    assert_eq!(send(&mut h2, 3, &fields[..101]).expect("an answer").status(), 400);
+    // The four pseudo-headers do not count against the limit of 100 fields.
+    assert_eq!(send(&mut h2, 1, &fields[..100]).unwrap().status(), 200);
+    assert_eq!(send(&mut h2, 3, &fields[..101]).unwrap().status(), 400);
     assert_eq!(node.guest(POD_A).app.requests().len(), 2);
 }
 
@@ -245,8 +250,8 @@ fn refuses_stream_over_concurrency_limit() {
     node.guest(POD_A).serve(move |mut link, app| {
         while let Ok(request) = nova_testkit::read_request(&mut link) {
             app.record(&request);
-            // Until the test goes on.
-            let _ = release_rx.lock().expect("no panic").recv();
+            // Block until the test drops the sender.
+            let _ = release_rx.lock().unwrap().recv();
             link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
     });
@@ -254,13 +259,13 @@ fn refuses_stream_over_concurrency_limit() {
     for n in 0..MAX_STREAMS {
         h2.request(1 + 2 * n, "GET", "/v1/orders/1");
     }
-    wait_until("the app has them all", || node.guest(POD_A).app.requests().len() == MAX_STREAMS as usize);
+    wait_until("the app receives every request", || node.guest(POD_A).app.requests().len() == MAX_STREAMS as usize);
     h2.request(1 + 2 * MAX_STREAMS, "GET", "/v1/orders/1");
-    let event = h2.next_event().expect("a refusal");
+    let event = h2.next_event().unwrap();
     assert_eq!(event, Event::Reset { stream: 1 + 2 * MAX_STREAMS, code: REFUSED_STREAM });
     drop(release_tx);
     for _ in 0..MAX_STREAMS {
-        match h2.next_event().expect("all answers") {
+        match h2.next_event().unwrap() {
             Event::Headers { fields, .. } => {
                 assert_eq!(nova_testkit::h2::find_field(&fields, ":status"), Some("200"));
             }
@@ -269,7 +274,10 @@ fn refuses_stream_over_concurrency_limit() {
     }
     assert_eq!(h2.round_trip(3 + 2 * MAX_STREAMS, "GET", "/v1/orders/1").status(), 200);
     node.wait_for_record(|record| {
-        has_fields(record, &[("verdict", "deny"), ("reason", "limit_connections"), ("detail", "h2_streams"), ("kind", "request")])
+        has_fields(
+            record,
+            &[("verdict", "deny"), ("reason", "limit_connections"), ("detail", "h2_streams"), ("kind", "request")],
+        )
     });
 }
 
@@ -278,11 +286,12 @@ fn refuses_stream_over_concurrency_limit() {
 fn times_out_incomplete_preface() {
     let node = Node::start_with(plan());
     let mut tcp = connect_plaintext(&node);
-    tcp.write_all(&PREFACE[..10]).expect("sent");
+    tcp.write_all(&PREFACE[..10]).unwrap();
     let mut received = Vec::new();
-    // The supervisor's deadline is 10 s; the test's own patience ends the read with an error.
-    tcp.read_to_end(&mut received).expect("closed in good order");
+    // The supervisor's deadline is 10 s. If it is missed, the test's read timeout fails this read.
+    tcp.read_to_end(&mut received).unwrap();
     assert_eq!(received, b"");
-    let record: Value = node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("dest_host", "plain")]));
+    let record: Value =
+        node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("dest_host", "plain")]));
     assert_eq!(record["close"], "idle_timeout");
 }

@@ -1,4 +1,5 @@
-//! Who reads slowly holds the other side back, and what is left over holds up nobody.
+//! HTTP/2 flow control: slow readers exert backpressure, and unread uploads do not block other
+//! streams.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -6,49 +7,54 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{CANCEL, Event, H2Conn, NO_ERROR, request_headers};
-use nova_testkit::{POD_A, AppLog, GuestStream, Node, TIMEOUT, TlsClient, has_fields, serve_ok, read_request, wait_until};
+use nova_testkit::{
+    AppLog, GuestStream, Node, POD_A, TIMEOUT, TlsClient, has_fields, read_request, serve_ok, wait_until,
+};
 
 use super::support::{connect_as_x, plan};
 
-/// A caller whose upload was denied and came to its end all the same; none if that took longer than the rest is read.
+/// Completes an upload after it has been denied and returns the connection.
+///
+/// Returns `None` if the upload took longer than the supervisor drains a denied request body.
 fn complete_denied_upload(node: &Node) -> Option<H2Conn<TlsClient>> {
     let mut h2 = connect_as_x(node);
     let start = Instant::now();
     let is_late = || start.elapsed() >= Duration::from_secs(1);
-    // Java and older versions of curl lose an answer that a reset follows while they send.
+    // Java and older curl versions lose a response that is followed by RST_STREAM while they are
+    // still sending.
     h2.headers(1, &request_headers("POST", "/v2/denied"), false);
     assert_eq!(h2.read_response(1).status(), 403);
-    // The whole window of the stream, and more once it opens again.
+    // Fill the stream window, then send more once it reopens.
     (0..16).for_each(|_| h2.data(1, &[0; 16 * 1024], false));
     let mut credit = 0;
     while credit < 64 * 1024 {
-        let frame = h2.read_frame().expect("room for more");
+        let frame = h2.read_frame().unwrap();
         if frame.kind == nova_testkit::h2::RST_STREAM {
             assert!(is_late(), "{frame:?}");
             return None;
         }
         if (frame.kind, frame.stream) == (nova_testkit::h2::WINDOW_UPDATE, 1) {
-            credit += u32::from_be_bytes(frame.payload[..4].try_into().expect("four bytes"));
+            credit += u32::from_be_bytes(frame.payload[..4].try_into().unwrap());
         }
     }
     (0..3).for_each(|_| h2.data(1, &[0; 16 * 1024], false));
     h2.data(1, b"the end", true);
     h2.request(3, "GET", "/v1/orders/1");
-    let next = h2.next_event().expect("the next answer");
+    let next = h2.next_event().unwrap();
     let is_response = matches!(next, Event::Headers { stream: 3, .. });
-    assert!(is_response || is_late(), "and no reset before it: {next:?}");
+    assert!(is_response || is_late(), "unexpected event before the response: {next:?}");
     is_response.then_some(h2)
 }
 
 #[test]
 fn drains_denied_upload_before_reset() {
     let node = Node::start_with(plan());
-    let mut h2 = (0..10).find_map(|_| complete_denied_upload(&node)).expect("an upload that ends within a second");
-    // Who never comes to an end is told so, and that it was no error.
+    let mut h2 = (0..10).find_map(|_| complete_denied_upload(&node)).expect("no upload completed within 1 s");
+    // An upload that never ends is reset with NO_ERROR.
     h2.headers(5, &request_headers("POST", "/v2/denied"), false);
     assert_eq!(h2.read_response(5).status(), 403);
     h2.data(5, b"more", false);
-    assert_eq!(h2.next_event().expect("the end"), Event::Reset { stream: 5, code: NO_ERROR });
+    assert_eq!(h2.next_event().unwrap(), Event::Reset { stream: 5, code: NO_ERROR });
     assert_eq!(h2.round_trip(7, "GET", "/v1/orders/1").status(), 200);
     let requests = node.guest(POD_A).app.requests();
     assert!(requests.iter().all(|request| request.starts_with("GET ")), "{requests:#?}");
@@ -67,12 +73,14 @@ fn unread_upload_does_not_block_streams() {
         h2.headers(stream, &request_headers("POST", "/v1/orders/large"), false);
         let response = h2.read_response(stream);
         assert_eq!((response.status(), response.text().as_str()), (413, "full"));
-        // Six times this is more than the window of the connection.
+        // Six of these uploads exceed the connection window.
         (0..12).for_each(|_| h2.data(stream, &[0; 16 * 1024], false));
         h2.data(stream, b"the end", true);
     }
     assert_eq!(h2.round_trip(13, "DELETE", "/v1/orders/1").status(), 403);
-    node.wait_for_records(6, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("method", "POST")]));
+    node.wait_for_records(6, |record| {
+        has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("method", "POST")])
+    });
 }
 
 #[test]
@@ -97,28 +105,28 @@ fn slow_client_backpressures_app() {
     h2.request(1, "GET", "/v1/orders/1");
     let mut received = 0;
     while received < 65_535 {
-        if let Event::Data { bytes, .. } = h2.next_event().expect("the first window") {
+        if let Event::Data { bytes, .. } = h2.next_event().unwrap() {
             received += bytes.len();
         }
     }
-    // The app comes to a stop: what it wrote stays within the buffers on the way.
+    // The app stalls once the intermediate buffers are full.
     let progress = std::cell::Cell::new((0, 0));
-    wait_until("the app waits", || {
+    wait_until("the app stalls", || {
         let total = written.load(Ordering::SeqCst);
         let (last, idle_polls) = progress.get();
         progress.set((total, if total == last { idle_polls + 1 } else { 0 }));
         idle_polls >= 50
     });
     assert!(written.load(Ordering::SeqCst) < 4 * 1024 * 1024, "{written:?}");
-    // Another stream of the same connection is served meanwhile.
+    // Other streams on the connection are still served.
     h2.window_update(0, 1 << 20);
     assert_eq!(h2.round_trip(3, "DELETE", "/v1/orders/1").status(), 403);
-    // And with room, all of it arrives.
+    // Once the window reopens, the whole body arrives.
     h2.auto_window_update = true;
     h2.window_update(1, 65_535);
     let mut remainder = 0;
     loop {
-        if let Event::Data { bytes, end, .. } = h2.next_event().expect("the rest") {
+        if let Event::Data { bytes, end, .. } = h2.next_event().unwrap() {
             remainder += bytes.len();
             if end {
                 break;
@@ -135,7 +143,7 @@ fn reset_restores_connection_window() {
         let head = nova_testkit::read_head(&mut link).unwrap_or_default();
         if head.contains("/stalled") {
             app.record(&head);
-            // Reads nothing of the body until the other side gives up.
+            // Leave the body unread until the client gives up.
             std::thread::sleep(TIMEOUT);
         } else if !head.is_empty() {
             app.record(&head);
@@ -145,7 +153,7 @@ fn reset_restores_connection_window() {
     };
     node.guest(POD_A).serve(stalling_app);
     let mut h2 = connect_as_x(&node);
-    // Three times the window of the connection, which only resets open again.
+    // Send three times the connection window. Only the resets reopen it.
     let mut stream = 1;
     for round in 1..=4 {
         let first_stream = stream;
@@ -156,9 +164,11 @@ fn reset_restores_connection_window() {
             }
             stream += 2;
         }
-        wait_until("the app has them", || node.guest(POD_A).app.requests().len() == 12 * round);
+        wait_until("the app receives the requests", || node.guest(POD_A).app.requests().len() == 12 * round);
         (first_stream..stream).step_by(2).for_each(|stream| h2.reset(stream, CANCEL));
     }
     assert_eq!(h2.round_trip(101, "GET", "/v1/orders/1").status(), 200);
-    node.wait_for_records(48, |record| has_fields(record, &[("kind", "request"), ("method", "POST"), ("close", "aborted")]));
+    node.wait_for_records(48, |record| {
+        has_fields(record, &[("kind", "request"), ("method", "POST"), ("close", "aborted")])
+    });
 }

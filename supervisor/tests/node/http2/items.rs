@@ -1,16 +1,22 @@
-//! The check list of request identity and smuggling over HTTP/2, frame by frame, as far as its items mean anything there.
-//! Numbers in names are those of the list; what counts is what the app behind the port received.
+//! Frame-level tests for the items of the request identity and smuggling checklist that apply to
+//! HTTP/2.
+//!
+//! Each test asserts on the requests that reached the app.
 
 use std::io::{Read, Write};
 
-use nova_testkit::h2::{END_HEADERS, END_STREAM, H2Conn, HEADERS, PREFACE, PROTOCOL_ERROR, H2Response, encode_frame, request_headers};
-use nova_testkit::{self, POD_A, POD_B, HTTPS_PORT, Node, NodeOptions, RULES, TlsClient, hpack_of, read_response, read_request};
+use nova_testkit::h2::{
+    END_HEADERS, END_STREAM, H2Conn, H2Response, HEADERS, PREFACE, PROTOCOL_ERROR, encode_frame, request_headers,
+};
+use nova_testkit::{
+    self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, RULES, TlsClient, hpack_of, read_request, read_response,
+};
 use serde_json::json;
 
 use super::support::head_with;
 
 const ORDER: &str = "/v1/orders/42";
-/// What a body looks like that wants to be the next request.
+/// Request body that tries to pass as the next request.
 const SMUGGLED: &[u8] = b"GET /v1/orders/smuggled HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
 struct Fixture {
@@ -35,7 +41,7 @@ impl Fixture {
         self.next_stream_id - 2
     }
 
-    /// A request as these fields, with a body if there is one.
+    /// Sends a request with the given header fields and optional body.
     fn request(&mut self, fields: &[(&str, &str)], body: Option<&[u8]>) -> H2Response {
         let stream = self.open_stream();
         self.h2.headers(stream, fields, body.is_none());
@@ -49,14 +55,15 @@ impl Fixture {
         self.request(&head_with("GET", ORDER, extra_headers), None)
     }
 
-    /// Refused as malformed, by us or by the library that reads the frames; and the connection goes on.
+    /// Asserts that the supervisor or h2 rejects the request as malformed without closing the
+    /// connection.
     fn assert_rejected(&mut self, fields: &[(&str, &str)], body: Option<&[u8]>) {
         let response = self.request(fields, body);
         assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{fields:?}: {response:?}");
     }
 
     fn take_requests(&self) -> Vec<String> {
-        std::mem::take(&mut *self.node.guest(POD_A).app.requests.lock().expect("no panic"))
+        std::mem::take(&mut *self.node.guest(POD_A).app.requests.lock().unwrap())
     }
 }
 
@@ -66,7 +73,7 @@ fn head_with_authority(authority: &str) -> Vec<(&str, &str)> {
     fields
 }
 
-/// How often a request has this line, whatever its case.
+/// Counts the lines of `request` that equal `line`, ignoring case.
 fn count_lines(request: &str, line: &str) -> usize {
     request.split("\r\n").filter(|candidate| candidate.eq_ignore_ascii_case(line)).count()
 }
@@ -97,7 +104,7 @@ fn rejects_connect_with_body() {
     for extra_headers in framings {
         fixture.assert_rejected(&[&connect, extra_headers].concat(), Some(SMUGGLED));
     }
-    // Nor one that says more than where to.
+    // CONNECT with `:scheme` and `:path` is rejected too.
     fixture.assert_rejected(&head_with("CONNECT", ORDER, &[]), Some(SMUGGLED));
     assert_eq!(fixture.take_requests(), [""; 0]);
     assert_eq!(fixture.get(&[]).status(), 200);
@@ -113,10 +120,14 @@ fn does_not_route_by_authority() {
     let requests = fixture.take_requests();
     assert_eq!((requests.len(), count_lines(&requests[0], "host: b.t.nova:8443")), (1, 1), "{requests:?}");
     assert_eq!(fixture.node.guest(POD_B).app.requests(), [""; 0]);
-    // Nothing about hops is believed or added.
+    // `Via` and `Max-Forwards` are neither interpreted nor added.
     assert_eq!(fixture.get(&[("via", "2 nova-supervisor"), ("max-forwards", "0")]).status(), 200);
     let requests = fixture.take_requests();
-    assert_eq!(count_lines(&requests[0], "via: 2 nova-supervisor") + count_lines(&requests[0], "max-forwards: 0"), 2, "{requests:?}");
+    assert_eq!(
+        count_lines(&requests[0], "via: 2 nova-supervisor") + count_lines(&requests[0], "max-forwards: 0"),
+        2,
+        "{requests:?}"
+    );
     assert_eq!(requests[0].to_ascii_lowercase().matches("\r\nvia:").count(), 1, "{requests:?}");
 }
 
@@ -157,9 +168,11 @@ fn isolates_interleaved_streams() {
     let headers_frame = |stream, fields: &[(&str, &str)], end: bool| {
         encode_frame(HEADERS, END_HEADERS | (u8::from(end) * END_STREAM), stream, &hpack_of(fields))
     };
-    let data_frame = |stream, bytes: &[u8], end: bool| encode_frame(nova_testkit::h2::DATA, u8::from(end), stream, bytes);
+    let data_frame =
+        |stream, bytes: &[u8], end: bool| encode_frame(nova_testkit::h2::DATA, u8::from(end), stream, bytes);
     let bytes = [
-        // Denied, allowed, malformed, denied, allowed: their bodies interleave, and those of the refused are requests.
+        // Denied, allowed, malformed, denied, allowed. The bodies interleave, and those of the
+        // failing streams contain requests.
         headers_frame(1, &request_headers("DELETE", ORDER), false),
         headers_frame(3, &request_headers("POST", ORDER), false),
         data_frame(1, SMUGGLED, false),
@@ -167,7 +180,16 @@ fn isolates_interleaved_streams() {
         headers_frame(5, &head_with("POST", ORDER, &[("transfer-encoding", "chunked")]), false),
         data_frame(5, SMUGGLED, false),
         headers_frame(7, &request_headers("GET", "/v1/admin"), true),
-        data_frame(1, &encode_frame(HEADERS, END_HEADERS | END_STREAM, 11, &hpack_of(&request_headers("GET", "/v1/orders/framed"))), true),
+        data_frame(
+            1,
+            &encode_frame(
+                HEADERS,
+                END_HEADERS | END_STREAM,
+                11,
+                &hpack_of(&request_headers("GET", "/v1/orders/framed")),
+            ),
+            true,
+        ),
         headers_frame(9, &request_headers("GET", "/v1/orders/9"), true),
         data_frame(3, b"lo", true),
     ]
@@ -175,7 +197,7 @@ fn isolates_interleaved_streams() {
     fixture.h2.bytes(&bytes);
     let mut outcomes = std::collections::BTreeMap::<u32, String>::new();
     while outcomes.len() < 5 {
-        let (stream, outcome) = match fixture.h2.next_event().expect("answers") {
+        let (stream, outcome) = match fixture.h2.next_event().unwrap() {
             nova_testkit::h2::Event::Headers { stream, fields, .. } => (stream, fields[0].1.clone()),
             nova_testkit::h2::Event::Reset { stream, code } => (stream, format!("reset {code}")),
             nova_testkit::h2::Event::GoAway { code, .. } => unreachable!("GOAWAY {code}"),
@@ -183,7 +205,7 @@ fn isolates_interleaved_streams() {
         };
         outcomes.entry(stream).or_insert(outcome);
     }
-    let malformed = outcomes.remove(&5).expect("the malformed one");
+    let malformed = outcomes.remove(&5).unwrap();
     assert!(malformed == "400" || malformed == format!("reset {PROTOCOL_ERROR}"), "{malformed}");
     let statuses: Vec<_> = outcomes.iter().map(|(stream, outcome)| (*stream, outcome.as_str())).collect();
     assert_eq!(statuses, [(1, "403"), (3, "200"), (7, "403"), (9, "200")]);
@@ -191,39 +213,42 @@ fn isolates_interleaved_streams() {
     requests.sort();
     assert_eq!(requests.len(), 2, "{requests:?}");
     assert!(requests[0].starts_with("GET /v1/orders/9 HTTP/1.1\r\n"), "{requests:?}");
-    assert!(requests[1].starts_with("POST /v1/orders/42 HTTP/1.1\r\n") && !requests[1].contains("smuggled"), "{requests:?}");
+    assert!(
+        requests[1].starts_with("POST /v1/orders/42 HTTP/1.1\r\n") && !requests[1].contains("smuggled"),
+        "{requests:?}"
+    );
     assert!(requests[1].contains("hel") && requests[1].contains("lo"), "{requests:?}");
 }
 
 #[test]
 fn rejects_other_http_versions() {
     let mut fixture = Fixture::start();
-    // A preface of another version is a request of HTTP/1 with a version that nobody speaks.
+    // A preface for another version parses as an HTTP/1 request with an unsupported version.
     for preface in
         ["PRI * HTTP/2.1\r\n\r\nSM\r\n\r\n", "PRI * HTTP/1.1\r\n\r\nSM\r\n\r\n", "GET / HTTP/2.0\r\nHost: a\r\n\r\n"]
     {
-        let mut tls = fixture.node.connect_mtls(Some(&fixture.node.svid("x")), HTTPS_PORT).expect("connected");
+        let mut tls = fixture.node.connect_mtls(Some(&fixture.node.svid("x")), HTTPS_PORT).unwrap();
         tls.send(preface);
-        assert_eq!(read_response(&mut tls).expect("an answer").status, 400, "{preface:?}");
+        assert_eq!(read_response(&mut tls).unwrap().status, 400, "{preface:?}");
     }
-    // Whoever agreed on HTTP/2 and speaks HTTP/1 gets no answer of HTTP/1.
-    let mut tls = fixture.node.connect_alpn(&fixture.node.svid("x"), HTTPS_PORT, &["h2"]).expect("connected");
+    // A client that negotiates h2 and then sends HTTP/1 gets no HTTP/1 response.
+    let mut tls = fixture.node.connect_alpn(&fixture.node.svid("x"), HTTPS_PORT, &["h2"]).unwrap();
     tls.send("GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
     assert!(!received.windows(5).any(|window| window == b"HTTP/"), "{}", String::from_utf8_lossy(&received));
-    // A version among the pseudo-headers is none of them, and ends the connection.
+    // `:version` is not a valid pseudo-header and causes a connection error.
     let mut other = fixture.node.connect_h2(&fixture.node.svid("x"), HTTPS_PORT);
     other.headers(1, &[&request_headers("GET", ORDER)[..], &[(":version", "HTTP/1.0")]].concat(), true);
     assert_eq!(other.read_goaway(), Some(PROTOCOL_ERROR));
     assert_eq!(fixture.take_requests(), [""; 0]);
     assert_eq!(fixture.get(&[]).status(), 200);
     assert!(fixture.take_requests()[0].starts_with("GET /v1/orders/42 HTTP/1.1\r\n"));
-    // The preface is read to its end, in whatever pieces, before anything else.
-    let mut tls = fixture.node.connect_alpn(&fixture.node.svid("x"), HTTPS_PORT, &["h2"]).expect("connected");
+    // A fragmented preface is reassembled before any frame is parsed.
+    let mut tls = fixture.node.connect_alpn(&fixture.node.svid("x"), HTTPS_PORT, &["h2"]).unwrap();
     for byte in PREFACE {
-        tls.write_all(&[*byte]).expect("sent");
-        tls.flush().expect("sent");
+        tls.write_all(&[*byte]).unwrap();
+        tls.flush().unwrap();
     }
     let mut fragmented = H2Conn::from_raw(tls);
     fragmented.settings(&[]);
@@ -252,7 +277,7 @@ fn strips_proxy_and_reserved_headers() {
     let lower = request.to_ascii_lowercase();
     assert!(!lower.contains("evil") && !lower.contains("dtpw") && !lower.contains("proxy"), "{request}");
     assert!(!lower.contains("\r\nx-nova") && lower.matches("x-forwarded-client-cert:").count() == 1, "{request}");
-    // A request with as many fields as may come reaches the app; what the supervisor adds is not the caller's fault.
+    // Headers added by the supervisor do not count against the client's header limit.
     let repeated_headers = |count: usize| vec![("a", "b"); count];
     assert_eq!(fixture.get(&repeated_headers(100)).status(), 200);
     assert_eq!(count_lines(&fixture.take_requests()[0], "a: b"), 100);
@@ -298,7 +323,7 @@ fn validates_response_framing() {
         let path = format!("/v1/orders/{name}");
         let response = fixture.request(&request_headers("GET", &path), None);
         assert!(response.status() == status && !response.text().contains("evil"), "{name}: {response:?}");
-        // And nothing of it is the answer to somebody else.
+        // The extra bytes must not become the response to the next request.
         assert_eq!(fixture.request(&request_headers("GET", "/v1/orders/fine"), None).text(), "fine", "{name}");
     }
 }
@@ -327,7 +352,11 @@ fn denies_method_override() {
         "x-http-method-override=PATCH",
         "$httpMethod=DELETE",
     ] {
-        assert_eq!(fixture.request(&request_headers("GET", &format!("{ORDER}?{query}")), None).status(), 403, "{query}");
+        assert_eq!(
+            fixture.request(&request_headers("GET", &format!("{ORDER}?{query}")), None).status(),
+            403,
+            "{query}"
+        );
     }
     assert_eq!(fixture.take_requests(), [""; 0]);
     let mut fixture = Fixture::with(NodeOptions::default().edit_rule("x-to-a", json!({"http": {"methods": null}})));
@@ -335,7 +364,7 @@ fn denies_method_override() {
         fixture.assert_rejected(&request_headers(method, ORDER), None);
     }
     assert_eq!(fixture.take_requests(), [""; 0]);
-    // The rule is for every method indeed.
+    // Confirm that the rule allows any method.
     assert_eq!(fixture.request(&request_headers("PURGE", ORDER), None).status(), 200);
 }
 

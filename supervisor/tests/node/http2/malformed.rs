@@ -1,13 +1,13 @@
-//! What is no request, or no answer.
+//! Malformed HTTP/2 requests and malformed app responses.
 
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nova_testkit::h2::PROTOCOL_ERROR;
-use nova_testkit::{POD_A, Node, read_request};
+use nova_testkit::{Node, POD_A, read_request};
 
-use super::support::{connect_as_x, plan, head_with};
+use super::support::{connect_as_x, head_with, plan};
 
 #[test]
 fn requires_matching_authority_and_host() {
@@ -26,14 +26,14 @@ fn requires_matching_authority_and_host() {
         (&[(":authority", "SERVICE-A.t.nova"), ("host", "service-a.t.nova")], 200),
     ];
     for (index, (host_fields, status)) in cases.into_iter().enumerate() {
-        let stream = 1 + 2 * u32::try_from(index).expect("few");
+        let stream = 1 + 2 * u32::try_from(index).unwrap();
         let mut fields = base.to_vec();
         fields.extend(host_fields.iter().filter(|(name, _)| name.starts_with(':')));
         fields.extend(host_fields.iter().filter(|(name, _)| !name.starts_with(':')));
         h2.headers(stream, &fields, true);
         assert_eq!(h2.read_response(stream).status(), status, "{host_fields:?}");
     }
-    // No authority of that kind leaves the library that reads the frames.
+    // h2 itself rejects an authority that contains userinfo.
     h2.headers(31, &[base[0], base[1], (":authority", "user@service-a.t.nova"), base[2]], true);
     let response = h2.read_response(31);
     assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{response:?}");
@@ -71,7 +71,7 @@ fn rejects_ambiguous_paths() {
         "",
     ];
     for (index, path) in paths.into_iter().enumerate() {
-        let stream = 1 + 2 * u32::try_from(index).expect("few");
+        let stream = 1 + 2 * u32::try_from(index).unwrap();
         let response = h2.round_trip(stream, "GET", path);
         assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{path}: {response:?}");
     }
@@ -109,14 +109,16 @@ fn rejects_invalid_header_fields() {
         assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{fields:?}: {response:?}");
         stream += 2;
     }
-    // Bytes that a line of HTTP/1 cannot hold, in names and values.
+    // Names and values with bytes that are invalid in an HTTP/1 header line.
     for (name, value) in
         [("x", "a\r\nx-evil: 1"), ("x", "a\0b"), ("X-Upper", "a"), ("x y", "a"), ("x:", "a"), ("", "a")]
     {
         let mut h2 = connect_as_x(&node);
         h2.headers(1, &head_with("GET", "/v1/orders/1", &[(name, value)]), true);
         match h2.try_read_response(1) {
-            Ok(response) => assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{name:?}: {response:?}"),
+            Ok(response) => {
+                assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{name:?}: {response:?}")
+            }
             Err(error) => assert!(error.to_string().starts_with("GOAWAY"), "{name:?}: {error}"),
         }
     }
@@ -134,7 +136,7 @@ fn rejects_content_length_mismatch() {
     h2.data(3, b"hel", true);
     let too_short = h2.read_response(3);
     assert_eq!([too_long.reset, too_short.reset], [Some(PROTOCOL_ERROR); 2], "{too_long:?} {too_short:?}");
-    // Whatever began to reach the app never became a whole request there.
+    // The app may have received a prefix, but never a complete request.
     assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
     assert_eq!(h2.round_trip(5, "GET", "/v1/orders/1").status(), 200);
 }
@@ -149,7 +151,7 @@ fn rejects_unsupported_methods() {
     }
     h2.headers(5, &[(":method", "CONNECT"), (":authority", "service-a.t.nova:443")], false);
     assert_eq!(h2.read_response(5).status(), 400);
-    // RFC 8441 is not on offer.
+    // Extended CONNECT (RFC 8441) is not enabled.
     let extended = [
         (":method", "CONNECT"),
         (":protocol", "websocket"),
@@ -186,16 +188,20 @@ fn maps_malformed_response_to_502() {
     let mut h2 = connect_as_x(&node);
     for (n, raw_response) in responses.into_iter().enumerate() {
         current_case.store(n, Ordering::SeqCst);
-        assert_eq!(h2.round_trip(1 + 2 * u32::try_from(n).expect("few"), "GET", "/v1/orders/1").status(), 502, "{raw_response:?}");
+        assert_eq!(
+            h2.round_trip(1 + 2 * u32::try_from(n).unwrap(), "GET", "/v1/orders/1").status(),
+            502,
+            "{raw_response:?}"
+        );
     }
-    // A flood of interim answers.
+    // A flood of interim responses.
     node.guest(POD_A).serve(|mut link, _| {
         if read_request(&mut link).is_ok() {
             let _ = link.write_all("HTTP/1.1 103 Early Hints\r\n\r\n".repeat(1000).as_bytes());
         }
     });
     assert_eq!(h2.round_trip(41, "GET", "/v1/orders/1").status(), 502);
-    // What would speak for us, or for another way to the app.
+    // Reserved headers, hop-by-hop headers and `Alt-Svc` are stripped from the response.
     node.guest(POD_A).serve(|mut link, _| {
         if read_request(&mut link).is_ok() {
             link.send(

@@ -1,4 +1,5 @@
-//! Callers that speak HTTP/2, frame by frame; what they may do is judged by what the app received.
+//! HTTP/2 ingress, tested with frame-level clients and checked against the requests that the app
+//! received.
 
 mod answers;
 mod ends;

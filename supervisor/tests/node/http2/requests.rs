@@ -1,43 +1,50 @@
-//! What of a request passes, and how it is decided.
+//! Forwarding and authorization of HTTP/2 requests.
 
 use std::io::{Read, Write};
 
-use nova_testkit::h2::{Event, H2Conn, PREFACE, PROTOCOL_ERROR, H2Response, request_headers};
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, has_fields, read_response, read_request, rows};
+use nova_testkit::h2::{Event, H2Conn, H2Response, PREFACE, PROTOCOL_ERROR, request_headers};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, has_fields, read_request, read_response, rows};
 use serde_json::json;
 
-use super::support::{connect_as_x, connect_plaintext, plan, head_with};
+use super::support::{connect_as_x, connect_plaintext, head_with, plan};
 
 #[test]
 fn detects_version_by_alpn_or_preface() {
     let node = Node::start_with(plan());
     let svid = node.svid("x");
     let request_line = "GET /v1/orders/1 HTTP/1.1";
-    // Agreed on by ALPN.
-    let mut h1 = node.connect_alpn(&svid, HTTPS_PORT, &["http/1.1"]).expect("connected");
+    // Negotiated with ALPN.
+    let mut h1 = node.connect_alpn(&svid, HTTPS_PORT, &["http/1.1"]).unwrap();
     assert_eq!(h1.round_trip(format!("{request_line}\r\nHost: a\r\n\r\n")).text(), request_line);
-    let mut dual_alpn = node.connect_alpn(&svid, HTTPS_PORT, &["http/1.1", "h2"]).expect("connected");
-    assert_eq!(dual_alpn.alpn().as_deref(), Some("h2"), "the server prefers it");
+    let mut dual_alpn = node.connect_alpn(&svid, HTTPS_PORT, &["http/1.1", "h2"]).unwrap();
+    assert_eq!(dual_alpn.alpn().as_deref(), Some("h2"), "server should prefer h2");
     assert_eq!(H2Conn::client(&mut dual_alpn).round_trip(1, "GET", "/v1/orders/1").text(), request_line);
     assert!(node.connect_alpn(&svid, HTTPS_PORT, &["h3"]).is_err());
-    // Without ALPN, and without TLS, by the preface; also when it comes in pieces.
-    assert_eq!(H2Conn::client(node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected")).round_trip(1, "GET", "/v1/orders/1").text(), request_line);
+    // Without ALPN or without TLS, the preface selects HTTP/2, even if it arrives fragmented.
+    assert_eq!(
+        H2Conn::client(node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap()).round_trip(1, "GET", "/v1/orders/1").text(),
+        request_line
+    );
     assert_eq!(H2Conn::client(connect_plaintext(&node)).round_trip(1, "GET", "/v1/orders/1").text(), request_line);
     let mut fragmented = connect_plaintext(&node);
     for chunk in PREFACE.chunks(5) {
-        fragmented.write_all(chunk).expect("sent");
-        fragmented.flush().expect("sent");
+        fragmented.write_all(chunk).unwrap();
+        fragmented.flush().unwrap();
     }
-    fragmented.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).expect("sent");
+    fragmented.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
     let mut h2 = H2Conn::from_raw(fragmented);
     assert_eq!(h2.round_trip(1, "GET", "/v1/orders/1").text(), request_line);
-    // Whoever agreed on HTTP/1.1 and speaks HTTP/2 is malformed.
-    let mut mismatched = node.connect_alpn(&svid, HTTPS_PORT, &["http/1.1"]).expect("connected");
+    // Sending HTTP/2 after negotiating HTTP/1.1 is a malformed request.
+    let mut mismatched = node.connect_alpn(&svid, HTTPS_PORT, &["http/1.1"]).unwrap();
     assert_eq!(mismatched.round_trip(PREFACE).status, 400);
     let mut other = connect_plaintext(&node);
-    other.write_all(b"PRI / HTTP/1.1\r\nHost: a\r\n\r\n").expect("sent");
-    assert_eq!(read_response(&mut other).expect("an answer").status, 403);
-    assert!(node.guest(POD_A).app.requests().iter().all(|request| request.starts_with(request_line)), "{:?}", node.guest(POD_A).app.requests());
+    other.write_all(b"PRI / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
+    assert_eq!(read_response(&mut other).unwrap().status, 403);
+    assert!(
+        node.guest(POD_A).app.requests().iter().all(|request| request.starts_with(request_line)),
+        "{:?}",
+        node.guest(POD_A).app.requests()
+    );
 }
 
 #[test]
@@ -61,8 +68,13 @@ fn downgrades_to_http1_with_peer_identity() {
     assert_eq!(h2.read_response(1).text(), "POST /v1/orders/1?q=1 HTTP/1.1");
     let request = node.guest(POD_A).app.requests().remove(0);
     assert!(request.starts_with("POST /v1/orders/1?q=1 HTTP/1.1\r\n"), "{request}");
-    let count_lines = |line: &str| request.to_ascii_lowercase().split("\r\n").filter(|candidate| *candidate == line).count();
-    assert_eq!([count_lines("host: service-a.t.nova"), count_lines("x-fine: fine"), count_lines("cookie: a=1; b=2")], [1; 3], "{request}");
+    let count_lines =
+        |line: &str| request.to_ascii_lowercase().split("\r\n").filter(|candidate| *candidate == line).count();
+    assert_eq!(
+        [count_lines("host: service-a.t.nova"), count_lines("x-fine: fine"), count_lines("cookie: a=1; b=2")],
+        [1; 3],
+        "{request}"
+    );
     assert_eq!(count_lines(&format!("x-forwarded-for: {}", node.ip(99))), 1, "{request}");
     assert!(request.contains("URI=spiffe://dev.invalid/t/t/w/x\r\n"), "{request}");
     assert!(!request.contains("evil") && !request.contains("6.6.6.6"), "{request}");
@@ -78,14 +90,14 @@ fn authorizes_each_stream_separately() {
     }
     let mut responses = [1, 3, 5, 7].map(|stream| (stream, H2Response::default()));
     while responses.iter().any(|(_, response)| response.fields.is_empty()) {
-        if let Event::Headers { stream, fields, .. } = h2.next_event().expect("answers") {
-            responses.iter_mut().find(|(id, _)| *id == stream).expect("ours").1.fields = fields;
+        if let Event::Headers { stream, fields, .. } = h2.next_event().unwrap() {
+            responses.iter_mut().find(|(id, _)| *id == stream).unwrap().1.fields = fields;
         }
     }
     assert_eq!(responses.each_ref().map(|(_, response)| response.status()), [200, 403, 200, 200]);
     let denied = &responses[1].1;
     assert_eq!(denied.get("content-type"), Some("application/problem+json"));
-    let id = denied.get("x-nova-decision-id").expect("an id");
+    let id = denied.get("x-nova-decision-id").unwrap();
     let record = node.wait_for_record(|record| record["decision_id"] == id);
     assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")]), "{record}");
     assert_eq!(h2.round_trip(9, "GET", "/v1/orders/9").status(), 200);
@@ -98,21 +110,23 @@ fn authorizes_each_stream_separately() {
 #[test]
 fn sends_no_frames_without_grant() {
     let node = Node::start_with(plan());
-    let mut tls = node.connect_alpn(&node.svid("b"), HTTPS_PORT, &["h2"]).expect("the certificate is good");
+    let mut tls = node.connect_alpn(&node.svid("b"), HTTPS_PORT, &["h2"]).unwrap();
     let _ = tls.write_all(PREFACE);
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
     assert_eq!(received, b"");
-    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]));
+    node.wait_for_record(|record| {
+        has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")])
+    });
 }
 
 #[test]
 fn denial_does_not_reveal_existence() {
     let node = Node::start_with(plan());
     let mut h2 = connect_as_x(&node);
-    let mut h1 = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut h1 = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let mut denials = Vec::new();
-    // A path of no rule, a method of no rule on a path of one, a workload that is not there.
+    // An unmatched path, an unmatched method on a matched path, and an unknown workload.
     for (stream, method, path, host) in [
         (1, "GET", "/no/such/thing", "service-a.t.nova"),
         (3, "DELETE", "/v1/orders/1", "service-a.t.nova"),
@@ -122,11 +136,12 @@ fn denial_does_not_reveal_existence() {
         fields[2].1 = host;
         h2.headers(stream, &fields, true);
         let response = h2.read_response(stream);
-        let id = response.get("x-nova-decision-id").expect("an id").to_owned();
+        let id = response.get("x-nova-decision-id").unwrap().to_owned();
         let h1_response = h1.round_trip(format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
         let mask = |text: String, id: &str| text.replace(id, "ID");
         let over_h2 = mask(format!("{:?} {}", response.fields, response.text()), &id);
-        let head: Vec<_> = h1_response.head.lines().filter(|line| !line.starts_with("date:")).map(str::to_owned).collect();
+        let head: Vec<_> =
+            h1_response.head.lines().filter(|line| !line.starts_with("date:")).map(str::to_owned).collect();
         let over_h1 = mask(format!("{head:?} {}", h1_response.text()), &h1_response.decision_id());
         denials.push((over_h2, over_h1));
     }
@@ -138,9 +153,11 @@ fn denial_does_not_reveal_existence() {
 fn encoded_slash_requires_opt_in() {
     let strict_node = Node::start_with(plan());
     assert_eq!(connect_as_x(&strict_node).round_trip(1, "GET", "/v1/orders/g%2fp").status(), 400);
-    strict_node.wait_for_record(|record| has_fields(record, &[("reason", "escaped_slash"), ("path", "/v1/orders/g%2Fp")]));
+    strict_node
+        .wait_for_record(|record| has_fields(record, &[("reason", "escaped_slash"), ("path", "/v1/orders/g%2Fp")]));
     let allow_slash = json!({"http": {"encoded_slash": true}});
-    let edits = json!({"rules": {"x-to-a": allow_slash, "partner-to-a": allow_slash, "outside-to-a-plain": allow_slash}});
+    let edits =
+        json!({"rules": {"x-to-a": allow_slash, "partner-to-a": allow_slash, "outside-to-a-plain": allow_slash}});
     let plan = plan();
     let node = Node::start_with(NodeOptions { rules: rows::edit(&plan.rules, edits), ..plan });
     let mut h2 = connect_as_x(&node);
@@ -157,12 +174,15 @@ fn accepts_real_client_quirks() {
     let bodies: [(&[(&str, &str)], &str); 2] =
         [(&[("content-length", "5")], "content-length: 5"), (&[], "transfer-encoding: chunked")];
     for (index, (fields, framing)) in bodies.into_iter().enumerate() {
-        let stream = 1 + 2 * u32::try_from(index).expect("few");
+        let stream = 1 + 2 * u32::try_from(index).unwrap();
         h2.headers(stream, &head_with("GET", "/v1/orders/_search", fields), false);
         h2.data(stream, b"hello", true);
         assert_eq!(h2.read_response(stream).text(), "GET /v1/orders/_search HTTP/1.1");
-        let request = node.guest(POD_A).app.requests().pop().expect("a request").to_ascii_lowercase();
-        assert!(request.contains(framing) && request.contains("connection: close") && request.contains("hello"), "{request}");
+        let request = node.guest(POD_A).app.requests().pop().unwrap().to_ascii_lowercase();
+        assert!(
+            request.contains(framing) && request.contains("connection: close") && request.contains("hello"),
+            "{request}"
+        );
     }
     for (stream, path, expected) in [
         (11, "/v1/orders/a|b^{\"c\"}", "/v1/orders/a%7Cb%5E%7B%22c%22%7D"),
@@ -174,8 +194,11 @@ fn accepts_real_client_quirks() {
     let extra_headers = [("x-name", "caf\u{e9}"), ("x-http-method-override", "GET")];
     h2.headers(21, &head_with("GET", "/v1/orders/1", &extra_headers), true);
     assert_eq!(h2.read_response(21).status(), 200);
-    let request = node.guest(POD_A).app.requests().pop().expect("a request");
-    assert!(request.contains("x-name: caf\u{e9}\r\n") && request.contains("x-http-method-override: GET\r\n"), "{request}");
+    let request = node.guest(POD_A).app.requests().pop().unwrap();
+    assert!(
+        request.contains("x-name: caf\u{e9}\r\n") && request.contains("x-http-method-override: GET\r\n"),
+        "{request}"
+    );
 }
 
 #[test]
@@ -195,30 +218,33 @@ fn reports_fault_in_response_and_audit() {
         ("/v1/orders/1?_method=SECRET", &[], &["_method"]),
     ];
     for (index, (path, fields, parts)) in cases.into_iter().enumerate() {
-        let stream = 1 + 4 * u32::try_from(index).expect("few");
+        let stream = 1 + 4 * u32::try_from(index).unwrap();
         h2.headers(stream, &head_with("GET", path, fields), true);
         let response = h2.read_response(stream);
-        let problem: serde_json::Value = serde_json::from_str(&response.text()).expect("problem details");
-        let detail = problem["detail"].as_str().expect("a text");
+        let problem: serde_json::Value = serde_json::from_str(&response.text()).unwrap();
+        let detail = problem["detail"].as_str().unwrap();
         assert!(response.status() == 400 && parts.iter().all(|part| detail.contains(part)), "{path}: {problem}");
-        let id = response.get("x-nova-decision-id").expect("an id").to_owned();
+        let id = response.get("x-nova-decision-id").unwrap().to_owned();
         let record = node.wait_for_record(|record| record["decision_id"] == *id);
         assert_eq!(record["fault"], detail, "{record}");
         assert!(!format!("{record}{problem}").contains("SECRET"), "{record} {problem}");
-        // A caller of gRPC reads it in its own form.
+        // A gRPC client gets the same detail in `grpc-message`.
         let mut grpc_fields = fields.to_vec();
         grpc_fields.push(("content-type", "application/grpc"));
         h2.headers(stream + 2, &head_with("POST", path, &grpc_fields), true);
         let response = h2.read_response(stream + 2);
-        let message = response.get("grpc-message").expect("a message").to_owned();
-        assert!(response.get("grpc-status") == Some("3") && parts.iter().all(|part| message.contains(part)), "{response:?}");
+        let message = response.get("grpc-message").unwrap().to_owned();
+        assert!(
+            response.get("grpc-status") == Some("3") && parts.iter().all(|part| message.contains(part)),
+            "{response:?}"
+        );
     }
 }
 
 #[test]
 fn strips_fragment_before_authorization() {
-    // Over HTTP/1 it is refused. Here the library gives `:path` parsed, and its parser ends a path at `#`: nobody behind it can
-    // tell that there was one, so it cannot lead anywhere either.
+    // HTTP/1 requests with a fragment are rejected. h2 delivers `:path` already parsed and
+    // truncated at `#`, so the fragment is invisible to both the policy and the app.
     let node = Node::start_with(plan());
     let mut h2 = connect_as_x(&node);
     assert_eq!(h2.round_trip(1, "GET", "/v1/orders/1#/../admin").text(), "GET /v1/orders/1 HTTP/1.1");
@@ -235,16 +261,18 @@ fn ignores_h2c_upgrade() {
     let upgrade = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n";
     let request = format!("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n{upgrade}\r\n");
     let mut tcp = connect_plaintext(&node);
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     for _ in 0..2 {
-        tcp.write_all(request.as_bytes()).expect("sent");
-        assert_eq!(read_response(&mut tcp).expect("an answer").status, 200);
+        tcp.write_all(request.as_bytes()).unwrap();
+        assert_eq!(read_response(&mut tcp).unwrap().status, 200);
         assert_eq!(tls.round_trip(&request).status, 200);
     }
     let requests = node.guest(POD_A).app.requests();
     assert_eq!(requests.len(), 4);
     assert!(
-        requests.iter().all(|forwarded| !forwarded.to_ascii_lowercase().contains("upgrade") && !forwarded.contains("AAMAAABk")),
+        requests
+            .iter()
+            .all(|forwarded| !forwarded.to_ascii_lowercase().contains("upgrade") && !forwarded.contains("AAMAAABk")),
         "{requests:?}"
     );
 }
@@ -263,8 +291,8 @@ fn forwards_100_continue_and_trailers() {
     });
     let mut h2 = connect_as_x(&node);
     h2.headers(1, &head_with("POST", "/v1/orders/1", &[("expect", "100-continue")]), false);
-    // Nothing of the body goes before 100 came.
-    let event = h2.next_event().expect("an interim answer");
+    // Wait for 100 Continue before sending the body.
+    let event = h2.next_event().unwrap();
     assert!(
         matches!(&event, Event::Headers { fields, end: false, .. } if fields[0] == (":status".into(), "100".into())),
         "{event:?}"
@@ -274,7 +302,7 @@ fn forwards_100_continue_and_trailers() {
     let response = h2.read_response(1);
     assert_eq!((response.status(), response.text()), (200, "hello".to_owned()), "{response:?}");
     assert_eq!(response.trailers, [("x-sum".to_owned(), "42".to_owned())]);
-    // Trailers that route or identify are refused, and the app has no whole request.
+    // Routing and identity trailers are rejected, and the app never receives a complete request.
     for (stream, name) in [(3, "host"), (5, "content-length"), (7, "x-forwarded-client-cert"), (9, "authorization")] {
         h2.headers(stream, &request_headers("POST", "/v1/orders/1"), false);
         h2.data(stream, b"body", false);
@@ -298,7 +326,7 @@ fn treats_empty_data_frames_as_no_body() {
         for (frame_count, extra_headers) in [(1, &[][..]), (3, &[]), (1, &[("content-length", "0")])] {
             h2.headers(stream, &head_with(method, "/v1/orders/1", extra_headers), false);
             for frame_number in 1..=frame_count {
-                // The end may take a moment.
+                // END_STREAM may arrive after a delay.
                 std::thread::sleep(std::time::Duration::from_millis(10));
                 h2.data(stream, &[], frame_number == frame_count);
             }
@@ -328,7 +356,7 @@ fn joins_cookie_crumbs_into_one_field() {
     let request = node.guest(POD_A).app.requests().remove(0);
     let lines: Vec<_> = request.lines().filter(|line| line.to_ascii_lowercase().starts_with("cookie:")).collect();
     assert_eq!(lines, [format!("cookie: {}", crumbs.join("; "))]);
-    // Other fields count as before.
+    // Other repeated fields each count against the header limit.
     let others: Vec<_> = (0..101).map(|_| ("x-other", "1")).collect();
     h2.headers(3, &head_with("GET", "/v1/orders/1", &others), true);
     assert!(h2.read_response(3).status() >= 400);

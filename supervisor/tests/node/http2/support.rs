@@ -1,11 +1,11 @@
-//! A node with a port without TLS on which HTTP is spoken.
+//! Shared helpers for the HTTP/2 tests.
 
 use std::net::TcpStream;
 
 use nova_testkit::h2::{H2Conn, request_headers};
-use nova_testkit::{AppLog, HTTPS_PORT, GuestStream, Node, NodeOptions, RULES, TlsClient, dial, read_request};
+use nova_testkit::{AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, RULES, TlsClient, dial, read_request};
 
-/// A port without TLS on which HTTP is spoken.
+/// Plaintext HTTP port.
 const PLAINTEXT_PORT: u16 = 8080;
 
 pub(crate) fn plan() -> NodeOptions {
@@ -23,20 +23,25 @@ pub(crate) fn plan() -> NodeOptions {
 }
 
 pub(crate) fn connect_plaintext(node: &Node) -> TcpStream {
-    dial(&node.ip(99), &format!("{}:{PLAINTEXT_PORT}", node.ip(21))).expect("connected")
+    dial(&node.ip(99), &format!("{}:{PLAINTEXT_PORT}", node.ip(21))).unwrap()
 }
 
 pub(crate) fn connect_as_x(node: &Node) -> H2Conn<TlsClient> {
     node.connect_h2(&node.svid("x"), HTTPS_PORT)
 }
 
-pub(crate) fn head_with<'a>(method: &'a str, path: &'a str, extra_headers: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+pub(crate) fn head_with<'a>(
+    method: &'a str,
+    path: &'a str,
+    extra_headers: &[(&'a str, &'a str)],
+) -> Vec<(&'a str, &'a str)> {
     let mut fields = request_headers(method, path);
     fields.extend(extra_headers);
     fields
 }
 
-/// Answers `/endless` with a head and one piece, anything else at once.
+/// Starts a chunked response that never ends for `/endless`, and returns an empty 200 for any other
+/// path.
 pub(crate) fn endless_app(mut link: GuestStream, app: &AppLog) {
     while let Ok(request) = read_request(&mut link) {
         app.record(&request);

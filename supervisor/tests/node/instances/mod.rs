@@ -1,4 +1,5 @@
-//! Two supervisors of one node. Callers and apps never try twice: each reset is one that somebody sees.
+//! Two supervisor instances on one node. Clients and apps never retry, so every reset is visible to
+//! the test.
 
 mod operators;
 mod reach;
@@ -11,12 +12,12 @@ use nix::sys::signal::Signal;
 use nova_testkit::pair::SecondSupervisor;
 use nova_testkit::relay::TestRelay;
 use nova_testkit::unshared::enter_netns_with_loopback;
-use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, TlsClient, Upstream, POD_X, client_config, dial, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, client_config, dial, wait_until};
 use serde_json::json;
 
-use self::support::{ingress_succeeds, connect_clients, decision_ids, proxy_request_succeeds, connect_via_relay};
+use self::support::{connect_clients, connect_via_relay, decision_ids, ingress_succeeds, proxy_request_succeeds};
 
-/// Callers that come together. That all of them come to the same one of two instances has odds of one to 2^39.
+/// Number of concurrent clients. The probability that all of them reach the same instance is 2^-39.
 const CLIENT_COUNT: usize = 40;
 
 #[test]
@@ -24,10 +25,17 @@ fn ingress_fails_over_on_kill() {
     let node = Node::start();
     let second = SecondSupervisor::start_serving(&node);
     let mut open = connect_clients(&node, CLIENT_COUNT);
-    wait_until("each is counted by one of them", || node.open_connections("service-a") + second.open_connections("service-a") == CLIENT_COUNT as u64);
-    let on_second = usize::try_from(second.open_connections("service-a")).expect("few");
-    assert!(0 < on_second && on_second < CLIENT_COUNT, "{on_second} of {CLIENT_COUNT} came to the second");
-    wait_until("each request is in one of the logs", || decision_ids(&node.audit_records()).len() + decision_ids(&second.audit_records()).len() == CLIENT_COUNT);
+    wait_until("every connection is counted", || {
+        node.open_connections("service-a") + second.open_connections("service-a") == CLIENT_COUNT as u64
+    });
+    let on_second = usize::try_from(second.open_connections("service-a")).unwrap();
+    assert!(
+        0 < on_second && on_second < CLIENT_COUNT,
+        "{on_second} of {CLIENT_COUNT} clients reached the second instance"
+    );
+    wait_until("every request is audited", || {
+        decision_ids(&node.audit_records()).len() + decision_ids(&second.audit_records()).len() == CLIENT_COUNT
+    });
     assert!(decision_ids(&node.audit_records()).is_disjoint(&decision_ids(&second.audit_records())));
 
     node.kill();
@@ -43,8 +51,8 @@ fn egress_fails_over_on_kill() {
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"host_ports": [15001, 15002]}));
     let mut calls = Vec::new();
-    // The relay first has to learn that both are there. What went to one of them until then, the other one gets afterwards.
-    wait_until("both have the same", || {
+    // The relay must first discover both instances. It then evens out any initial imbalance.
+    wait_until("connections are balanced", || {
         calls.push(connect_via_relay(&relay));
         calls.len() >= 20 && node.open_connections("x").abs_diff(second.open_connections("x")) <= 1
     });
@@ -52,26 +60,33 @@ fn egress_fails_over_on_kill() {
     second.kill();
     let new_connections: Vec<_> = (0..CLIENT_COUNT).map(|_| connect_via_relay(&relay)).collect();
     let survivors = calls.iter_mut().filter_map(|app| proxy_request_succeeds(app).then_some(())).count();
-    assert!(survivors.abs_diff(calls.len() / 2) <= 2, "{survivors} of {} calls went through the one that lives", calls.len());
+    assert!(
+        survivors.abs_diff(calls.len() / 2) <= 2,
+        "{survivors} of {} connections used the surviving instance",
+        calls.len()
+    );
     drop(new_connections);
 }
 
-/// How many callers are served of those whom an instance never accepted, when it gets these signals.
+/// Queues clients on a stopped instance, sends it `signals` and returns the number of clients that
+/// are served.
 fn count_served_after_signals(signals: &[Signal]) -> usize {
-    // Who stops waits for them for as long as a busy machine needs.
+    // A long drain timeout keeps the test reliable on a loaded machine.
     let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 30_000})));
     let _second = SecondSupervisor::start_serving(&node);
     let (source, address) = (node.ip(99), format!("{}:{HTTPS_PORT}", node.ip(21)));
     let tls_config = client_config(Some(&node.svid("x")));
     node.freeze();
-    let waiting: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&source, &address).expect("the kernel connects")).collect();
+    let waiting: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&source, &address).unwrap()).collect();
     signals.iter().for_each(|signal| node.signal(*signal));
     let call = |tcp| {
         let tls_config = Arc::clone(&tls_config);
-        thread::spawn(move || TlsClient::handshake(tcp, tls_config, "service-a.t.nova").is_ok_and(|mut tls| ingress_succeeds(&mut tls)))
+        thread::spawn(move || {
+            TlsClient::handshake(tcp, tls_config, "service-a.t.nova").is_ok_and(|mut tls| ingress_succeeds(&mut tls))
+        })
     };
     let calls: Vec<_> = waiting.into_iter().map(call).collect();
-    calls.into_iter().map(|call| call.join().expect("no panic")).filter(|is_served| *is_served).count()
+    calls.into_iter().map(|call| call.join().unwrap()).filter(|is_served| *is_served).count()
 }
 
 #[test]
@@ -80,13 +95,14 @@ fn migrates_accept_queue_on_kill() {
     if !enter_netns_with_loopback(&migrates_accept_queue_on_kill) {
         return;
     }
-    let set_migrate_req = |value| fs::write("/proc/sys/net/ipv4/tcp_migrate_req", value).expect("Linux 5.14 or later");
+    let set_migrate_req =
+        |value| fs::write("/proc/sys/net/ipv4/tcp_migrate_req", value).expect("requires Linux 5.14 or later");
     set_migrate_req("1");
     assert_eq!(count_served_after_signals(&[Signal::SIGKILL]), CLIENT_COUNT);
-    // It is this setting that does it.
+    // Control: without the sysctl, queued clients are lost.
     set_migrate_req("0");
     let served = count_served_after_signals(&[Signal::SIGKILL]);
-    assert!(served < CLIENT_COUNT, "all of {served} were served without it");
+    assert!(served < CLIENT_COUNT, "all {served} clients were served without tcp_migrate_req");
 }
 
 #[test]
@@ -94,28 +110,33 @@ fn serves_accept_queue_on_sigterm() {
     assert_eq!(count_served_after_signals(&[Signal::SIGTERM, Signal::SIGCONT]), CLIENT_COUNT);
 }
 
-/// Callers whom the app leaves without an answer: nobody else gets their places.
+/// Starts clients that never get a response from the app and so keep their connection slots.
 fn spawn_stalled_clients(node: &Node) {
     let (source, address) = (node.ip(99), format!("{}:{HTTPS_PORT}", node.ip(21)));
     let tls_config = client_config(Some(&node.svid("x")));
     for _ in 0..CLIENT_COUNT {
-        let (tcp, tls_config) = (dial(&source, &address).expect("connected"), Arc::clone(&tls_config));
-        thread::spawn(move || TlsClient::handshake(tcp, tls_config, "service-a.t.nova").is_ok_and(|mut tls| ingress_succeeds(&mut tls)));
+        let (tcp, tls_config) = (dial(&source, &address).unwrap(), Arc::clone(&tls_config));
+        thread::spawn(move || {
+            TlsClient::handshake(tcp, tls_config, "service-a.t.nova").is_ok_and(|mut tls| ingress_succeeds(&mut tls))
+        });
     }
 }
 
 #[test]
 fn splits_connection_limit_between_instances() {
     let plan = || NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}}));
-    // An agent says how many there are. Those that read a file see each other.
+    // The node agent reports the instance count. Instances configured from a file discover each
+    // other.
     for plan in [plan().with_agent(), plan()] {
         let node = Node::start_with(plan);
         let second = SecondSupervisor::start_serving(&node);
         node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
         spawn_stalled_clients(&node);
-        wait_until("each has its half", || (node.open_connections("service-a"), second.open_connections("service-a")) == (4, 4));
+        wait_until("each instance holds half the limit", || {
+            (node.open_connections("service-a"), second.open_connections("service-a")) == (4, 4)
+        });
         second.kill();
         spawn_stalled_clients(&node);
-        wait_until("the first has all", || node.open_connections("service-a") == 8);
+        wait_until("the survivor holds the whole limit", || node.open_connections("service-a") == 8);
     }
 }

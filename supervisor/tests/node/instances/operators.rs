@@ -1,4 +1,4 @@
-//! What an operator sees of two instances, and what happens when they are given the same things.
+//! Admin commands against two instances, and resource conflicts between instances.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::support::{connect_clients, decision_ids};
 
-/// Asks all instances of the node.
+/// Runs an admin command against all instances of the node.
 fn run_admin(node: &Node, args: &[&str]) -> Output {
     let sockets = node.dir.path().join("**/admin.sock");
-    Command::new(supervisor_binary()).args(args).arg("--socket").arg(sockets).output().expect("the command runs")
+    Command::new(supervisor_binary()).args(args).arg("--socket").arg(sockets).output().unwrap()
 }
 
 fn lossy_string(bytes: &[u8]) -> String {
@@ -22,8 +22,13 @@ fn lossy_string(bytes: &[u8]) -> String {
 #[test]
 fn commands_query_all_instances() {
     let node = Node::start();
-    let migration_disabled = fs::read_to_string("/proc/sys/net/ipv4/tcp_migrate_req").is_ok_and(|value| value.trim() == "0");
-    assert_eq!(node.warnings().contains("tcp_migrate_req is 0"), migration_disabled, "a port may change where one is alone, too");
+    let migration_disabled =
+        fs::read_to_string("/proc/sys/net/ipv4/tcp_migrate_req").is_ok_and(|value| value.trim() == "0");
+    assert_eq!(
+        node.warnings().contains("tcp_migrate_req is 0"),
+        migration_disabled,
+        "the warning also applies to a single instance, whose ports can change"
+    );
     let second = SecondSupervisor::start_serving(&node);
     drop(connect_clients(&node, 40));
     for command in ["endpoints", "connections", "policy", "ready"] {
@@ -35,19 +40,25 @@ fn commands_query_all_instances() {
         );
         let output = run_admin(&node, &[command, "--json"]);
         let lines: Vec<Value> =
-            lossy_string(&output.stdout).lines().map(|line| serde_json::from_str(line).expect("an object a line")).collect();
+            lossy_string(&output.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let names: Vec<_> = lines.iter().map(|line| line["instance"].as_str().unwrap_or_default()).collect();
         assert_eq!(names, ["a", "b"], "{output:?}");
         assert!(lines.iter().all(|line| !line["answer"].is_null()), "{output:?}");
     }
     assert_eq!(lossy_string(&run_admin(&node, &["ready"]).stdout).contains("tcp_migrate_req is 0"), migration_disabled);
-    assert!(lossy_string(&run_admin(&node, &["explain", "x -> service-a:8443 GET /v1/orders"]).stdout).contains("instance b:\n"));
+    assert!(
+        lossy_string(&run_admin(&node, &["explain", "x -> service-a:8443 GET /v1/orders"]).stdout)
+            .contains("instance b:\n")
+    );
 
-    wait_until("the second has written a request", || !decision_ids(&second.audit_records()).is_empty());
-    let id = decision_ids(&second.audit_records()).pop_first().expect("one");
+    wait_until("the second instance audits a request", || !decision_ids(&second.audit_records()).is_empty());
+    let id = decision_ids(&second.audit_records()).pop_first().unwrap();
     let output = run_admin(&node, &["replay", &id]);
-    assert!(output.status.success() && lossy_string(&output.stdout).starts_with("instance b:\nthen: allow"), "{output:?}");
-    assert!(output.stderr.is_empty(), "the first does not know it, which is nobody's fault: {output:?}");
+    assert!(
+        output.status.success() && lossy_string(&output.stdout).starts_with("instance b:\nthen: allow"),
+        "{output:?}"
+    );
+    assert!(output.stderr.is_empty(), "an ID unknown to the first instance is not an error: {output:?}");
 
     let metrics = lossy_string(&run_admin(&node, &["metrics"]).stdout);
     assert_eq!(metrics.matches("# TYPE nova_requests_total counter\n").count(), 1, "{metrics}");
@@ -55,7 +66,7 @@ fn commands_query_all_instances() {
     assert!(samples.all(|line| line.contains("supervisor=\"a\"") != line.contains("supervisor=\"b\"")), "{metrics}");
 
     second.kill();
-    // Whoever collects numbers goes on with those of the one that is left.
+    // `metrics` still succeeds, so that scrapers get the surviving instance's samples.
     for (command, code, expected) in
         [("endpoints", 1, "instance a:\n"), ("ready", 1, "instance a:\n"), ("metrics", 0, "supervisor=\"a\"")]
     {
@@ -64,7 +75,7 @@ fn commands_query_all_instances() {
         let stdout = lossy_string(&output.stdout);
         assert!(stdout.contains(expected) && stdout.contains("nova_instance_silent{") == (code == 0), "{output:?}");
         let stderr = lossy_string(&output.stderr);
-        assert!(stderr.contains("b/admin.sock") && stderr.contains("is it running"), "{stderr}");
+        assert!(stderr.contains("b/admin.sock") && stderr.contains("check that the daemon is running"), "{stderr}");
     }
 }
 
@@ -75,21 +86,22 @@ fn rejects_resources_of_other_instance() {
     second.kill();
     let config = read_config(&second.dir);
     for (setting, conflicting, remedy) in [
-        ("store = \"store\"", "store = \"../store\"", "needs a policy.store of its own"),
+        ("store = \"store\"", "store = \"../store\"", "needs its own policy.store"),
         ("file = \"audit.jsonl\"", "file = \"../audit.jsonl\"", "needs a log of its own"),
         ("socket = \"admin.sock\"", "socket = \"../admin.sock\"", "choose another admin.socket"),
         ("slot = 1", "slot = 0", "[node] slot = 1"),
     ] {
         assert!(config.contains(setting), "{config}");
         let file = second.dir.join("shared.toml");
-        fs::write(&file, config.replace(setting, conflicting)).expect("written");
-        // One that starts would run for ever.
-        let output = Command::new("timeout").arg("60").arg(supervisor_binary()).args(["run", "--config"]).arg(&file).output();
-        let output = output.expect("timeout is installed");
+        fs::write(&file, config.replace(setting, conflicting)).unwrap();
+        // `timeout` stops an instance that starts by accident.
+        let output =
+            Command::new("timeout").arg("60").arg(supervisor_binary()).args(["run", "--config"]).arg(&file).output();
+        let output = output.expect("`timeout` should be installed");
         assert_eq!(output.status.code(), Some(1), "{conflicting}: {output:?}");
         assert!(lossy_string(&output.stderr).contains(remedy), "{conflicting}: {output:?}");
     }
-    // The first one has noticed nothing.
+    // The first instance is unaffected.
     drop(connect_clients(&node, 1));
     drop(node.connect_proxy(POD_X));
     assert!(node.admin(&serde_json::json!({"op": "ready"})).is_some_and(|response| response["ready"] == true));

@@ -1,4 +1,4 @@
-//! Rules that say `tls: intercept`: the supervisor answers the app's own TLS.
+//! TLS interception (`tls: intercept`): the supervisor terminates the app's own TLS.
 
 mod changes;
 mod tunnels;

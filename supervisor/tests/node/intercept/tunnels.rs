@@ -1,34 +1,38 @@
-//! Tunnels that are intercepted, and those that must not be. Refusals first.
+//! Intercepted tunnels, and tunnels that must not be intercepted. Rejections come first.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::{self, POD_A, POD_B, HTTPS_PORT, Node, NodeOptions, Upstream, POD_X, has_fields, issue_cert, read_response, rows, boot_token, wait_until};
+use nova_testkit::{
+    self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, boot_token, has_fields, issue_cert,
+    read_response, rows, wait_until,
+};
 use rustls::{ClientConfig, HandshakeKind, StreamOwned};
 use serde_json::json;
 
 use crate::intercept_support::{
-    ADDED_RULE, INTERCEPTED_HOST, OPAQUE_HOST, PORT, RULES, send_request, tls_client, handshake, client_hello, start_upstream, plan, client_config, client_config_with_versions, fetch_trust_bundle, open_tunnel,
-    write_intermediate_ca,
+    ADDED_RULE, INTERCEPTED_HOST, OPAQUE_HOST, PORT, RULES, client_config, client_config_with_versions, client_hello,
+    fetch_trust_bundle, handshake, open_tunnel, plan, send_request, start_upstream, tls_client, write_intermediate_ca,
 };
 
-/// The begin of a ClientHello that would be 20,000 bytes long.
+/// Returns the start of a ClientHello that declares a length of 20,000 bytes.
 fn oversized_hello() -> Vec<u8> {
     let message = [&[1, 0, 0x4e, 0x20, 3, 3][..], &[7; 17_000]].concat();
     let records = message.chunks(16_000).map(|part| {
-        let length = u16::try_from(part.len()).expect("short").to_be_bytes();
+        let length = u16::try_from(part.len()).unwrap().to_be_bytes();
         [&[0x16, 3, 1], &length[..], part].concat()
     });
     records.flatten().collect()
 }
 
-/// A hello as one with ECH is seen by those who cannot read it: the name outside is the provider's.
+/// Returns an Encrypted Client Hello as an observer sees it: the outer SNI names the provider.
 fn ech_hello() -> Vec<u8> {
     let mut message = client_hello(&client_config(""), "ech-provider.test");
     let ech = [0xfe, 0x0d, 0, 11, 0, 0, 1, 0, 1, 9, 0, 0, 0, 1, 7];
     message.extend(ech);
-    // Three lengths contain the extension: of the extensions, of the message, of the record.
+    // Patch the three lengths that cover the extension: record, handshake message and extension
+    // list.
     let random = 5 + 4 + 2 + 32;
     let session = usize::from(message[random]);
     let suites = random + 1 + session;
@@ -52,7 +56,7 @@ fn without_sni(config: &Arc<ClientConfig>) -> Arc<ClientConfig> {
 fn rejects_sni_mismatch_when_intercepting() {
     let node = Node::start_with(plan());
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let hellos = [
         ("another_name", client_hello(&config, "evil.test")),
         ("another_name", ech_hello()),
@@ -61,11 +65,17 @@ fn rejects_sni_mismatch_when_intercepting() {
     for (index, (detail, bytes)) in hellos.iter().enumerate() {
         let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
         link.send(bytes);
-        assert!(link.is_closed(), "{detail}: not a byte comes back");
-        let records = node.wait_for_records(index + 1, |record| has_fields(record, &[("verdict", "deny"), ("reason", "sni_mismatch")]));
+        assert!(link.is_closed(), "{detail}: expected a close without data");
+        let records = node.wait_for_records(index + 1, |record| {
+            has_fields(record, &[("verdict", "deny"), ("reason", "sni_mismatch")])
+        });
         let name = ["evil.test", "ech-provider.test", ""][index];
         assert_eq!(records[index]["sni"].as_str().unwrap_or_default(), name);
-        assert!(has_fields(&records[index], &[("detail", detail), ("dest_host", INTERCEPTED_HOST)]), "{detail} in {:#?}", records[index]);
+        assert!(
+            has_fields(&records[index], &[("detail", detail), ("dest_host", INTERCEPTED_HOST)]),
+            "{detail} in {:#?}",
+            records[index]
+        );
     }
     assert_eq!(upstream.accepted(), 0);
 }
@@ -73,9 +83,9 @@ fn rejects_sni_mismatch_when_intercepting() {
 #[test]
 fn accepts_hello_without_sni() {
     let node = Node::start_with(plan());
-    let config = without_sni(&client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer")));
-    let mut client = rustls::ClientConnection::new(config, INTERCEPTED_HOST.try_into().expect("a name")).expect("a client");
-    client.complete_io(&mut open_tunnel(&node, INTERCEPTED_HOST, PORT)).expect("a certificate for the tunnel's host");
+    let config = without_sni(&client_config(&fetch_trust_bundle(&node, POD_X).unwrap()));
+    let mut client = rustls::ClientConnection::new(config, INTERCEPTED_HOST.try_into().unwrap()).unwrap();
+    client.complete_io(&mut open_tunnel(&node, INTERCEPTED_HOST, PORT)).unwrap();
 }
 
 #[test]
@@ -84,8 +94,10 @@ fn rejects_malformed_client_hello() {
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
     let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
     link.send([0x16, 3, 1, 0, 4, 9, 9, 9, 9]);
-    assert!(link.is_closed(), "not a byte comes back");
-    node.wait_for_record(|record| has_fields(record, &[("reason", "handshake_failed"), ("dest_host", INTERCEPTED_HOST)]));
+    assert!(link.is_closed(), "expected a close without data");
+    node.wait_for_record(|record| {
+        has_fields(record, &[("reason", "handshake_failed"), ("dest_host", INTERCEPTED_HOST)])
+    });
     assert_eq!(upstream.accepted(), 0);
 }
 
@@ -94,38 +106,45 @@ fn rejects_sni_mismatch_in_passthrough() {
     let node = Node::start_with(plan());
     let upstream = Upstream::start(&format!("{}:{PORT}", node.ip(80)), |mut stream| {
         let mut byte = [0];
-        assert!(!matches!(stream.read(&mut byte), Ok(1..)), "no byte of the hello goes on");
+        assert!(!matches!(stream.read(&mut byte), Ok(1..)), "the ClientHello reached the upstream");
     });
     let config = client_config("");
-    for (index, bytes) in
-        [client_hello(&config, "evil.test"), client_hello(&without_sni(&config), OPAQUE_HOST), ech_hello(), oversized_hello()].iter().enumerate()
+    for (index, bytes) in [
+        client_hello(&config, "evil.test"),
+        client_hello(&without_sni(&config), OPAQUE_HOST),
+        ech_hello(),
+        oversized_hello(),
+    ]
+    .iter()
+    .enumerate()
     {
         let mut link = open_tunnel(&node, OPAQUE_HOST, PORT);
         link.send(bytes);
-        assert_eq!(link.read_remaining().expect("an end in good order"), [0x15, 3, 3, 0, 2, 2, 112], "unrecognized name");
-        let is_sni_mismatch = |record: &serde_json::Value| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]);
+        assert_eq!(link.read_remaining().unwrap(), [0x15, 3, 3, 0, 2, 2, 112], "unrecognized name");
+        let is_sni_mismatch =
+            |record: &serde_json::Value| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]);
         let records = node.wait_for_records(index + 1, is_sni_mismatch);
         let name = ["evil.test", "", "ech-provider.test", ""][index];
         assert_eq!(records[index]["sni"].as_str().unwrap_or_default(), name);
         assert_eq!(records[index]["dest_host"], OPAQUE_HOST);
     }
-    wait_until("the tunnels reached the host before their first byte", || upstream.accepted() == 4);
+    wait_until("every tunnel was dialed before its first byte", || upstream.accepted() == 4);
 }
 
 #[test]
 fn reassembles_fragmented_client_hello() {
     let node = Node::start_with(plan());
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
     let mut client = tls_client(&config, INTERCEPTED_HOST);
     let mut bytes = Vec::new();
-    client.write_tls(&mut bytes).expect("writes to memory");
+    client.write_tls(&mut bytes).unwrap();
     for byte in bytes {
         link.send([byte]);
     }
     while client.is_handshaking() {
-        client.complete_io(&mut link).expect("a handshake");
+        client.complete_io(&mut link).unwrap();
     }
     let mut tls = StreamOwned::new(client, link);
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
@@ -135,18 +154,22 @@ fn reassembles_fragmented_client_hello() {
 fn rejects_nested_tls_and_connect() {
     let node = Node::start_with(plan());
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
-    for bytes in [client_hello(&config, INTERCEPTED_HOST), b"\x00\xff random bytes\r\n\r\n".to_vec(), b"SSH-2.0-x\r\n\r\n".to_vec()] {
-        let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
-        tls.write_all(&bytes).expect("sent");
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
+    for bytes in [
+        client_hello(&config, INTERCEPTED_HOST),
+        b"\x00\xff random bytes\r\n\r\n".to_vec(),
+        b"SSH-2.0-x\r\n\r\n".to_vec(),
+    ] {
+        let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+        tls.write_all(&bytes).unwrap();
         let mut received = Vec::new();
         let _ = tls.read_to_end(&mut received);
         assert!(received.is_empty() || received.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&received));
     }
     node.wait_for_records(3, |record| has_fields(record, &[("verdict", "deny"), ("reason", "malformed")]));
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
-    write!(tls, "CONNECT look.test:9443 HTTP/1.1\r\nHost: look.test:9443\r\n\r\n").expect("sent");
-    let response = nova_testkit::read_response_with(&mut tls, false).expect("an answer");
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+    write!(tls, "CONNECT look.test:9443 HTTP/1.1\r\nHost: look.test:9443\r\n\r\n").unwrap();
+    let response = nova_testkit::read_response_with(&mut tls, false).unwrap();
     assert_eq!(response.status, 400, "{response:?}");
     assert_eq!(upstream.accepted(), 0);
 }
@@ -155,27 +178,37 @@ fn rejects_nested_tls_and_connect() {
 fn audits_client_rejecting_ca() {
     let node = Node::start_with(plan());
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
-    let untrusted_ca = DevCa::generate().expect("a CA").certificate_pem();
+    let pem = fetch_trust_bundle(&node, POD_X).unwrap();
+    let untrusted_ca = DevCa::generate().unwrap().certificate_pem();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        assert!(handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config_with_versions(&untrusted_ca, &[version]), INTERCEPTED_HOST).is_err());
+        assert!(
+            handshake(
+                open_tunnel(&node, INTERCEPTED_HOST, PORT),
+                &client_config_with_versions(&untrusted_ca, &[version]),
+                INTERCEPTED_HOST
+            )
+            .is_err()
+        );
     }
-    // As libraries do that compare the certificate themselves.
-    drop(handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(&pem), INTERCEPTED_HOST).expect("a handshake"));
-    // Or that go away without an alert as soon as they have seen it.
+    // Some clients pin the certificate and close after the handshake.
+    drop(handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(&pem), INTERCEPTED_HOST).unwrap());
+    // Others close without an alert as soon as they see the certificate.
     let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
     link.send(client_hello(&client_config(&pem), INTERCEPTED_HOST));
     let mut byte = [0];
-    link.read_exact(&mut byte).expect("our side of the handshake");
+    link.read_exact(&mut byte).unwrap();
     drop(link);
     let records = node.wait_for_records(4, |record| record["reason"] == "client_rejected_ca");
-    let details: Vec<_> = records.iter().map(|record| record["detail"].as_str().expect("a text")).collect();
+    let details: Vec<_> = records.iter().map(|record| record["detail"].as_str().unwrap()).collect();
     for prefix in ["unknown_ca: ", "closed "] {
         assert_eq!(details.iter().filter(|detail| detail.starts_with(prefix)).count(), 2, "{details:#?}");
     }
     for record in &records {
         assert!(record["detail"].as_str().is_some_and(|detail| detail.contains("use tls: passthrough")), "{record}");
-        assert!(has_fields(record, &[("verdict", "error"), ("method", "CONNECT"), ("dest_host", INTERCEPTED_HOST)]), "{record}");
+        assert!(
+            has_fields(record, &[("verdict", "error"), ("method", "CONNECT"), ("dest_host", INTERCEPTED_HOST)]),
+            "{record}"
+        );
         assert_eq!(record["intercepted"], true);
     }
     assert_eq!(upstream.accepted(), 0);
@@ -184,17 +217,21 @@ fn audits_client_rejecting_ca() {
 #[test]
 fn scopes_ca_to_its_pod() {
     let node = Node::start_with(plan());
-    let pod_ca = fetch_trust_bundle(&node, POD_X).expect("an answer");
-    assert!(!pod_ca.contains("PRIVATE"), "public material only");
-    assert_eq!(fetch_trust_bundle(&node, POD_X).as_deref(), Some(pod_ca.as_str()), "it is made once");
-    assert_eq!(fetch_trust_bundle(&node, POD_B).as_deref(), Some(""), "no rule of b intercepts");
+    let pod_ca = fetch_trust_bundle(&node, POD_X).unwrap();
+    assert!(!pod_ca.contains("PRIVATE"), "trust bundle contains a private key");
+    assert_eq!(
+        fetch_trust_bundle(&node, POD_X).as_deref(),
+        Some(pod_ca.as_str()),
+        "the CA should be generated only once"
+    );
+    assert_eq!(fetch_trust_bundle(&node, POD_B).as_deref(), Some(""), "b has no intercepting rule");
     let mut link = node.guest(POD_X).dial(6, boot_token(POD_B), "");
     assert!(link.is_closed());
     node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "wrong_token")]));
-    // And the CA of x is worth nothing for names of other rules.
+    // Hosts of non-intercepting rules get no certificate from x's CA.
     let mut link = open_tunnel(&node, "api.test", PORT);
     link.send(client_hello(&client_config(&pod_ca), "api.test"));
-    assert_eq!(link.read_remaining().expect("an end in good order"), [0x15, 3, 3, 0, 2, 2, 49], "access denied");
+    assert_eq!(link.read_remaining().unwrap(), [0x15, 3, 3, 0, 2, 2, 49], "access denied");
     node.wait_for_record(|record| has_fields(record, &[("reason", "needs_opaque_grant"), ("dest_host", "api.test")]));
 }
 
@@ -202,13 +239,13 @@ fn scopes_ca_to_its_pod() {
 fn new_host_requires_guest_restart() {
     let node = Node::start_with(plan());
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     node.publish(&format!("{RULES}{ADDED_RULE}"));
     assert!(handshake(open_tunnel(&node, "later.test", PORT), &config, "later.test").is_err());
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
     assert!(has_fields(&record, &[("verdict", "deny"), ("dest_host", "later.test")]), "{record}");
-    // The names that it covers go on.
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+    // Hosts that the CA already covers keep working.
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     assert_eq!(upstream.accepted(), 1);
 }
@@ -224,15 +261,18 @@ fn requires_restart_if_ca_never_requested() {
 fn authorizes_and_audits_each_request() {
     let node = Node::start_with(plan());
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
+    let pem = fetch_trust_bundle(&node, POD_X).unwrap();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let config = client_config_with_versions(&pem, &[version]);
-        let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+        let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
         assert_eq!(tls.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
-        assert_eq!(send_request(&mut tls, "GET", "/v1/a?secret=1", "look.test:9443").text(), "GET /v1/a?secret=1 HTTP/1.1");
+        assert_eq!(
+            send_request(&mut tls, "GET", "/v1/a?secret=1", "look.test:9443").text(),
+            "GET /v1/a?secret=1 HTTP/1.1"
+        );
         assert_eq!(send_request(&mut tls, "GET", "/admin", "look.test:9443").status, 403);
         assert_eq!(send_request(&mut tls, "DELETE", "/v1/a", "look.test:9443").status, 403);
-        assert_eq!(send_request(&mut tls, "GET", "/v1/a", "api.test:9443").status, 400, "another host");
+        assert_eq!(send_request(&mut tls, "GET", "/v1/a", "api.test:9443").status, 400, "mismatched Host header");
         assert_eq!(send_request(&mut tls, "GET", "https://api.test:9443/v1/a", "look.test:9443").status, 400);
         assert_eq!(send_request(&mut tls, "GET", "/v1/b", "look.test:9443").status, 200);
     }
@@ -241,7 +281,10 @@ fn authorizes_and_audits_each_request() {
     let expected = ["GET /v1/a?secret=1 HTTP/1.1", "GET /v1/b HTTP/1.1"];
     assert_eq!(request_lines, [expected, expected].concat());
     let records = node.wait_for_records(12, |record| record["intercepted"] == true && record["method"] != "CONNECT");
-    assert_eq!(records.iter().filter(|record| has_fields(record, &[("verdict", "allow"), ("rule", "look")])).count(), 4);
+    assert_eq!(
+        records.iter().filter(|record| has_fields(record, &[("verdict", "allow"), ("rule", "look")])).count(),
+        4
+    );
     assert!(records.iter().all(|record| !record.to_string().contains("secret=1")));
     node.wait_for_records(2, |record| record["intercepted"] == true && record["method"] == "CONNECT");
 }
@@ -254,43 +297,46 @@ fn injects_credential() {
         rules: rows::edit(RULES, granted),
         sections: "[credentials]\ndir = \"secrets\"\n".to_owned(),
         prepare: |dir, _| {
-            std::fs::create_dir(dir.join("secrets")).expect("made");
-            std::fs::write(dir.join("secrets/key"), "s3cr3t").expect("written");
+            std::fs::create_dir(dir.join("secrets")).unwrap();
+            std::fs::write(dir.join("secrets/key"), "s3cr3t").unwrap();
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o400);
-            std::fs::set_permissions(dir.join("secrets/key"), mode).expect("allowed");
+            std::fs::set_permissions(dir.join("secrets/key"), mode).unwrap();
         },
         ..plan().edit_endpoint("x", json!({"credentials": ["key"]}))
     });
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
     let request = "GET /v1/a HTTP/1.1\r\nHost: look.test:9443\r\nAuthorization: Bearer own\r\n\r\n";
-    tls.write_all(request.as_bytes()).expect("sent");
-    assert_eq!(read_response(&mut tls).expect("an answer").status, 200);
+    tls.write_all(request.as_bytes()).unwrap();
+    assert_eq!(read_response(&mut tls).unwrap().status, 200);
     let request = upstream.received().remove(0);
     assert_eq!(nova_testkit::header(&request, "authorization").as_deref(), Some("Bearer s3cr3t"), "{request}");
-    node.wait_for_record(|record| has_fields(record, &[("credential", "key"), ("verdict", "allow")]) && record["intercepted"] == true);
+    node.wait_for_record(|record| {
+        has_fields(record, &[("credential", "key"), ("verdict", "allow")]) && record["intercepted"] == true
+    });
 }
 
 #[test]
 fn intercepts_every_tunnel_type() {
     let node = Node::start_with(plan());
-    let upstream = Upstream::https(&format!("{}:5432", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/dep", "dep.test"));
-    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    let upstream =
+        Upstream::https(&format!("{}:5432", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/dep", "dep.test"));
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let dependency = node.guest(POD_X).dial(2, boot_token(POD_X), "dep.test:5432");
     let mut socks = node.connect_proxy(POD_X);
     socks.send(b"\x05\x01\x00");
-    socks.read_exact(&mut [0; 2]).expect("chosen");
+    socks.read_exact(&mut [0; 2]).unwrap();
     socks.send([b"\x05\x01\x00\x03\x08dep.test", &5432u16.to_be_bytes()[..]].concat());
-    socks.read_exact(&mut [0; 10]).expect("a reply");
+    socks.read_exact(&mut [0; 10]).unwrap();
     for link in [dependency, socks, open_tunnel(&node, "dep.test", 5432)] {
-        let mut tls = handshake(link, &config, "dep.test").expect("a handshake");
+        let mut tls = handshake(link, &config, "dep.test").unwrap();
         assert_eq!(send_request(&mut tls, "GET", "/v1/a", "dep.test:5432").status, 200);
         assert_eq!(send_request(&mut tls, "GET", "/other", "dep.test:5432").status, 403);
     }
     let mut plain = open_tunnel(&node, "dep.test", 5432);
     plain.send("GET /v1/plain HTTP/1.1\r\nHost: dep.test:5432\r\n\r\n");
-    assert_eq!(read_response(&mut plain).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut plain).unwrap().status, 200);
     let record = node.wait_for_record(|record| record["path"] == "/v1/plain");
     assert!(record["intercepted"].is_null(), "{record}");
     assert_eq!(upstream.received().len(), 4);
@@ -299,18 +345,18 @@ fn intercepts_every_tunnel_type() {
 #[test]
 fn intercepts_https_to_workload() {
     let node = Node::start_with(plan());
-    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let name = "service-a.t.nova";
-    let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &config, name).expect("a handshake");
+    let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &config, name).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/orders/1", "service-a.t.nova:8443").status, 200);
     assert_eq!(send_request(&mut tls, "GET", "/v2", "service-a.t.nova:8443").status, 403);
     let requests = node.guest(POD_A).app.requests();
     assert_eq!(requests.len(), 1);
-    let xfcc = nova_testkit::header(&requests[0], "x-forwarded-client-cert").expect("the callee knows its caller");
+    let xfcc = nova_testkit::header(&requests[0], "x-forwarded-client-cert").unwrap();
     assert!(xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{xfcc}");
-    // Java calls a name without a dot without saying it.
+    // Java omits SNI for host names without a dot.
     let name = "service-a";
-    let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &without_sni(&config), name).expect("a handshake");
+    let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &without_sni(&config), name).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/orders/2", "service-a:8443").status, 200);
 }
 
@@ -318,11 +364,11 @@ fn intercepts_https_to_workload() {
 fn disables_session_resumption() {
     let node = Node::start_with(plan());
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
+    let pem = fetch_trust_bundle(&node, POD_X).unwrap();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let config = client_config_with_versions(&pem, &[version]);
         for _ in 0..2 {
-            let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+            let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
             assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
             assert!(matches!(
                 tls.conn.handshake_kind(),
@@ -335,18 +381,20 @@ fn disables_session_resumption() {
 
 #[test]
 fn regenerates_ca_for_new_generation() {
+    // Without half-close, the CA is delivered over the framed link.
     let node = Node::start_with(NodeOptions { half_close: false, ..plan() });
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(&pem), INTERCEPTED_HOST).expect("a handshake");
+    let pem = fetch_trust_bundle(&node, POD_X).unwrap();
+    let mut tls =
+        handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(&pem), INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     drop(tls);
     node.edit_endpoint("x", json!({"generation": 2}));
-    wait_until("the next generation may call out", || {
+    wait_until("the next generation is active", || {
         node.endpoint("x").is_some_and(|row| row["generation"] == 2 && row["stage"] != "waiting")
     });
-    let next_pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
-    assert!(!next_pem.is_empty() && next_pem != pem, "a restarted pod gets a CA of its own");
+    let next_pem = fetch_trust_bundle(&node, POD_X).unwrap();
+    assert!(!next_pem.is_empty() && next_pem != pem, "a restarted pod should get a new CA");
 }
 
 #[test]
@@ -354,26 +402,26 @@ fn offline_root_avoids_guest_restart() {
     let sections = "[interception]\nchain = \"above.pem\"\nkey = \"above.key\"\n".to_owned();
     let node = Node::start_with(NodeOptions { sections, prepare: write_intermediate_ca, ..plan() });
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let chain = std::fs::read_to_string(node.dir.path().join("above.pem")).expect("written");
-    let root = &chain[chain.rfind("-----BEGIN").expect("a certificate")..];
-    // As a guest has it that asked the supervisor before this one, or the other instance.
+    let chain = std::fs::read_to_string(node.dir.path().join("above.pem")).unwrap();
+    let root = &chain[chain.rfind("-----BEGIN").unwrap()..];
+    // Simulate a guest that got the root from a previous supervisor or from the other instance.
     let config = client_config(root);
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
-    assert_eq!(fetch_trust_bundle(&node, POD_X).expect("an answer").replace("\r\n", "\n"), root.replace("\r\n", "\n"));
+    assert_eq!(fetch_trust_bundle(&node, POD_X).unwrap().replace("\r\n", "\n"), root.replace("\r\n", "\n"));
     node.publish(&format!("{RULES}{ADDED_RULE}"));
-    let tls = handshake(open_tunnel(&node, "later.test", PORT), &config, "later.test").expect("a handshake");
-    let presented = tls.conn.peer_certificates().expect("a chain");
-    assert_eq!(presented.len(), 3, "leaf, CA of the pod, intermediate; the root is the guest's own");
+    let tls = handshake(open_tunnel(&node, "later.test", PORT), &config, "later.test").unwrap();
+    let presented = tls.conn.peer_certificates().unwrap();
+    assert_eq!(presented.len(), 3, "expected leaf, pod CA and intermediate, without the root");
 }
 
 #[test]
 fn authorizes_each_http2_stream() {
     let node = Node::start_with(plan());
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let mut config = ClientConfig::clone(&client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer")));
+    let mut config = ClientConfig::clone(&client_config(&fetch_trust_bundle(&node, POD_X).unwrap()));
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &Arc::new(config), INTERCEPTED_HOST).expect("a handshake");
+    let tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &Arc::new(config), INTERCEPTED_HOST).unwrap();
     assert_eq!(tls.conn.alpn_protocol(), Some(&b"h2"[..]));
     let mut client = nova_testkit::h2::H2Conn::client(tls);
     let cases = [

@@ -1,5 +1,7 @@
-//! Programs that people call the world with, inside of a guest whose TLS is intercepted: with what nova-init installs and sets,
-//! through the real relay. Each is told nothing but a URL.
+//! Real HTTP clients behind TLS interception.
+//!
+//! They run through the real relay with the trust store and environment that nova-init sets up, and
+//! are given only a URL.
 
 mod process;
 
@@ -9,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use nova_testkit::programs::{ProcessOutput, installed, java_program, python_with, run_with_env, script, sources};
 use nova_testkit::relay::TestRelay;
-use nova_testkit::{Node, NodeOptions, Upstream, POD_X, has_fields, issue_cert};
+use nova_testkit::{Node, NodeOptions, POD_X, Upstream, has_fields, issue_cert};
 use serde_json::json;
 
 const RULES: &str = "
@@ -28,9 +30,16 @@ struct Fixture {
 impl Fixture {
     fn start() -> Self {
         let hosts = vec![("look.test".to_owned(), "NET.80".to_owned())];
-        let node = Node::start_with(NodeOptions { rules: RULES.to_owned(), hosts, half_close: false, ..NodeOptions::default() });
-        let upstream =
-            Upstream::https(&format!("{}:9443", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/host", "look.test"));
+        let node = Node::start_with(NodeOptions {
+            rules: RULES.to_owned(),
+            hosts,
+            half_close: false,
+            ..NodeOptions::default()
+        });
+        let upstream = Upstream::https(
+            &format!("{}:9443", node.ip(80)),
+            &issue_cert(&node.web_ca, "spiffe://web/host", "look.test"),
+        );
         let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"trust_dir": node.dir.path().join("trust")}));
         Self { node, upstream, relay }
     }
@@ -40,17 +49,23 @@ impl Fixture {
         run_with_env(Stdio::null(), self.node.dir.path(), &mut command)
     }
 
-    /// Calls with the CA and without it.
+    /// Asserts that the client succeeds with the pod CA and fails without it.
     fn assert_intercepted(&self, command: impl Fn() -> Command) {
         let output = self.run(command(), &self.relay.environment());
         assert!(output.success && output.stdout.contains("GET /v1/things?of=mine HTTP/1.1"), "{output:#?}");
         assert_eq!(self.upstream.received().len(), 1);
         let record = self.node.wait_for_record(|record| record["path"] == "/v1/things");
-        assert!(has_fields(&record, &[("verdict", "allow"), ("rule", "look")]) && record["intercepted"] == true, "{record}");
+        assert!(
+            has_fields(&record, &[("verdict", "allow"), ("rule", "look")]) && record["intercepted"] == true,
+            "{record}"
+        );
         let output = self.run(command(), &self.relay.environment_without_trust());
         assert!(!output.success, "{output:#?}");
         let record = self.node.wait_for_record(|record| record["reason"] == "client_rejected_ca");
-        assert!(record["detail"].as_str().is_some_and(|detail| detail.contains("does not trust the pod's CA")), "{record}");
+        assert!(
+            record["detail"].as_str().is_some_and(|detail| detail.contains("does not trust the pod's current CA")),
+            "{record}"
+        );
         println!("without the CA: {}", record["detail"]);
         assert_eq!(self.upstream.received().len(), 1);
     }
@@ -79,7 +94,10 @@ fn intercepts_openssl() {
         command.args(["s_client", "-proxy", &proxy, "-connect", "look.test:9443", "-servername", "look.test", version]);
         command.args(["-verify_return_error", "-verify_hostname", "look.test", "-x509_strict"]);
         let output = fixture.run(command, &fixture.relay.environment());
-        assert!(output.stdout.contains("Verify return code: 0 (ok)") && output.stdout.contains("New, TLSv1."), "{output:#?}");
+        assert!(
+            output.stdout.contains("Verify return code: 0 (ok)") && output.stdout.contains("New, TLSv1."),
+            "{output:#?}"
+        );
         assert!(!output.stdout.contains("Reused, ") && !output.stdout.contains("ession ticket"), "{output:#?}");
     }
 }
@@ -115,7 +133,7 @@ fn intercepts_go() {
     let program = fixture.node.dir.path().join("get");
     let mut build = Command::new(&go);
     build.args(["build", "-o"]).arg(&program).arg(sources().join("intercept/get.go"));
-    let build_output = build.output().expect("go starts");
+    let build_output = build.output().unwrap();
     assert!(build_output.status.success(), "go build: {}", String::from_utf8_lossy(&build_output.stderr));
     fixture.assert_intercepted(|| {
         let mut command = Command::new(&program);
@@ -146,22 +164,25 @@ fn get_command(interpreter: &Path, file: &str) -> Command {
 fn new_processes_survive_ca_rotation() {
     let guest = process::Guest::start("[interception]\nlifetime = \"20s\"\n");
     guest.start_long_lived_client();
-    assert!(guest.long_lived_request().contains("GET /v1/things"), "it has read its store before the next CA comes");
+    assert!(
+        guest.long_lived_request().contains("GET /v1/things"),
+        "the long-lived client should load its trust store before rotation"
+    );
     assert!(guest.curl_succeeds() && guest.openssl_verifies());
-    let read_trust_store = || std::fs::read_to_string(guest.file("trust/ca.pem")).expect("there at each moment");
+    let read_trust_store = || std::fs::read_to_string(guest.file("trust/ca.pem")).unwrap();
     let first = read_trust_store();
-    nova_testkit::wait_until("the guest trusts both", || {
+    nova_testkit::wait_until("the guest trusts both CAs", || {
         assert!(guest.curl_succeeds());
         read_trust_store().matches("BEGIN CERTIFICATE").count() == 2
     });
-    assert!(guest.long_lived_request().contains("GET /v1/things"), "what was read before goes on to be good");
-    nova_testkit::wait_until("the first one is over and gone", || {
+    assert!(guest.long_lived_request().contains("GET /v1/things"), "the old trust store should still work");
+    nova_testkit::wait_until("the first CA is removed", || {
         assert!(guest.curl_succeeds());
         !read_trust_store().contains(&first)
     });
     assert!(guest.openssl_verifies());
     let result = guest.long_lived_request();
-    assert!(result.starts_with("failed: "), "its CA is over: {result}");
+    assert!(result.starts_with("failed: "), "the old CA should have expired: {result}");
 }
 
 #[test]
@@ -172,12 +193,14 @@ fn new_processes_recover_after_restart() {
     assert!(guest.long_lived_request().contains("GET /v1/things"));
     assert!(guest.curl_succeeds() && guest.openssl_verifies());
     guest.node.restart();
-    nova_testkit::wait_until("curl is served again", || guest.curl_succeeds());
+    nova_testkit::wait_until("curl succeeds again", || guest.curl_succeeds());
     assert!(guest.openssl_verifies());
     let result = guest.long_lived_request();
-    assert!(result.starts_with("failed: "), "it knows the CA of before only: {result}");
+    assert!(result.starts_with("failed: "), "a client with only the old CA should fail: {result}");
     let has_remedy = |record: &serde_json::Value| {
-        record["detail"].as_str().is_some_and(|detail| detail.contains("restart it if it read its store before"))
+        record["detail"]
+            .as_str()
+            .is_some_and(|detail| detail.contains("restart it if it loaded its trust store before"))
     };
-    nova_testkit::wait_until("the log says what to do", || guest.node.audit_records().iter().any(has_remedy));
+    nova_testkit::wait_until("the audit log includes the remedy", || guest.node.audit_records().iter().any(has_remedy));
 }

@@ -1,5 +1,7 @@
-//! The guest as it is in production: nova-init and nova-relay as processes, alone in a network namespace, with an app that starts
-//! programs as the test tells it. What changes meanwhile is the CA.
+//! A production-like guest for CA rotation tests.
+//!
+//! nova-init and nova-relay run as processes in their own network namespace, with an app that runs
+//! commands on request.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -8,11 +10,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nova_testkit::programs::installed;
-use nova_testkit::{Node, NodeOptions, Upstream, POD_X, issue_cert, boot_token, wait_until, workspace_binary};
+use nova_testkit::{Node, NodeOptions, POD_X, Upstream, boot_token, issue_cert, wait_until, workspace_binary};
 
 use super::{RULES, URL};
 
-/// Runs one file after the other, each in a shell of its own.
+/// Guest app that runs numbered script files in order, each in a new shell.
 const APP_SCRIPT: &str = r#"
 n=1
 while :; do
@@ -24,7 +26,8 @@ while :; do
 done
 "#;
 
-/// Reads its trust store once, as most programs do, and calls whenever it is asked to.
+/// Long-lived client that loads its trust store once, as most programs do, and sends a request on
+/// demand.
 const LONG_LIVED_CLIENT: &str = r#"
 import os, ssl, sys, time, urllib.request
 context = ssl.create_default_context()
@@ -51,7 +54,7 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
-    /// `sections` are further ones of the supervisor's configuration.
+    /// Starts the guest. `sections` is appended to the supervisor's configuration.
     pub(crate) fn start(sections: &str) -> Self {
         // Fail here rather than inside the guest's shell.
         installed("curl");
@@ -70,9 +73,9 @@ impl Guest {
         let dir = node.dir.path();
         let pod = dir.join("guests").join(POD_X);
         let link = pod.join("relay");
-        fs::create_dir(&link).expect("a folder");
-        symlink(pod.join("v.sock_15001"), link.join("host_15001")).expect("linked");
-        fs::write(dir.join("once.py"), LONG_LIVED_CLIENT).expect("written");
+        fs::create_dir(&link).unwrap();
+        symlink(pod.join("v.sock_15001"), link.join("host_15001")).unwrap();
+        fs::write(dir.join("once.py"), LONG_LIVED_CLIENT).unwrap();
         let config = serde_json::json!({
             "workload": "x", "workload_ip": node.ip(11), "boot_token": hex::encode(boot_token(POD_X)),
             "link": {"unix": {"dir": link}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
@@ -80,8 +83,8 @@ impl Guest {
             "command": ["/bin/sh", "-c", APP_SCRIPT], "env": {"DIR": dir},
         });
         let file = dir.join("guest.json");
-        fs::write(&file, config.to_string()).expect("written");
-        fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("allowed");
+        fs::write(&file, config.to_string()).unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
         let init = Command::new("unshare")
             .arg("-Urn")
             .arg(workspace_binary("nova-init"))
@@ -89,34 +92,40 @@ impl Guest {
             .arg(file)
             .stdin(Stdio::null())
             .spawn()
-            .expect("unshare starts");
-        Self { node, _upstream: upstream, init, next_command: AtomicUsize::new(1), next_client_request: AtomicUsize::new(1) }
+            .unwrap();
+        Self {
+            node,
+            _upstream: upstream,
+            init,
+            next_command: AtomicUsize::new(1),
+            next_client_request: AtomicUsize::new(1),
+        }
     }
 
-    /// What a shell of the app says to these commands.
+    /// Runs `commands` in a guest shell and returns the output.
     pub(crate) fn run(&self, commands: &str) -> String {
         self.exchange(("ask", "answer"), self.next_command.fetch_add(1, Ordering::Relaxed), commands)
     }
 
-    /// Whether curl, started now, gets an answer.
+    /// Returns whether a new curl process gets a response.
     pub(crate) fn curl_succeeds(&self) -> bool {
         self.run(&format!("curl -q -sSf --max-time 20 '{URL}'")).contains("GET /v1/things?of=mine HTTP/1.1")
     }
 
-    /// Whether openssl, started now, believes the certificate.
+    /// Returns whether a new openssl process verifies the certificate.
     pub(crate) fn openssl_verifies(&self) -> bool {
         let connect = "openssl s_client -proxy 127.0.0.1:3128 -connect look.test:9443 -servername look.test";
         let verify_flags = "-verify_return_error -verify_hostname look.test -x509_strict < /dev/null";
         self.run(&format!("{connect} {verify_flags}")).contains("Verify return code: 0 (ok)")
     }
 
-    /// Starts the program that reads its store once.
+    /// Starts [`LONG_LIVED_CLIENT`] in the background.
     pub(crate) fn start_long_lived_client(&self) {
         let python = installed("python3");
         self.run(&format!("{} \"$DIR/once.py\" '{URL}' > /dev/null 2>&1 &", python.display()));
     }
 
-    /// What it gets now.
+    /// Makes the long-lived client send a request and returns its output.
     pub(crate) fn long_lived_request(&self) -> String {
         self.exchange(("once", "said"), self.next_client_request.fetch_add(1, Ordering::Relaxed), "")
     }
@@ -126,18 +135,18 @@ impl Guest {
     }
 
     fn exchange(&self, (request_prefix, response_prefix): (&str, &str), number: usize, text: &str) -> String {
-        let (temp_path, response_path) = (self.file(".question"), self.file(&format!("{response_prefix}.{number}")));
-        fs::write(&temp_path, text).expect("written");
-        fs::rename(temp_path, self.file(&format!("{request_prefix}.{number}"))).expect("renamed");
-        wait_until("the app answers", || response_path.exists());
-        fs::read_to_string(response_path).expect("text")
+        let (temp_path, response_path) = (self.file(".request"), self.file(&format!("{response_prefix}.{number}")));
+        fs::write(&temp_path, text).unwrap();
+        fs::rename(temp_path, self.file(&format!("{request_prefix}.{number}"))).unwrap();
+        wait_until("the app responds", || response_path.exists());
+        fs::read_to_string(response_path).unwrap()
     }
 }
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // nova-init ends everything that it started; unshare has become it.
-        let pid = nix::unistd::Pid::from_raw(i32::try_from(self.init.id()).expect("a pid"));
+        // `unshare` has exec'd nova-init, which terminates all of its children.
+        let pid = nix::unistd::Pid::from_raw(i32::try_from(self.init.id()).unwrap());
         let _ = nix::sys::signal::kill(pid, nix::sys::signal::SIGTERM);
         let _ = self.init.wait();
     }

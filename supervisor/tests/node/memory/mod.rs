@@ -1,6 +1,8 @@
-//! What one caller and one guest can make the supervisor hold: it lives on in a small address space, and others are served.
+//! Memory exhaustion attacks by one client or guest. The supervisor must survive in a small address
+//! space and keep serving others.
 //!
-//! Each attack is bytes that are written to many connections, of which nothing is ever read. The destination is in league with it.
+//! Each attack writes a payload to many connections and never reads. The upstream colludes with the
+//! attacker.
 
 mod attacks;
 mod wire;
@@ -12,13 +14,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_testkit::{self, POD_A, AppLog, GuestStream, Node, NodeOptions, RULES, TlsClient, Upstream, POD_X, encode_hello, has_fields, boot_token, wait_until};
+use nova_testkit::{
+    self, AppLog, GuestStream, Node, NodeOptions, POD_A, POD_X, RULES, TlsClient, Upstream, boot_token, encode_hello,
+    has_fields, wait_until,
+};
 
-use self::attacks::{ATTACKS, Attack, EntryPoint, HTTP_PORT, GRPC_PORT};
+use self::attacks::{ATTACKS, Attack, EntryPoint, GRPC_PORT, HTTP_PORT};
 
-/// What the supervisor may have of address space. Half of it is reserved for its threads before anybody calls.
+/// Address space limit for the supervisor, in bytes. Its threads reserve half of it at startup.
 const ADDRESS_SPACE_LIMIT: u64 = 1 << 30;
-/// An attack has had its effect after this long, whatever is still to come.
+/// Time after which an attack counts as complete, even if its payload is not fully written.
 const MAX_ATTACK_DURATION: Duration = Duration::from_secs(20);
 
 fn plan() -> NodeOptions {
@@ -45,7 +50,7 @@ fn plan() -> NodeOptions {
     NodeOptions { rules: format!("{RULES}{rules}"), max_address_space: Some(ADDRESS_SPACE_LIMIT), log: "warn", ..plan }
 }
 
-/// A node whose apps and destinations help an attack while there is one.
+/// A node whose app and upstreams collude with the attacker during an attack.
 struct Fixture {
     node: Node,
     under_attack: Arc<AtomicBool>,
@@ -58,7 +63,7 @@ impl Fixture {
         let (node, under_attack) = (Node::start_with(plan()), Arc::new(AtomicBool::new(false)));
         let [app_flag, upstream_flag] = [(); 2].map(|()| Arc::clone(&under_attack));
         node.guest(POD_A).serve(move |mut link: GuestStream, _: &AppLog| {
-            // An error is the end of its caller.
+            // An error only means that the client has gone.
             let _ = match link.target.contains("15432") {
                 true => flood(&mut link),
                 false => collude(&mut link, &app_flag),
@@ -71,16 +76,21 @@ impl Fixture {
         Self { node, under_attack, _upstreams: upstreams }
     }
 
-    /// Opens the connections of an attack and writes, until nothing more is taken and the supervisor holds no more than before.
-    /// On a busy machine that may be too early, which makes an attack weaker and no test fail.
+    /// Opens the attack's connections and writes until the sockets are full and the supervisor's
+    /// memory stops growing.
+    ///
+    /// On a loaded machine this may stop early, which weakens the attack but fails no test.
     fn launch(&self, attack: &Attack) -> Vec<Attacker> {
         self.under_attack.store(true, Ordering::Relaxed);
         let (bytes, start) = ((attack.payload)(), Instant::now());
         let mut attackers: Vec<_> =
             (0..attack.connections).filter_map(|_| Attacker::connect(&self.node, attack.entry).ok()).collect();
-        // What may be sent in HTTP/2 before the other side has said more.
+        // Stay within the initial HTTP/2 window at first.
         let (mut max_offset, mut held, mut last_progress) = (60_000, 0, Instant::now());
-        while last_progress.elapsed() < Duration::from_secs(1) && start.elapsed() < MAX_ATTACK_DURATION && self.node.is_running() {
+        while last_progress.elapsed() < Duration::from_secs(1)
+            && start.elapsed() < MAX_ATTACK_DURATION
+            && self.node.is_running()
+        {
             let written: usize = attackers.iter_mut().map(|attacker| attacker.write_more(&bytes, max_offset)).sum();
             let held_now = self.held_bytes();
             if written > 0 || held_now > held + (64 << 10) {
@@ -93,7 +103,7 @@ impl Fixture {
         attackers
     }
 
-    /// Bytes that the supervisor holds for connections.
+    /// Returns the number of bytes that the supervisor holds for connections.
     fn held_bytes(&self) -> u64 {
         let ready = self.node.admin(&serde_json::json!({"op": "ready"}));
         ready
@@ -101,28 +111,35 @@ impl Fixture {
             .unwrap_or_else(|| crate::pressure::resident_kib(&self.node) << 10)
     }
 
-    /// Another caller of the same workload, and a workload beside it.
+    /// Asserts that another client of the attacked workload and a client of a neighbouring workload
+    /// are served.
     fn assert_others_served(&self, context: &str) {
         let node = &self.node;
-        let mut client = nova_testkit::dial(&node.ip(98), &format!("{}:{HTTP_PORT}", node.ip(21))).expect("connected");
+        let mut client = nova_testkit::dial(&node.ip(98), &format!("{}:{HTTP_PORT}", node.ip(21))).unwrap();
         for _ in 0..3 {
-            client.write_all(b"GET /ok HTTP/1.1\r\nHost: a\r\n\r\n").expect("sent");
+            client.write_all(b"GET /ok HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
             let response = nova_testkit::read_response(&mut client);
-            assert_eq!(response.map(|response| response.status).ok(), Some(200), "{context}: another caller");
+            assert_eq!(response.map(|response| response.status).ok(), Some(200), "{context}: another client");
         }
-        let neighbour =
-            TlsClient::connect(&node.ip(98), &format!("{}:{}", node.ip(31), nova_testkit::HTTPS_PORT), Some(&node.svid("x")));
-        let response = neighbour.expect("connected").round_trip("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n");
+        let neighbour = TlsClient::connect(
+            &node.ip(98),
+            &format!("{}:{}", node.ip(31), nova_testkit::HTTPS_PORT),
+            Some(&node.svid("x")),
+        );
+        let response = neighbour.unwrap().round_trip("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n");
         assert_eq!(response.status, 200, "{context}: another workload");
     }
 
     fn end_attack(&self) {
         self.under_attack.store(false, Ordering::Relaxed);
-        wait_until("the attackers are gone", || self.node.open_connections("service-a") + self.node.open_connections("x") == 0);
+        wait_until("the attackers are gone", || {
+            self.node.open_connections("service-a") + self.node.open_connections("x") == 0
+        });
     }
 }
 
-/// Does what a path says, so that its callers' connections hold as much as they can. What it is sent it reads only in part.
+/// Serves requests so as to maximize the supervisor's memory use. The path selects the behaviour,
+/// and requests are read only in part.
 fn collude(link: &mut (impl Read + Write), under_attack: &AtomicBool) -> io::Result<()> {
     let mut request = [0; 4096];
     loop {
@@ -155,14 +172,14 @@ fn collude(link: &mut (impl Read + Write), under_attack: &AtomicBool) -> io::Res
     }
 }
 
-/// Reads nothing, and writes for as long as anything is taken.
+/// Writes until the connection fails, without ever reading.
 fn flood(link: &mut impl Write) -> io::Result<()> {
     loop {
         link.write_all(&[b'x'; 64 * 1024])?;
     }
 }
 
-/// A connection of an attack, and how much of its bytes it has written.
+/// One attacking connection and its offset in the payload.
 struct Attacker {
     socket: Socket,
     written: usize,
@@ -178,7 +195,8 @@ impl Attacker {
         let socket = match entry {
             EntryPoint::Port(port) => {
                 let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21)))?;
-                // What waits is to wait in the supervisor, not in the kernel.
+                // Keep the send buffer small so that data queues in the supervisor rather than in
+                // the kernel.
                 socket2::SockRef::from(&tcp).set_send_buffer_size(64 * 1024)?;
                 tcp.set_nonblocking(true)?;
                 Socket::Tcp(tcp)
@@ -193,7 +211,8 @@ impl Attacker {
         Ok(Self { socket, written: 0 })
     }
 
-    /// Writes what is taken now: how much. Nothing, too, when it was closed: that is one way to survive it.
+    /// Writes as much as the socket accepts and returns the count. Returns 0 if the supervisor
+    /// closed the connection, which is a valid defence.
     fn write_more(&mut self, bytes: &[u8], max_offset: usize) -> usize {
         let remaining = &bytes[self.written..bytes.len().min(max_offset)];
         let written = match &mut self.socket {
@@ -223,16 +242,18 @@ fn survives_memory_exhaustion_attacks() {
 #[ignore = "stress: needs a free CPU core"]
 fn sheds_only_largest_consumer() {
     let fixture = Fixture::start();
-    let unread_response = ATTACKS.iter().find(|attack| attack.name == "an answer that nobody reads").expect("an attack");
+    let unread_response = ATTACKS.iter().find(|attack| attack.name == "unread response").unwrap();
     let _attackers = fixture.launch(unread_response);
-    let hit_memory_limit = |record: &serde_json::Value| record["reason"] == "limit_memory" || record["close"] == "limit_memory";
-    wait_until("some of it is refused", || {
-        fixture.assert_others_served("a flood of answers");
+    let hit_memory_limit =
+        |record: &serde_json::Value| record["reason"] == "limit_memory" || record["close"] == "limit_memory";
+    wait_until("the memory limit is hit", || {
+        fixture.assert_others_served("response flood");
         fixture.node.audit_records().iter().any(hit_memory_limit)
     });
     let records = fixture.node.audit_records();
     let attacker = format!("{}:", fixture.node.ip(99));
     assert!(records.iter().filter(|record| hit_memory_limit(record)).all(|record| {
-        has_fields(record, &[("workload", "service-a")]) && record["src"].as_str().is_none_or(|src| src.starts_with(&attacker))
+        has_fields(record, &[("workload", "service-a")])
+            && record["src"].as_str().is_none_or(|src| src.starts_with(&attacker))
     }));
 }

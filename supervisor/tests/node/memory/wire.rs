@@ -1,21 +1,26 @@
-//! Bytes that are cheap to send and dear to keep.
+//! Payloads that are cheap to send and expensive to buffer.
 
-use nova_testkit::h2::{CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, encode_frame};
+use nova_testkit::h2::{
+    CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, encode_frame,
+};
 use nova_testkit::hpack_of;
 
-/// A request of HTTP/1.1 with a field of this size.
+/// Returns an HTTP/1.1 request with a header value of `padding` bytes.
 pub(super) fn http1(method: &str, path: &str, padding: usize, extra_headers: &str) -> Vec<u8> {
     format!("{method} {path} HTTP/1.1\r\nHost: a\r\n{extra_headers}X: {}\r\n\r\n", "y".repeat(padding)).into_bytes()
 }
 
-/// A client of HTTP/2 whose windows never close.
+/// Returns an HTTP/2 client preface that opens the flow-control windows to the maximum.
 pub(super) fn h2_preamble() -> Vec<u8> {
     let settings = encode_frame(SETTINGS, 0, 0, &[0, 4, 0x7f, 0xff, 0xff, 0xff]);
     [PREFACE, &settings, &encode_frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000_u32.to_be_bytes())].concat()
 }
 
-/// As many streams as a caller may have open, each with so many fields of 4,000 bytes, which are sent once and then named by a byte
-/// each, and with the begin of a body. A path with a host is one for a proxy.
+/// Opens the maximum number of concurrent streams, each with `field_count` 4,000-byte fields and
+/// the first `body_len` bytes of a body.
+///
+/// The field is sent once and then referenced by a one-byte HPACK index. An absolute `path`
+/// produces a proxy request.
 pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: usize) -> Vec<u8> {
     let (scheme, authority, path) = match path.strip_prefix("http://").and_then(|rest| rest.split_once('/')) {
         Some((authority, path)) => ("http", authority, format!("/{path}")),
@@ -29,7 +34,8 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];
-    // A literal field that the reader is to remember: `x`, and a value of 4,000 bytes. It is the 62nd of its table then.
+    // HPACK literal with incremental indexing: name `x` and a 4,000-byte value. It gets table index
+    // 62.
     let indexed_field = [&[0x40, 1, b'x', 0x7f, 0xa1, 0x1e][..], &[b'y'; 4000]].concat();
     let mut bytes = h2_preamble();
     for stream in (1..200).step_by(2) {
@@ -47,7 +53,7 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
     bytes
 }
 
-/// A head of which the last piece never comes.
+/// Returns a header block whose CONTINUATION frames never set END_HEADERS.
 pub(super) fn unterminated_headers() -> Vec<u8> {
     let head = [(":method", "GET"), (":scheme", "https"), (":authority", "a"), (":path", "/silent")];
     let continuation = encode_frame(CONTINUATION, 0, 1, &hpack_of(&[("x", &"y".repeat(15_000))]));

@@ -1,14 +1,20 @@
-//! One resolution per dial, all answers checked, and the checked address dialled.
+//! Each dial resolves the name once, checks every returned address and connects only to a checked
+//! address.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::rr::RecordType;
-use nova_testkit::{POD_B, Node, NodeOptions, RULES, Upstream, POD_X, has_fields, issue_cert, rows, server_config, wait_until};
+use nova_testkit::{
+    Node, NodeOptions, POD_B, POD_X, RULES, Upstream, has_fields, issue_cert, rows, server_config, wait_until,
+};
 use serde_json::json;
 
-use super::dns::{cname_record, encode, address_record};
-use super::support::{WILDCARD_RULES, assert_accepted, connect, connect_as, start_dns, start_echo, is_egress_request, get, plan, socks_connect, socks_request};
+use super::dns::{address_record, cname_record, encode};
+use super::support::{
+    WILDCARD_RULES, assert_accepted, connect, connect_as, get, is_egress_request, plan, socks_connect, socks_request,
+    start_dns, start_echo,
+};
 
 #[test]
 fn resolves_only_allowed_names() {
@@ -19,13 +25,13 @@ fn resolves_only_allowed_names() {
     for denied in ["other.test:8080", "a.dns.test:8081", "dns.test:8080", "xdns.test:8080", "a.dns.test.evil.test:8080"]
     {
         assert_eq!(connect(&node, denied), 403, "{denied}");
-        let (host, port) = denied.split_once(':').expect("a port");
-        assert_eq!(socks_connect(&node, host.as_bytes(), port.parse().expect("a port")), Some(2), "{denied}");
+        let (host, port) = denied.split_once(':').unwrap();
+        assert_eq!(socks_connect(&node, host.as_bytes(), port.parse().unwrap()), Some(2), "{denied}");
         assert_eq!(get(&node, &format!("http://{denied}/")).status, 403, "{denied}");
     }
     assert_eq!(dns.names(), [""; 0]);
     assert_eq!(connect(&node, "a.dns.test:8080"), 200);
-    // As it is, without search domains, and only for the family that the workload has an address of.
+    // The name is queried without search domains, and only for the workload's address family.
     let queries = dns.queries();
     assert_eq!(dns.names(), ["a.dns.test."]);
     assert_eq!(queries[0].kind, RecordType::A);
@@ -41,10 +47,10 @@ fn prevents_dns_rebinding() {
     });
     let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     let (status, mut link) = connect_as(&node, POD_X, "a.dns.test:8080");
-    assert_eq!((status, dns.count()), (200, 1), "one question for one dial");
+    assert_eq!((status, dns.count()), (200, 1), "expected one query per dial");
     link.send("ping");
     let mut echoed = [0; 4];
-    link.read_exact(&mut echoed).expect("an echo");
+    link.read_exact(&mut echoed).unwrap();
     assert_eq!(&echoed, b"ping");
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "open"), ("dest_host", "a.dns.test")]));
     assert_eq!(record["dest_addr"], format!("{}:8080", node.ip(80)));
@@ -67,7 +73,9 @@ fn denies_name_with_any_forbidden_address() {
     let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     for (name, detail) in [("first", "link_local"), ("last", "private"), ("only", "reserved")] {
         assert_eq!(connect(&node, &format!("{name}.dns.test:8080")), 403, "{name}");
-        let record = node.wait_for_record(|record| has_fields(record, &[("dest_host", &format!("{name}.dns.test"))]) && is_egress_request(record));
+        let record = node.wait_for_record(|record| {
+            has_fields(record, &[("dest_host", &format!("{name}.dns.test"))]) && is_egress_request(record)
+        });
         assert!(has_fields(&record, &[("reason", "address_forbidden"), ("detail", detail)]), "{record}");
     }
     assert_eq!(upstream.accepted(), 0);
@@ -77,21 +85,27 @@ fn denies_name_with_any_forbidden_address() {
 fn checks_final_address_of_cname() {
     let node = Node::start_with(plan());
     let (upstream_ip, workload_ip) = (node.ip(80), node.ip(21));
-    let _dns = start_dns(&node, move |query| {
-        let (cname, address) = match query.name.as_str() {
-            "metadata.dns.test." => ("metadata.internal.", "169.254.169.254"),
-            "own.dns.test." => ("service-a.t.nova.", workload_ip.as_str()),
-            _ => ("cdn.example.", upstream_ip.as_str()),
-        };
-        encode(&query.response_with(vec![cname_record(&query.name, cname), address_record(cname, 60, address.parse().expect("an address"))]))
-    });
+    let _dns =
+        start_dns(&node, move |query| {
+            let (cname, address) = match query.name.as_str() {
+                "metadata.dns.test." => ("metadata.internal.", "169.254.169.254"),
+                "own.dns.test." => ("service-a.t.nova.", workload_ip.as_str()),
+                _ => ("cdn.example.", upstream_ip.as_str()),
+            };
+            encode(&query.response_with(vec![
+                cname_record(&query.name, cname),
+                address_record(cname, 60, address.parse().unwrap()),
+            ]))
+        });
     let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     for (name, detail) in [("metadata", "link_local"), ("own", "own_listener")] {
         assert_eq!(connect(&node, &format!("{name}.dns.test:8080")), 403, "{name}");
-        let record = node.wait_for_record(|record| has_fields(record, &[("dest_host", &format!("{name}.dns.test")), ("detail", detail)]));
+        let record = node.wait_for_record(|record| {
+            has_fields(record, &[("dest_host", &format!("{name}.dns.test")), ("detail", detail)])
+        });
         assert_eq!(record["dest_canonical"], if name == "own" { "service-a.t.nova" } else { "metadata.internal" });
     }
-    // Also when it is known from before.
+    // The canonical name is audited on a cache hit too.
     for _ in 0..2 {
         assert_eq!(connect(&node, "good.dns.test:8080"), 200);
     }
@@ -104,8 +118,9 @@ fn checks_final_address_of_cname() {
 fn caches_lookups_by_ttl() {
     let node = Node::start_with(plan());
     let upstream_ip = node.ip(80);
-    let dns =
-        start_dns(&node, move |query| query.addresses(if query.name.starts_with("zero") { 0 } else { 300 }, &[&upstream_ip]));
+    let dns = start_dns(&node, move |query| {
+        query.addresses(if query.name.starts_with("zero") { 0 } else { 300 }, &[&upstream_ip])
+    });
     let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     for _ in 0..5 {
         assert_eq!(connect(&node, "zero.dns.test:8080"), 200);
@@ -113,7 +128,7 @@ fn caches_lookups_by_ttl() {
     }
     let count = |name: &str| dns.names().iter().filter(|queried| queried.starts_with(name)).count();
     assert_eq!((count("zero"), count("long")), (5, 1));
-    // What one endpoint knows is its own.
+    // The cache is per endpoint.
     assert_eq!(connect_as(&node, POD_B, "long.dns.test:8080").0, 200);
     assert_eq!(count("long"), 2);
     assert_accepted(&upstream, 11);
@@ -125,17 +140,18 @@ fn limits_dns_tunneling() {
     let upstream_ip = node.ip(80);
     let dns = start_dns(&node, move |query| query.addresses(60, &[&upstream_ip]));
     let upstream = start_echo(&format!("{}:8080", node.ip(80)));
+    // A wildcard matches at most three labels and 100 bytes.
     let long_name = format!("{0}.{0}", "x".repeat(51));
     for (name, detail) in [("a.b.c.d", "name_labels"), (long_name.as_str(), "name_length")] {
         assert_eq!(connect(&node, &format!("{name}.dns.test:8080")), 403, "{name}");
         node.wait_for_record(|record| has_fields(record, &[("reason", "name_forbidden"), ("detail", detail)]));
     }
-    assert_eq!(dns.count(), 0, "a name that may not go does not leave");
-    // One a second.
+    assert_eq!(dns.count(), 0, "a forbidden name must not be queried");
+    // One lookup per second.
     let start = Instant::now();
     assert!((0..3).all(|n| connect(&node, &format!("{n}.dns.test:8080")) == 200));
     assert!(start.elapsed() >= Duration::from_millis(1900), "{:?}", start.elapsed());
-    // Who would have to wait for longer than 20 s is told so at once.
+    // Lookups that would wait longer than 20 s are rejected immediately.
     let pending: Vec<_> = (3..40)
         .map(|n| {
             let mut link = node.connect_proxy(POD_X);
@@ -143,10 +159,12 @@ fn limits_dns_tunneling() {
             link
         })
         .collect();
-    wait_until("some are refused", || node.audit_records().iter().any(|record| has_fields(record, &[("reason", "limit_names")])));
+    wait_until("some lookups are rejected", || {
+        node.audit_records().iter().any(|record| has_fields(record, &[("reason", "limit_names")]))
+    });
     assert!(dns.count() < 25, "{}", dns.count());
     drop(pending);
-    // Names that are known cost nothing, names of the configuration neither, and others have budgets of their own.
+    // Cached and statically configured names cost no tokens, and each endpoint has its own budget.
     assert_eq!(connect(&node, "0.dns.test:8080"), 200);
     assert_eq!(connect_as(&node, POD_B, "other.dns.test:8080").0, 200);
     let _plain = Upstream::http(&format!("{}:8088", node.ip(80)));
@@ -162,7 +180,7 @@ fn skips_addresses_that_refuse() {
     let (status, mut link) = connect_as(&node, POD_X, "a.dns.test:8080");
     assert_eq!(status, 200);
     link.send("ping");
-    link.read_exact(&mut [0; 4]).expect("an echo");
+    link.read_exact(&mut [0; 4]).unwrap();
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "open"), ("direction", "egress")]));
     assert_eq!(record["dest_addr"], format!("{}:8080", node.ip(80)));
     assert_accepted(&upstream, 1);
@@ -174,7 +192,7 @@ fn balances_across_cached_addresses() {
     let ips = [80, 81, 82].map(|n| node.ip(n));
     let replicas = ips.each_ref().map(|ip| start_echo(&format!("{ip}:8080")));
     let dns = start_dns(&node, move |query| query.addresses(300, &[&ips[0], &ips[1], &ips[2]]));
-    wait_until("each is called", || {
+    wait_until("every replica is dialed", || {
         assert_eq!(connect(&node, "a.dns.test:8080"), 200);
         replicas.iter().all(|replica| replica.accepted() > 0)
     });
@@ -187,17 +205,17 @@ fn balances_across_local_pods() {
         "raw": {"name": "raw", "port": 5432, "target_port": 15432, "mode": "tcp", "protocol": "tcp"},
         "wrapped": {"name": "wrapped", "port": 7443, "target_port": 15432, "mode": "mtls", "protocol": "tcp"},
     });
-    // The pod of b is another one of service-a.
+    // Turn b's pod into a second replica of service-a.
     let plan = NodeOptions::default().edit_rule("b-to-plain", json!(null));
     let plan = plan.edit_endpoint("b", json!({"workload_id": "service-a", "ports": ports}));
     let node = Node::start_with(NodeOptions { hosts: vec![("service-a.t.nova".to_owned(), String::new())], ..plan });
-    wait_until("both serve", || {
-        let endpoints = node.admin(&json!({"op": "endpoints"})).expect("an answer");
-        let pods = endpoints.as_array().expect("a list").iter().filter(|row| row["workload"] == "service-a");
+    wait_until("both pods are serving", || {
+        let endpoints = node.admin(&json!({"op": "endpoints"})).unwrap();
+        let pods = endpoints.as_array().unwrap().iter().filter(|row| row["workload"] == "service-a");
         pods.filter(|row| row["stage"] == "serving").count() == 2
     });
     let addresses = [21, 31].map(|n| format!("{}:7443", node.ip(n)));
-    wait_until("both are called", || {
+    wait_until("both pods are dialed", || {
         assert_eq!(connect(&node, "service-a.t.nova:7443"), 200);
         let records = node.audit_records();
         addresses.iter().all(|address| records.iter().any(|record| record["dest_addr"] == *address))
@@ -209,13 +227,15 @@ fn fails_over_on_reset_but_not_on_bad_cert() {
     let hosts =
         vec![("api.test".to_owned(), "NET.81, NET.80".to_owned()), ("up.test".to_owned(), "NET.82, NET.80".to_owned())];
     let rules = rows::edit_rule(RULES, "x-to-upgraded", json!({"to": {"port": 9443}}));
-    let node = Node::start_with(NodeOptions { hosts, rules: format!("{rules}{WILDCARD_RULES}"), ..NodeOptions::default() });
-    let good = Upstream::https(&format!("{}:9443", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/api", "api.test"));
+    let node =
+        Node::start_with(NodeOptions { hosts, rules: format!("{rules}{WILDCARD_RULES}"), ..NodeOptions::default() });
+    let good =
+        Upstream::https(&format!("{}:9443", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/api", "api.test"));
     let broken = Upstream::start(&format!("{}:9443", node.ip(81)), drop);
     let untrusted_cert = issue_cert(&node.partner_ca, "spiffe://web/up", "up.test");
     let config = server_config(&untrusted_cert);
     let impostor = Upstream::start(&format!("{}:9443", node.ip(82)), move |stream| {
-        let server = rustls::ServerConnection::new(config.clone()).expect("a server");
+        let server = rustls::ServerConnection::new(config.clone()).unwrap();
         let mut tls = rustls::StreamOwned::new(server, stream);
         let _ = tls.write_all(b"x").and_then(|()| tls.flush());
     });
@@ -234,16 +254,18 @@ fn denies_ip_literal_without_reverse_lookup() {
     let upstream_ip = node.ip(80);
     let dns = start_dns(&node, move |query| query.addresses(60, &[&upstream_ip]));
     let _upstream = start_echo(&format!("{}:8080", node.ip(80)));
-    let octets = node.ip(80).parse::<std::net::Ipv4Addr>().expect("an address").octets();
+    let octets = node.ip(80).parse::<std::net::Ipv4Addr>().unwrap().octets();
     assert_eq!(socks_request(&node, &[&[5, 1, 0, 1][..], &octets, &8080_u16.to_be_bytes()].concat()), Some(2));
-    let v6 = "2606:4700::1111".parse::<std::net::Ipv6Addr>().expect("an address").octets();
+    let v6 = "2606:4700::1111".parse::<std::net::Ipv6Addr>().unwrap().octets();
     assert_eq!(socks_request(&node, &[&[5, 1, 0, 4][..], &v6, &8080_u16.to_be_bytes()].concat()), Some(2));
     assert_eq!(connect(&node, &format!("{}:8080", node.ip(80))), 403);
-    // Without a port both 80 and 443 are asked about, and the hint stays.
+    // Without a port, both 80 and 443 are evaluated, and the audit hint is preserved.
     let response = get(&node, &format!("http://{}/", node.ip(80)));
     assert_eq!(response.status, 403);
-    assert!(!response.text().contains("cidr"), "only the log says so: {response:?}");
-    node.wait_for_records(4, |record| has_fields(record, &[("reason", "no_grant"), ("detail", "ip_target_no_cidr_rule")]));
+    assert!(!response.text().contains("cidr"), "the hint belongs only in the audit log: {response:?}");
+    node.wait_for_records(4, |record| {
+        has_fields(record, &[("reason", "no_grant"), ("detail", "ip_target_no_cidr_rule")])
+    });
     assert_eq!(connect(&node, "other.test:8080"), 403);
     node.wait_for_record(|record| has_fields(record, &[("dest_host", "other.test")]) && record["detail"].is_null());
     assert_eq!(dns.count(), 0);

@@ -1,15 +1,15 @@
-//! Destinations that are dead, slow or far away, and everybody else meanwhile.
+//! Dead or slow upstreams, and their isolation from other traffic.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use nova_testkit::{Node, NodeOptions, Upstream, POD_X, with_timeout, has_fields, wait_until};
+use nova_testkit::{Node, NodeOptions, POD_X, Upstream, has_fields, wait_until, with_timeout};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
-use super::support::{WILDCARD_RULES, assert_accepted, connect, connect_as, start_echo, get, plan, read_status};
+use super::support::{WILDCARD_RULES, assert_accepted, connect, connect_as, get, plan, read_status, start_echo};
 
-/// A listener that takes nobody: its queue is full, so that the kernel drops what comes.
+/// A listener with a full accept queue, so that the kernel drops further SYNs.
 struct BlackHole {
     _listener: Socket,
     _queued: Vec<TcpStream>,
@@ -17,10 +17,10 @@ struct BlackHole {
 
 impl BlackHole {
     fn bind(address: &str) -> Self {
-        let address: std::net::SocketAddr = address.parse().expect("an address");
-        let listener = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        listener.bind(&address.into()).expect("bound");
-        listener.listen(0).expect("listens");
+        let address: std::net::SocketAddr = address.parse().unwrap();
+        let listener = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        listener.bind(&address.into()).unwrap();
+        listener.listen(0).unwrap();
         let mut queued = Vec::new();
         while let Ok(stream) = TcpStream::connect_timeout(&address, Duration::from_secs(4)) {
             queued.push(stream);
@@ -30,16 +30,16 @@ impl BlackHole {
     }
 }
 
-/// Connections of `from` to `to` that are not answered.
+/// Counts connections from `from` to `to` in the SYN_SENT state.
 fn count_syn_sent(from: &str, to: &str) -> usize {
     let hex = |text: &str| {
         let (ip, port) = text.split_once(':').unwrap_or((text, ""));
-        let ip = u32::from_ne_bytes(ip.parse::<Ipv4Addr>().expect("an address").octets());
+        let ip = u32::from_ne_bytes(ip.parse::<Ipv4Addr>().unwrap().octets());
         let port = port.parse::<u16>().map_or(String::new(), |port| format!("{port:04X}"));
         format!("{ip:08X}:{port}")
     };
     let (from, to) = (hex(from), hex(to));
-    let table = std::fs::read_to_string("/proc/net/tcp").expect("a table");
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     rows.filter(|row| row.len() > 3 && row[1].starts_with(&from) && row[2] == to && row[3] == "02").count()
 }
@@ -57,17 +57,19 @@ fn coalesces_dials_to_dead_host() {
             link
         })
         .collect();
-    wait_until("it is tried", || count_syn_sent(&node.ip(11), &dead) > 0);
+    wait_until("the dial starts", || count_syn_sent(&node.ip(11), &dead) > 0);
     let mut max_attempts = 0;
     for _ in 0..10 {
         assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
         max_attempts = max_attempts.max(count_syn_sent(&node.ip(11), &dead));
     }
-    assert_eq!(max_attempts, 1, "it is still tried while others are served");
+    assert_eq!(max_attempts, 1, "expected one pending dial while other requests are served");
     for link in &mut storm {
         assert_eq!(read_status(link), 504);
     }
-    node.wait_for_records(40, |record| has_fields(record, &[("reason", "upstream_timeout"), ("dest_host", "tcp.test")]));
+    node.wait_for_records(40, |record| {
+        has_fields(record, &[("reason", "upstream_timeout"), ("dest_host", "tcp.test")])
+    });
     // With the port closed, a new attempt gets 502, so 504 is the cached failure. It expires after a second.
     wait_until("the failure is cached", || {
         let hole = hole.take().unwrap_or_else(|| BlackHole::bind(&dead));
@@ -82,7 +84,7 @@ fn retries_recovered_host() {
     let node = Node::start();
     assert_eq!(connect(&node, "tcp.test:5432"), 502);
     let upstream = start_echo(&format!("{}:5432", node.ip(80)));
-    wait_until("it is tried again", || connect(&node, "tcp.test:5432") == 200);
+    wait_until("the host is dialed again", || connect(&node, "tcp.test:5432") == 200);
     assert_accepted(&upstream, 1);
 }
 
@@ -96,13 +98,13 @@ fn times_out_stalled_upstream_handshake() {
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let mut slow = node.connect_proxy(POD_X);
     slow.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: x\r\n\r\n");
-    wait_until("it is dialled", || silent.accepted() == 1);
+    wait_until("the upstream is dialed", || silent.accepted() == 1);
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
     assert!(
         nova_testkit::latency::is_pending(&slow.stream),
         "the other request was served only after the handshake timed out"
     );
-    assert_eq!(with_timeout("the handshake is given up", move || read_status(&mut slow)), 504);
+    assert_eq!(with_timeout("handshake timeout", move || read_status(&mut slow)), 504);
 }
 
 #[test]
@@ -113,7 +115,9 @@ fn races_past_unresponsive_address() {
     let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     assert_eq!(connect(&node, "two.dns.test:8080"), 200);
     assert_accepted(&upstream, 1);
-    wait_until("the other attempt is given up", || count_syn_sent(&node.ip(11), &format!("{}:8080", node.ip(82))) == 0);
+    wait_until("the losing attempt is cancelled", || {
+        count_syn_sent(&node.ip(11), &format!("{}:8080", node.ip(82))) == 0
+    });
 }
 
 #[test]
@@ -127,22 +131,24 @@ fn dials_from_workload_address() {
     let mut link = connect_as(&node, nova_testkit::POD_B, "plain.test:8080").1;
     link.send("GET / HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     assert_eq!(read_status(&mut link), 200);
-    wait_until("all have come", || tunnel.accepted() == 2 && plain.accepted() == 2);
-    assert_eq!(*tunnel.peers.lock().expect("no panic"), [node.ip(11), node.ip(11)]);
-    assert_eq!(*plain.peers.lock().expect("no panic"), [node.ip(11), node.ip(31)]);
+    wait_until("all connections arrive", || tunnel.accepted() == 2 && plain.accepted() == 2);
+    assert_eq!(*tunnel.peers.lock().unwrap(), [node.ip(11), node.ip(11)]);
+    assert_eq!(*plain.peers.lock().unwrap(), [node.ip(11), node.ip(31)]);
 }
 
 #[test]
 fn limits_connections_per_destination() {
-    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_destination_connections": 3}})));
+    let node = Node::start_with(
+        NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_destination_connections": 3}})),
+    );
     let tunnel = start_echo(&format!("{}:5432", node.ip(80)));
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let open: Vec<_> = (0..3).map(|_| connect_as(&node, POD_X, "tcp.test:5432")).collect();
     assert!(open.iter().all(|(status, _)| *status == 200));
     assert_eq!(connect(&node, "tcp.test:5432"), 503);
     node.wait_for_record(|record| has_fields(record, &[("reason", "limit_connections"), ("detail", "destination")]));
-    assert_eq!(get(&node, "http://plain.test:8080/").status, 200, "another destination");
+    assert_eq!(get(&node, "http://plain.test:8080/").status, 200, "other destinations should be unaffected");
     assert_accepted(&tunnel, 3);
     drop(open);
-    wait_until("places come back", || connect(&node, "tcp.test:5432") == 200);
+    wait_until("the slots are released", || connect(&node, "tcp.test:5432") == 200);
 }

@@ -1,4 +1,4 @@
-//! A DNS server on real sockets, UDP and TCP, whose every answer the test makes.
+//! A scriptable DNS server on real UDP and TCP sockets.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, UdpSocket};
@@ -10,14 +10,14 @@ use hickory_resolver::proto::rr::rdata::{A, AAAA, CNAME};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use nova_testkit::Shared;
 
-/// A question as it came.
+/// A query received by the server.
 #[derive(Clone)]
 pub(crate) struct DnsQuery {
-    /// Lower case, with the final dot.
+    /// Queried name, in lower case with the trailing dot.
     pub(crate) name: String,
     pub(crate) kind: RecordType,
     pub(crate) tcp: bool,
-    /// How many questions came before it.
+    /// Number of earlier queries.
     pub(crate) index: usize,
     message: Message,
 }
@@ -27,7 +27,9 @@ pub(crate) struct DnsServer {
 }
 
 impl DnsServer {
-    /// Listens on `address`. Every packet of an answer is sent; none is silence. Over TCP the first one is.
+    /// Listens on `address` and sends the packets that `handler` returns for each query.
+    ///
+    /// An empty list means no response. Over TCP, only the first packet is sent.
     pub(crate) fn start(address: &str, handler: impl Fn(&DnsQuery) -> Vec<Vec<u8>> + Send + Sync + 'static) -> Self {
         let udp = UdpSocket::bind(address).unwrap_or_else(|error| panic!("{address}: {error}"));
         let tcp = TcpListener::bind(address).unwrap_or_else(|error| panic!("{address}: {error}"));
@@ -38,7 +40,7 @@ impl DnsServer {
             let mut buffer = [0; 4096];
             while let Ok((len, peer)) = udp.recv_from(&mut buffer) {
                 let Some(query) = record_query(&log, &buffer[..len], false) else { continue };
-                // All on this thread: the answer for one family must not come much later than that for the other.
+                // Respond on this thread, so that the A and AAAA answers arrive close together.
                 for packet in udp_handler(&query) {
                     let _ = udp.send_to(&packet, peer);
                 }
@@ -58,7 +60,7 @@ impl DnsServer {
                             return;
                         };
                         for packet in handler(&query).into_iter().take(1) {
-                            let length = u16::try_from(packet.len()).expect("fits").to_be_bytes();
+                            let length = u16::try_from(packet.len()).unwrap().to_be_bytes();
                             let _ = stream.write_all(&[&length[..], &packet].concat());
                         }
                     }
@@ -69,14 +71,14 @@ impl DnsServer {
     }
 
     pub(crate) fn queries(&self) -> Vec<DnsQuery> {
-        self.queries.lock().expect("no panic").clone()
+        self.queries.lock().unwrap().clone()
     }
 
     pub(crate) fn count(&self) -> usize {
         self.queries().len()
     }
 
-    /// The names that were asked about, in order.
+    /// Returns the queried names in order.
     pub(crate) fn names(&self) -> Vec<String> {
         self.queries().into_iter().map(|query| query.name).collect()
     }
@@ -85,10 +87,12 @@ impl DnsServer {
 fn record_query(queries: &Mutex<Vec<DnsQuery>>, bytes: &[u8], tcp: bool) -> Option<DnsQuery> {
     let message = Message::from_vec(bytes).ok()?;
     let question = message.queries.first()?.clone();
-    let mut queries = queries.lock().expect("no panic");
+    let mut queries = queries.lock().unwrap();
     let name = question.name().to_ascii().to_ascii_lowercase();
-    // Who has no answer after a third of a second says the same again, with the same ID: that is no other question.
-    let is_same = |earlier: &&DnsQuery| earlier.name == name && earlier.kind == question.query_type() && earlier.tcp == tcp;
+    // The resolver retransmits with the same ID after a third of a second. Do not count that as a
+    // new query.
+    let is_same =
+        |earlier: &&DnsQuery| earlier.name == name && earlier.kind == question.query_type() && earlier.tcp == tcp;
     let last = queries.iter().rev().find(is_same);
     if let Some(earlier) = last.filter(|earlier| earlier.message.metadata.id == message.metadata.id) {
         return Some(earlier.clone());
@@ -99,7 +103,7 @@ fn record_query(queries: &Mutex<Vec<DnsQuery>>, bytes: &[u8], tcp: bool) -> Opti
 }
 
 impl DnsQuery {
-    /// An answer with these records.
+    /// Builds a response with these answer records.
     pub(crate) fn response_with(&self, records: Vec<Record>) -> Message {
         let mut message = Message::response(self.message.metadata.id, OpCode::Query);
         message.metadata.recursion_available = true;
@@ -108,9 +112,9 @@ impl DnsQuery {
         message
     }
 
-    /// The addresses of the asked kind, in one answer.
+    /// Encodes a response with those of `addresses` that match the query type.
     pub(crate) fn addresses(&self, ttl: u32, addresses: &[&str]) -> Vec<Vec<u8>> {
-        let parsed = addresses.iter().map(|address| address.parse::<IpAddr>().expect("an address"));
+        let parsed = addresses.iter().map(|address| address.parse::<IpAddr>().unwrap());
         let matching = parsed.filter(|address| address.is_ipv4() == (self.kind == RecordType::A));
         encode(&self.response_with(matching.map(|address| address_record(&self.name, ttl, address)).collect()))
     }
@@ -123,11 +127,11 @@ impl DnsQuery {
 }
 
 pub(crate) fn encode(message: &Message) -> Vec<Vec<u8>> {
-    vec![message.to_vec().expect("a message")]
+    vec![message.to_vec().unwrap()]
 }
 
 fn parse_name(text: &str) -> Name {
-    Name::from_ascii(text).expect("a name")
+    Name::from_ascii(text).unwrap()
 }
 
 pub(crate) fn address_record(owner: &str, ttl: u32, address: IpAddr) -> Record {

@@ -1,17 +1,18 @@
-//! A DNS server that answers badly or not at all: every lookup ends in an answer for the app and a reason for the operator.
+//! Misbehaving DNS servers. Every lookup must end with a response to the app and a reason in the
+//! audit log.
 
 use std::time::Duration;
 
 use hickory_resolver::proto::op::ResponseCode;
 use nova_testkit::{Node, NodeOptions, POD_X, has_fields};
 
-use super::dns::{DnsQuery, DnsServer, cname_record, delayed, encode, address_record};
-use super::support::{assert_accepted, connect, connect_as, start_dns, start_echo, is_egress_request, plan};
+use super::dns::{DnsQuery, DnsServer, address_record, cname_record, delayed, encode};
+use super::support::{assert_accepted, connect, connect_as, is_egress_request, plan, start_dns, start_echo};
 
-/// For lookups that no answer ends.
+/// Resolver configuration for lookups that are expected to time out.
 const SHORT_TIMEOUT_RESOLVER: &str = "servers = [\"NET.53:5353\"]\ntimeout = \"2s\"";
 
-/// What came of one dial.
+/// The result of one dial.
 struct DialOutcome {
     status: u16,
     detail: String,
@@ -23,7 +24,10 @@ fn dial(handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'stati
     dial_with(plan(), handler)
 }
 
-fn dial_with(plan: NodeOptions, handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DialOutcome {
+fn dial_with(
+    plan: NodeOptions,
+    handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static,
+) -> DialOutcome {
     let node = Node::start_with(plan);
     let upstream_ip = node.ip(80);
     let dns = start_dns(&node, move |query| handler(query, &upstream_ip));
@@ -41,8 +45,12 @@ fn dial_with(plan: NodeOptions, handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>
     DialOutcome { status, detail, dns, connections: upstream.accepted() }
 }
 
-fn assert_dial_fails(detail: &str, handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DialOutcome {
-    let plan = if detail == "dns_timeout" { NodeOptions { resolver: SHORT_TIMEOUT_RESOLVER, ..plan() } } else { plan() };
+fn assert_dial_fails(
+    detail: &str,
+    handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static,
+) -> DialOutcome {
+    let plan =
+        if detail == "dns_timeout" { NodeOptions { resolver: SHORT_TIMEOUT_RESOLVER, ..plan() } } else { plan() };
     let outcome = dial_with(plan, handler);
     assert_eq!((outcome.status, outcome.detail.as_str(), outcome.connections), (502, detail, 0));
     outcome
@@ -101,7 +109,7 @@ fn retries_truncated_response_over_tcp() {
 #[test]
 fn rejects_truncated_tcp_response() {
     assert_dial_fails("dns_bad_answer", |query, upstream_ip| {
-        let mut message = query.response_with(vec![address_record(&query.name, 60, upstream_ip.parse().expect("an address"))]);
+        let mut message = query.response_with(vec![address_record(&query.name, 60, upstream_ip.parse().unwrap())]);
         message.metadata.truncation = true;
         encode(&message)
     });
@@ -131,7 +139,7 @@ fn falls_back_from_unresponsive_server() {
 
 #[test]
 fn falls_back_only_on_server_failure() {
-    // With so much time the second one is not asked because the machine is slow.
+    // The long timeout keeps a slow machine from triggering the fallback.
     let servers = "servers = [\"NET.54:5353\", \"NET.53:5353\"]\ntimeout = \"100s\"";
     let node = Node::start_with(NodeOptions { resolver: servers, ..plan() });
     let (upstream_ip, internal_ip) = (node.ip(80), node.ip(80));
@@ -148,7 +156,7 @@ fn falls_back_only_on_server_failure() {
     let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     assert_eq!(connect(&node, "inside.dns.test:8080"), 200);
     assert_eq!(connect(&node, "missing.dns.test:8080"), 502);
-    assert_eq!(second.names(), [""; 0], "it learns no name that the first one answers for");
+    assert_eq!(second.names(), [""; 0], "the second server should not see names that the first one resolves");
     for name in ["failed", "refused"] {
         assert_eq!(connect(&node, &format!("{name}.dns.test:8080")), 200, "{name}");
     }
@@ -157,12 +165,13 @@ fn falls_back_only_on_server_failure() {
 
 #[test]
 fn checks_every_address_of_large_response() {
-    // 2,000 addresses, over TCP: more than one message over UDP can carry.
+    // 2,000 addresses do not fit in a UDP message, so they are sent over TCP.
     let oversized = |query: &DnsQuery, upstream_ip: &str, last: &str| {
         let mut message = query.response_with(Vec::new());
         if query.tcp {
             let records = (0..2000).map(|_| upstream_ip).chain([last]);
-            message = query.response_with(records.map(|text| address_record(&query.name, 60, text.parse().expect("one"))).collect());
+            message = query
+                .response_with(records.map(|text| address_record(&query.name, 60, text.parse().unwrap())).collect());
         } else {
             message.metadata.truncation = true;
         }
@@ -185,7 +194,10 @@ fn stops_at_cname_loop() {
     });
     assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
     let outcome = assert_dial_fails("dns_no_address", |query, _| {
-        encode(&query.response_with(vec![cname_record("a.dns.test.", "b.dns.test."), cname_record("b.dns.test.", "a.dns.test.")]))
+        encode(&query.response_with(vec![
+            cname_record("a.dns.test.", "b.dns.test."),
+            cname_record("b.dns.test.", "a.dns.test."),
+        ]))
     });
     assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
 }
@@ -214,8 +226,9 @@ fn ignores_response_with_wrong_id() {
 #[test]
 fn ignores_response_for_other_name() {
     assert_dial_fails("dns_timeout", |query, _| {
-        let mut message = query.response_with(vec![address_record("evil.test.", 60, "169.254.169.254".parse().expect("one"))]);
-        message.queries[0].set_name(hickory_resolver::proto::rr::Name::from_ascii("evil.test.").expect("a name"));
+        let mut message =
+            query.response_with(vec![address_record("evil.test.", 60, "169.254.169.254".parse().unwrap())]);
+        message.queries[0].set_name(hickory_resolver::proto::rr::Name::from_ascii("evil.test.").unwrap());
         encode(&message)
     });
 }
@@ -224,7 +237,7 @@ fn ignores_response_for_other_name() {
 fn fails_on_malformed_response() {
     for bytes in [&b"\0\0"[..], &[0xff; 600]] {
         let outcome = dial(move |query, _| {
-            let mut packet = query.response_with(Vec::new()).to_vec().expect("a message")[..2].to_vec();
+            let mut packet = query.response_with(Vec::new()).to_vec().unwrap()[..2].to_vec();
             packet.extend(bytes);
             vec![packet]
         });

@@ -1,10 +1,10 @@
-//! What names the destination of a request, where something else might.
+//! Egress requests must identify exactly one destination.
 
 use std::io::Read;
 
-use nova_testkit::{Node, Upstream, POD_X, has_fields, read_response};
+use nova_testkit::{Node, POD_X, Upstream, has_fields, read_response};
 
-use super::support::{assert_accepted, connect, is_egress_request, plan, socks_request, read_status};
+use super::support::{assert_accepted, connect, is_egress_request, plan, read_status, socks_request};
 
 fn start_http_upstream(node: &Node) -> Upstream {
     Upstream::http(&format!("{}:8080", node.ip(80)))
@@ -41,11 +41,11 @@ fn requires_canonical_granted_port() {
     {
         assert_eq!(connect(&node, &format!("plain.test:{port}")), 400, "{port:?}");
     }
-    assert_eq!(connect(&node, "plain.test"), 400, "nobody guesses one");
+    assert_eq!(connect(&node, "plain.test"), 400, "CONNECT has no default port");
     for port in [1, 22, 80, 443, 8081, 65535] {
         assert_eq!(connect(&node, &format!("plain.test:{port}")), 403, "{port}");
     }
-    // SOCKS has numbers only.
+    // SOCKS5 ports are binary, so only the value can be wrong.
     assert_eq!(socks_request(&node, b"\x05\x01\x00\x03\x0aplain.test\x00\x00"), Some(1));
     assert_eq!(socks_request(&node, b"\x05\x01\x00\x03\x0aplain.test\x1f\x91"), Some(2));
     assert_eq!(upstream.accepted(), 0);
@@ -84,21 +84,21 @@ fn accepts_only_socks5_connect_without_auth() {
     ] {
         assert_eq!(socks_request(&node, request), reply, "{request:?}");
     }
-    // Only methods that we have not.
+    // Greetings that offer no supported authentication method.
     for greeting in [&b"\x05\x01\x02"[..], b"\x05\x00", b"\x05\x02\x01\x02"] {
         let mut link = node.connect_proxy(POD_X);
         link.send(greeting);
         let mut method_reply = [0; 2];
-        link.read_exact(&mut method_reply).expect("a choice");
+        link.read_exact(&mut method_reply).unwrap();
         assert_eq!(method_reply, [5, 0xff], "{greeting:?}");
         link.wait_closed();
     }
-    // What follows a request at once is the tunnel's.
+    // Bytes pipelined after the request belong to the tunnel.
     let upstream = super::support::start_echo(&format!("{}:5432", node.ip(80)));
     let mut link = node.connect_proxy(POD_X);
     link.send(b"\x05\x01\x00\x05\x01\x00\x03\x08tcp.test\x15\x38trailing");
     let mut received = [0; 2 + 10 + 8];
-    link.read_exact(&mut received).expect("an echo");
+    link.read_exact(&mut received).unwrap();
     assert_eq!(&received[12..], b"trailing");
     assert_accepted(&upstream, 1);
 }
@@ -117,9 +117,9 @@ fn rejects_authority_mismatch_in_tunnel() {
         "GET / HTTP/1.1\r\nHost: plain.test:8081\r\n\r\n",
     ] {
         link.send(request);
-        assert_eq!(read_response(&mut link).expect("an answer").status, 400, "{request:?}");
+        assert_eq!(read_response(&mut link).unwrap().status, 400, "{request:?}");
     }
     link.send("GET http://plain.test:8080/a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut link).unwrap().status, 200);
     assert_eq!(upstream.received().len(), 1);
 }

@@ -1,4 +1,5 @@
-//! Names and addresses of calls out, against a real DNS server that answers as the test wants and counts its questions.
+//! Name resolution and address checks for egress, against a scriptable DNS server that counts
+//! queries.
 
 mod addresses;
 mod dials;

@@ -1,10 +1,13 @@
-//! How a destination may be written: one spelling for policy, log, question and dial, and 400 for what has two readings.
+//! Host normalization: policy, audit log, DNS query and dial all use one canonical form, and
+//! ambiguous hosts get a 400.
 
 use nova_testkit::{Node, POD_X, has_fields};
 
-use super::support::{assert_accepted, connect, connect_as, start_dns, start_echo, get, plan, socks_connect, read_status};
+use super::support::{
+    assert_accepted, connect, connect_as, get, plan, read_status, socks_connect, start_dns, start_echo,
+};
 
-/// Refused as malformed by every way out, and no server is asked.
+/// Asserts that each name is rejected over CONNECT, HTTP and SOCKS5 without a DNS query.
 fn assert_malformed(names: &[&str]) {
     let node = Node::start_with(plan());
     let dns = start_dns(&node, |query| query.addresses(60, &["127.0.0.1"]));
@@ -17,7 +20,7 @@ fn assert_malformed(names: &[&str]) {
     assert!(!node.audit_records().iter().any(|record| record["verdict"] == "allow" && record["kind"] == "request"));
 }
 
-/// Denied like any destination without a rule, and no server is asked.
+/// Asserts that each name is denied with a 403 and without a DNS query.
 fn assert_denied(names: &[&str]) {
     let node = Node::start_with(plan());
     let dns = start_dns(&node, |query| query.addresses(60, &["127.0.0.1"]));
@@ -28,7 +31,8 @@ fn assert_denied(names: &[&str]) {
     assert_eq!(dns.names(), [""; 0]);
 }
 
-/// All of these mean `want`, by every way out; the server is asked once.
+/// Asserts that each name normalizes to `canonical` over CONNECT and SOCKS5, with a single DNS
+/// query.
 fn assert_normalizes_to(canonical: &str, names: &[&str]) {
     let node = Node::start_with(plan());
     let upstream_ip = node.ip(80);
@@ -61,10 +65,16 @@ fn rejects_bracketed_names() {
 
 #[test]
 fn parses_ipv6_literals_without_zone() {
-    assert_denied(&["[::1]", "[0:0:0:0:0:0:0:1]", "[::ffff:169.254.169.254]", "[::ffff:a9fe:a9fe]", "[64:ff9b::a9fe:a9fe]"]);
+    assert_denied(&[
+        "[::1]",
+        "[0:0:0:0:0:0:0:1]",
+        "[::ffff:169.254.169.254]",
+        "[::ffff:a9fe:a9fe]",
+        "[64:ff9b::a9fe:a9fe]",
+    ]);
     assert_malformed(&["[fe80::1%25eth0]", "[fe80::1%eth0]", "[::1", "::1", "[:::1]"]);
     let node = Node::start_with(plan());
-    // An address where a name should be.
+    // IP literals in the SOCKS5 domain name field.
     for address in ["2a00:1450:4007:816::200e", "127.0.0.1", "::1"] {
         assert_eq!(socks_connect(&node, address.as_bytes(), 443), Some(2), "{address}");
     }
@@ -119,11 +129,16 @@ fn rejects_delimiters_in_host() {
     let node = Node::start_with(plan());
     let dns = start_dns(&node, |query| query.addresses(60, &["127.0.0.1"]));
     for delimiter in ["\0", " ", "\t", "\\", "#", "?", "/", "%2e", "%00", "\r", "\n", "\r\n", ","] {
-        for name in [format!("a{delimiter}.dns.test"), format!("a.dns.test{delimiter}"), format!("evil.test{delimiter}.dns.test")] {
+        for name in [
+            format!("a{delimiter}.dns.test"),
+            format!("a.dns.test{delimiter}"),
+            format!("evil.test{delimiter}.dns.test"),
+        ] {
             assert_eq!(socks_connect(&node, name.as_bytes(), 8080), Some(1), "SOCKS {name:?}");
             let (status, _) = connect_as(&node, POD_X, &format!("{name}:8080"));
             assert_eq!(status, 400, "CONNECT {name:?}");
-            // In a URL some of these end the authority; whatever is left has no rule, or is malformed.
+            // In a URL, some of these end the authority. The remaining host is either malformed or
+            // matches no rule.
             let mut link = node.connect_proxy(POD_X);
             link.send(format!("GET http://{name}:8080/ HTTP/1.1\r\nHost: x\r\n\r\n"));
             let get_status = self::read_status(&mut link);
@@ -135,7 +150,13 @@ fn rejects_delimiters_in_host() {
 
 #[test]
 fn never_resolves_metadata_hosts() {
-    assert_denied(&["metadata.google.internal", "METADATA.google.internal.", "metadata", "instance-data", "metadata.goog"]);
+    assert_denied(&[
+        "metadata.google.internal",
+        "METADATA.google.internal.",
+        "metadata",
+        "instance-data",
+        "metadata.goog",
+    ]);
 }
 
 #[test]
@@ -145,5 +166,10 @@ fn never_resolves_local_or_bare_names() {
 
 #[test]
 fn rejects_fullwidth_characters() {
-    assert_malformed(&["\u{ff11}\u{ff12}\u{ff17}.0.0.1", "a\u{3002}dns.test", "a\u{ff0e}dns.test", "\u{ff41}.dns.test"]);
+    assert_malformed(&[
+        "\u{ff11}\u{ff12}\u{ff17}.0.0.1",
+        "a\u{3002}dns.test",
+        "a\u{ff0e}dns.test",
+        "\u{ff41}.dns.test",
+    ]);
 }

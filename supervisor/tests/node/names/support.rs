@@ -1,14 +1,16 @@
-//! What the tests of names have in common.
+//! Shared helpers for the name resolution tests.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
-use nova_testkit::{HttpResponse, GuestStream, Node, NodeOptions, RULES, Upstream, POD_X, has_fields, read_response, wait_until};
+use nova_testkit::{
+    GuestStream, HttpResponse, Node, NodeOptions, POD_X, RULES, Upstream, has_fields, read_response, wait_until,
+};
 use serde_json::Value;
 
 use super::dns::{DnsQuery, DnsServer};
 
-/// Opaque tunnels to everything below `dns.test`, wherever on this machine it is.
+/// Rules that allow opaque tunnels to `*.dns.test` at any address in the test network.
 pub(crate) const WILDCARD_RULES: &str = "
   - id: x-to-wildcard
     tenant: t
@@ -20,7 +22,8 @@ pub(crate) const WILDCARD_RULES: &str = "
     to: {external: '*.dns.test', port: 8080, addresses: [NET.0/24]}
 ";
 
-/// Lookups fail only for what the server says, however busy the machine is.
+/// Returns a plan with a resolver timeout long enough that lookups never time out on a loaded
+/// machine.
 pub(crate) fn plan() -> NodeOptions {
     NodeOptions {
         rules: format!("{RULES}{WILDCARD_RULES}"),
@@ -29,12 +32,12 @@ pub(crate) fn plan() -> NodeOptions {
     }
 }
 
-/// The server that the node asks.
+/// Starts the DNS server that the node is configured to use.
 pub(crate) fn start_dns(node: &Node, handler: impl Fn(&DnsQuery) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DnsServer {
     DnsServer::start(&format!("{}:5353", node.ip(53)), handler)
 }
 
-/// Sends back what comes.
+/// Starts a TCP echo server.
 pub(crate) fn start_echo(address: &str) -> Upstream {
     Upstream::start(address, |mut stream| {
         let mut buffer = [0; 4096];
@@ -47,13 +50,13 @@ pub(crate) fn start_echo(address: &str) -> Upstream {
     })
 }
 
-/// Waits until `count` connections have come; more fail the test.
+/// Waits for `count` connections and asserts that there are no more.
 pub(crate) fn assert_accepted(upstream: &Upstream, count: usize) {
-    wait_until(&format!("{count} connections have come"), || upstream.accepted() >= count);
+    wait_until(&format!("{count} connections are accepted"), || upstream.accepted() >= count);
     assert_eq!(upstream.accepted(), count);
 }
 
-/// The answer to a CONNECT by `pod`; 200 stands for a tunnel.
+/// Sends a CONNECT from `pod` and returns the status and the link, which is a tunnel after a 200.
 pub(crate) fn connect_as(node: &Node, pod: &str, authority: &str) -> (u16, GuestStream) {
     let mut link = node.connect_proxy(pod);
     link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: x\r\n\r\n"));
@@ -65,21 +68,22 @@ pub(crate) fn connect(node: &Node, authority: &str) -> u16 {
     connect_as(node, POD_X, authority).0
 }
 
-/// The status of the next answer; of a refusal its body is read as well.
+/// Reads the next response head and returns its status.
 pub(crate) fn read_status(link: &mut GuestStream) -> u16 {
-    let head = nova_testkit::read_head(link).expect("an answer");
-    head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status")
+    let head = nova_testkit::read_head(link).unwrap();
+    head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap()
 }
 
 pub(crate) fn get(node: &Node, url: &str) -> HttpResponse {
     let mut link = node.connect_proxy(POD_X);
     link.send(format!("GET {url} HTTP/1.1\r\nHost: x\r\n\r\n"));
-    read_response(&mut link).expect("an answer")
+    read_response(&mut link).unwrap()
 }
 
-/// SOCKS5 CONNECT to a name; the reply code, `None` when the connection ends without one.
+/// Sends a SOCKS5 CONNECT for a host name. Returns the reply code, or `None` if the connection
+/// closes without a reply.
 pub(crate) fn socks_connect(node: &Node, host: &[u8], port: u16) -> Option<u8> {
-    let mut request = vec![5, 1, 0, 3, u8::try_from(host.len()).expect("short")];
+    let mut request = vec![5, 1, 0, 3, u8::try_from(host.len()).unwrap()];
     request.extend(host);
     request.extend(port.to_be_bytes());
     socks_request(node, &request)
@@ -88,13 +92,13 @@ pub(crate) fn socks_connect(node: &Node, host: &[u8], port: u16) -> Option<u8> {
 pub(crate) fn socks_request(node: &Node, request: &[u8]) -> Option<u8> {
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 0]);
-    link.read_exact(&mut [0; 2]).expect("a choice");
+    link.read_exact(&mut [0; 2]).unwrap();
     link.send(request);
     let mut reply = [0; 10];
     link.read_exact(&mut reply).ok().map(|()| reply[1])
 }
 
-/// The line of a request by x that was refused or failed.
+/// Returns whether `record` describes an egress request, such as a denied or failed CONNECT.
 pub(crate) fn is_egress_request(record: &Value) -> bool {
     has_fields(record, &[("direction", "egress"), ("kind", "request")])
 }

@@ -1,34 +1,36 @@
-//! What an operator of SPIRE does takes effect for whom it is about, and for nobody else.
+//! Changes to SPIRE registration entries and federation affect only the workloads concerned.
 
 use nova_testkit::spire::Spire;
-use nova_testkit::{POD_A, Node, NodeOptions, POD_X, has_fields, rows, wait_until};
+use nova_testkit::{Node, NodeOptions, POD_A, POD_X, has_fields, rows, wait_until};
 use serde_json::json;
 
-use super::support::{TRUST_DOMAIN, LONG_TTL, get_status, call, call_from, connect, plan, start_with_spire, wait_closed};
+use super::support::{
+    LONG_TTL, TRUST_DOMAIN, call, call_from, connect, get_status, plan, start_with_spire, wait_closed,
+};
 
 #[test]
 #[ignore = "interop: needs SPIRE"]
 fn deleted_entry_stops_only_its_workload() {
     let (spire, node) = start_with_spire(LONG_TTL);
     let x = spire.client_config("/t/t/w/x");
-    let mut neighbour = connect(&node, &x, 31).expect("connected");
-    let mut established = connect(&node, &x, 21).expect("connected");
-    assert_eq!(get_status(&mut established).expect("answered"), 200);
-    assert_eq!(call_from(&node, POD_A, "b").expect("answered"), 200);
+    let mut neighbour = connect(&node, &x, 31).unwrap();
+    let mut established = connect(&node, &x, 21).unwrap();
+    assert_eq!(get_status(&mut established).unwrap(), 200);
+    assert_eq!(call_from(&node, POD_A, "b").unwrap(), 200);
 
     spire.delete_entry("service-a");
     wait_closed(&mut established);
-    wait_until("handshakes with it fail", || call(&node, &x, 21).is_err());
-    wait_until("its calls to workloads stop", || !call_from(&node, POD_A, "b").is_ok_and(|status| status == 200));
-    assert_eq!(get_status(&mut neighbour).expect("the neighbour's connection stays"), 200);
-    assert_eq!(call(&node, &x, 31).expect("the neighbour serves on"), 200);
-    assert_eq!(call_from(&node, POD_X, "b").expect("and is called"), 200);
-    assert!(call(&node, &x, 21).is_err(), "it does not come back by itself");
+    wait_until("handshakes with service-a fail", || call(&node, &x, 21).is_err());
+    wait_until("calls from service-a fail", || !call_from(&node, POD_A, "b").is_ok_and(|status| status == 200));
+    assert_eq!(get_status(&mut neighbour).unwrap(), 200);
+    assert_eq!(call(&node, &x, 31).unwrap(), 200);
+    assert_eq!(call_from(&node, POD_X, "b").unwrap(), 200);
+    assert!(call(&node, &x, 21).is_err(), "service-a must stay down without an entry");
 
     spire.workload("service-a", POD_A, LONG_TTL);
-    wait_until("it serves again", || call(&node, &x, 21).is_ok_and(|status| status == 200));
-    wait_until("it calls again", || call_from(&node, POD_A, "b").is_ok_and(|status| status == 200));
-    assert_eq!(get_status(&mut neighbour).expect("still the same connection"), 200);
+    wait_until("service-a serves again", || call(&node, &x, 21).is_ok_and(|status| status == 200));
+    wait_until("calls from service-a succeed again", || call_from(&node, POD_A, "b").is_ok_and(|status| status == 200));
+    assert_eq!(get_status(&mut neighbour).unwrap(), 200);
 }
 
 #[test]
@@ -46,20 +48,21 @@ fn tracks_federation_changes() {
     let plan = plan(&spire);
     let node = Node::start_with(NodeOptions { rules: rows::edit(&plan.rules, federation_patch), ..plan });
     let (x, billing) = (spire.client_config("/t/t/w/x"), partner.client_config("/billing"));
-    let mut same_domain = connect(&node, &x, 21).expect("connected");
-    assert!(call(&node, &billing, 21).is_err(), "nobody knows its domain yet");
+    let mut same_domain = connect(&node, &x, 21).unwrap();
+    assert!(call(&node, &billing, 21).is_err(), "the domain is not federated yet");
 
     spire.federate(&partner, "service-a", POD_A, LONG_TTL);
-    wait_until("its callers are let in", || call(&node, &billing, 21).is_ok_and(|status| status == 200));
-    let mut established = connect(&node, &billing, 21).expect("connected");
-    assert_eq!(get_status(&mut established).expect("answered"), 200);
+    wait_until("federated clients are accepted", || call(&node, &billing, 21).is_ok_and(|status| status == 200));
+    let mut established = connect(&node, &billing, 21).unwrap();
+    assert_eq!(get_status(&mut established).unwrap(), 200);
 
     spire.unfederate(&partner);
     wait_closed(&mut established);
-    assert!(call(&node, &billing, 21).is_err(), "refused again");
-    assert_eq!(get_status(&mut same_domain).expect("callers of the own domain stay"), 200);
-    let record = node
-        .wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("verdict", "allow"), ("close", "peer_untrusted")]));
+    assert!(call(&node, &billing, 21).is_err(), "the domain is no longer federated");
+    assert_eq!(get_status(&mut same_domain).unwrap(), 200);
+    let record = node.wait_for_record(|record| {
+        has_fields(record, &[("kind", "connection"), ("verdict", "allow"), ("close", "peer_untrusted")])
+    });
     assert!(has_fields(&record, &[("peer", "spiffe://partner.test/billing"), ("peer_ca", "partner-test")]), "{record}");
 }
 
@@ -74,14 +77,15 @@ fn verifies_jwt_svid_with_agent_keys() {
   - {id: tokens, tenant: t, from: {jwt: {issuer: 'spiffe://nova.test', subject: 'spiffe://nova.test/t/t/w/x'}}, to: {workload: service-a, port: edge}, http: {methods: [GET], paths: ['/v1/**']}}
 ";
     let plan = plan(&spire).with_port("{name: edge, port: 9443, target_port: 18080, mode: tls, protocol: http}");
-    let node = Node::start_with(NodeOptions { rules: format!("{}{}", plan.rules, jwt_rule.trim_start_matches('\n')), ..plan });
+    let node =
+        Node::start_with(NodeOptions { rules: format!("{}{}", plan.rules, jwt_rule.trim_start_matches('\n')), ..plan });
     let status_with_token = |token: &str| {
         let request = format!("GET /v1/x HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\n\r\n");
         node.connect_mtls(None, 9443).map(|mut tls| tls.round_trip(request).status)
     };
     let mint_token = |path| spire.mint_jwt(path, "spiffe://nova.test/t/t/w/service-a");
     let valid_token = mint_token("/t/t/w/x");
-    wait_until("the keys are there", || status_with_token(&valid_token).is_ok_and(|status| status == 200));
-    assert_eq!(status_with_token(&mint_token("/t/t/w/b")).expect("answered"), 403, "another workload");
-    assert_eq!(status_with_token(&spire.mint_jwt("/t/t/w/x", "somebody-else")).expect("answered"), 401, "not for us");
+    wait_until("the JWT keys are loaded", || status_with_token(&valid_token).is_ok_and(|status| status == 200));
+    assert_eq!(status_with_token(&mint_token("/t/t/w/b")).unwrap(), 403, "wrong subject");
+    assert_eq!(status_with_token(&spire.mint_jwt("/t/t/w/x", "other-audience")).unwrap(), 401, "wrong audience");
 }

@@ -1,4 +1,4 @@
-//! SVIDs of a real SPIRE: how they come, are renewed and go.
+//! SVID issuance, renewal and withdrawal against a real SPIRE deployment.
 
 mod changes;
 mod outages;

@@ -1,4 +1,4 @@
-//! SVIDs are renewed every second or two while calls go on.
+//! SVID rotation every one to two seconds under request load.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,28 +8,28 @@ use std::time::{Duration, Instant};
 
 use nova_supervisor::identity::TrustBundles;
 use nova_testkit::spire::verify_server;
-use nova_testkit::{Node, TlsClient, POD_X};
+use nova_testkit::{Node, POD_X, TlsClient};
 use rustls::ClientConfig;
 
-use super::support::{SHORT_TTL, get_status, call_from, connect, start_with_spire};
+use super::support::{SHORT_TTL, call_from, connect, get_status, start_with_spire};
 
 const MIN_ROTATIONS: usize = 20;
 const MIN_REQUESTS: usize = 10_000;
-/// Of a busy machine.
+/// Upper bound that allows for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// Who is called, by address and name.
+/// Callees, as the last octet of their address and their workload name.
 const CALLEES: [(u8, &str); 2] = [(21, "service-a"), (31, "b")];
 
-/// What all callers together have seen.
+/// State shared by all client threads.
 struct LoadState<'a> {
     node: &'a Node,
     client_config: Arc<ClientConfig>,
     trust: TrustBundles,
-    /// What each workload has presented, in that order.
+    /// Distinct certificates presented by each callee, in order.
     presented: Mutex<BTreeMap<u8, Vec<Vec<u8>>>>,
     requests: AtomicUsize,
     failures: Mutex<Vec<String>>,
-    /// Connections that still served when other certificates had taken the place of theirs.
+    /// Number of connections that kept working after their certificate was rotated.
     outlived: AtomicUsize,
     stop: AtomicBool,
 }
@@ -63,45 +63,48 @@ fn rotates_under_load_without_failures() {
         load.stop.store(true, Ordering::SeqCst);
     });
     let (rotations, requests) = (load.rotations(), load.requests.load(Ordering::SeqCst));
-    let (failures, outlived) = (load.failures.lock().expect("no panic"), load.outlived.load(Ordering::SeqCst));
+    let (failures, outlived) = (load.failures.lock().unwrap(), load.outlived.load(Ordering::SeqCst));
     println!(
         "{rotations} rotations, {requests} requests, {} failed, {outlived} connections outlived a rotation, {:.0} s",
         failures.len(),
         start.elapsed().as_secs_f64()
     );
-    assert!(failures.is_empty(), "{} failed, the first: {:#?}", failures.len(), &failures[..failures.len().min(5)]);
-    assert!(rotations >= MIN_ROTATIONS && requests >= MIN_REQUESTS, "not in time");
-    assert!(outlived >= 1, "no connection was kept");
+    assert!(
+        failures.is_empty(),
+        "{} requests failed, starting with: {:#?}",
+        failures.len(),
+        &failures[..failures.len().min(5)]
+    );
+    assert!(rotations >= MIN_ROTATIONS && requests >= MIN_REQUESTS, "timed out before enough rotations and requests");
+    assert!(outlived >= 1, "no connection outlived a rotation");
 }
 
 impl LoadState<'_> {
-    /// One connection until the end.
+    /// Sends requests on a single connection until the test stops.
     fn run_persistent_client(&self, octet: u8, workload: &str) {
         let mut tls = match self.connect_and_verify(octet, workload) {
             Ok(tls) => tls,
             Err(error) => return self.record_failure(format!("{workload}: {error}")),
         };
         if self.request_loop(workload, || get_status(&mut tls)) {
-            let is_renewed =
-                self.presented.lock().expect("no panic")[&octet].last() != Some(&tls.server_certificate().to_vec());
+            let is_renewed = self.presented.lock().unwrap()[&octet].last() != Some(&tls.server_certificate().to_vec());
             self.outlived.fetch_add(usize::from(is_renewed), Ordering::SeqCst);
         }
     }
 
-    /// One request on a connection of its own.
     fn request_on_new_connection(&self, octet: u8, workload: &str) -> io::Result<u16> {
         get_status(&mut self.connect_and_verify(octet, workload)?)
     }
 
-    /// Connects, and notes the certificate, which must be a good one of this workload.
+    /// Connects, verifies that the certificate is a valid SVID of `workload`, and records it.
     fn connect_and_verify(&self, octet: u8, workload: &str) -> io::Result<TlsClient> {
         let tls = connect(self.node, &self.client_config, octet)?;
         let certificate = tls.server_certificate();
         let id = verify_server(&self.trust, &certificate).map_err(io::Error::other)?;
         if id != format!("spiffe://nova.test/t/t/w/{workload}") {
-            return Err(io::Error::other(format!("it says that it is {id}")));
+            return Err(io::Error::other(format!("unexpected SPIFFE ID {id}")));
         }
-        let mut by_callee = self.presented.lock().expect("no panic");
+        let mut by_callee = self.presented.lock().unwrap();
         let certificates = by_callee.entry(octet).or_default();
         if !certificates.iter().any(|known| known[..] == certificate[..]) {
             certificates.push(certificate.to_vec());
@@ -109,7 +112,7 @@ impl LoadState<'_> {
         Ok(tls)
     }
 
-    /// Asks until the end. False if a request failed, which is the last one then.
+    /// Sends requests until the test stops. Returns `false` at the first failure.
     fn request_loop(&self, workload: &str, mut send: impl FnMut() -> io::Result<u16>) -> bool {
         while !self.stop.load(Ordering::SeqCst) {
             self.requests.fetch_add(1, Ordering::SeqCst);
@@ -123,17 +126,17 @@ impl LoadState<'_> {
     }
 
     fn record_failure(&self, failure: String) {
-        self.failures.lock().expect("no panic").push(failure);
+        self.failures.lock().unwrap().push(failure);
     }
 
-    /// How often a workload came with another certificate than before.
+    /// Returns the number of certificate changes seen across all callees.
     fn rotations(&self) -> usize {
-        self.presented.lock().expect("no panic").values().map(|certificates| certificates.len() - 1).sum()
+        self.presented.lock().unwrap().values().map(|certificates| certificates.len() - 1).sum()
     }
 
-    /// Whether there is nothing to wait for.
+    /// Returns whether the targets were reached or a request failed.
     fn is_done(&self) -> bool {
         let is_enough = self.rotations() >= MIN_ROTATIONS && self.requests.load(Ordering::SeqCst) >= MIN_REQUESTS;
-        is_enough || !self.failures.lock().expect("no panic").is_empty()
+        is_enough || !self.failures.lock().unwrap().is_empty()
     }
 }

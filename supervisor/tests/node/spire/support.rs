@@ -1,24 +1,28 @@
-//! A node whose SVIDs come from SPIRE, and callers with SVIDs of its trust domain.
+//! Helpers for a node that gets its SVIDs from SPIRE, and for clients in the same trust domain.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 
 use nova_testkit::spire::Spire;
-use nova_testkit::{POD_A, POD_B, HTTPS_PORT, Node, TIMEOUT, NodeOptions, RULES, TlsClient, POD_X, dial, encode_hello, read_response, boot_token};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RULES, TIMEOUT, TlsClient, boot_token, dial, encode_hello,
+    read_response,
+};
 use rustls::ClientConfig;
 
 pub(super) const TRUST_DOMAIN: &str = "nova.test";
-/// Seconds. SPIRE dates SVIDs back by ten seconds and renews them at half their life: these after one or two.
+/// SVID TTL in seconds. SPIRE backdates SVIDs by ten seconds and renews them at half their
+/// lifetime, so these rotate every one to two seconds.
 pub(super) const SHORT_TTL: u32 = 12;
-/// Nothing is renewed while a test runs.
+/// SVID TTL in seconds, long enough that nothing is renewed during a test.
 pub(super) const LONG_TTL: u32 = 3600;
-/// Who calls `b`, besides the rules of the plan.
+/// Additional rules that allow calls to `b`.
 const RULES_FOR_B: &str = "
   - {id: x-to-b, tenant: t, from: {workload: x}, to: {workload: b, port: https}, http: {methods: [GET], paths: ['/v1/orders/**']}}
   - {id: a-to-b, tenant: t, from: {workload: service-a}, to: {workload: b, port: https}, http: {methods: [GET], paths: ['/v1/orders/**']}}
 ";
 
-/// SPIRE with entries of `ttl` seconds, and a node that serves with them.
+/// Starts SPIRE with entries of `ttl` seconds, and a node that uses it.
 pub(super) fn start_with_spire(ttl: u32) -> (Spire, Node) {
     let spire = Spire::start(TRUST_DOMAIN);
     for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", POD_B)] {
@@ -36,37 +40,38 @@ pub(super) fn plan(spire: &Spire) -> NodeOptions {
     }
 }
 
-/// mTLS to the workload at `NET.n`.
+/// Opens an mTLS connection to the workload at `NET.<octet>`.
 pub(super) fn connect(node: &Node, client_config: &Arc<ClientConfig>, octet: u8) -> io::Result<TlsClient> {
     let tcp = dial(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(octet)))?;
     TlsClient::handshake(tcp, Arc::clone(client_config), "service-a.t.nova")
 }
 
-/// One request on an open connection.
+/// Sends one request on an open connection and returns the status.
 pub(super) fn get_status(tls: &mut TlsClient) -> io::Result<u16> {
     tls.write_all(b"GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n")?;
     Ok(tls.read_response()?.status)
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection and returns the status.
 pub(super) fn call(node: &Node, client_config: &Arc<ClientConfig>, octet: u8) -> io::Result<u16> {
     get_status(&mut connect(node, client_config, octet)?)
 }
 
-/// A call of the guest `pod` to a workload, through both checks.
+/// Calls `workload` from the guest of `pod`, through both egress and ingress authorization.
 pub(super) fn call_from(node: &Node, pod: &str, workload: &str) -> io::Result<u16> {
     let host = format!("{workload}.t.nova:{HTTPS_PORT}");
-    // A workload without an SVID may be cut off at any point.
+    // The link of a workload without an SVID may be closed at any point.
     let mut link = node.guest(pod).try_connect()?;
     link.write_all(&encode_hello(1, false, boot_token(pod), ""))?;
     write!(link, "GET http://{host}/v1/orders/1 HTTP/1.1\r\nHost: {host}\r\n\r\n")?;
     Ok(read_response(&mut link)?.status)
 }
 
-/// Waits until the other end cuts the connection, and fails the test if it does not.
+/// Waits for the supervisor to close the connection, and panics on timeout.
 pub(super) fn wait_closed(tls: &mut TlsClient) {
-    // Server, agent and supervisor learn of it one after the other, each in its own time.
-    tls.tcp().set_read_timeout(Some(3 * TIMEOUT)).expect("set");
+    // The change propagates from the SPIRE server to the agent and then to the supervisor, each
+    // with its own delay.
+    tls.tcp().set_read_timeout(Some(3 * TIMEOUT)).unwrap();
     match tls.read(&mut [0]) {
         Ok(0) => {}
         Err(error) if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}

@@ -1,14 +1,14 @@
-//! The gate and hyper call the same bytes a message.
+//! Differential test: the gate and hyper must agree on message boundaries.
 
 use bytes::Bytes;
-use nova_supervisor::protocol::framing::{RequestKind, GateEvent, Gate, MessageLimits, RejectReason};
+use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::server::{TEST_TIMEOUT, TestServer};
 
-/// What the gate calls messages: their bodies, without chunk framing, and the refusal.
+/// Returns the dechunked body of each message that the gate accepts, and its rejection, if any.
 fn gate_messages(input: &[u8]) -> (Vec<Bytes>, Option<RejectReason>) {
     let mut gate = Gate::requests(MessageLimits::default());
     let (mut offset, mut bodies) = (0, Vec::new());
@@ -24,7 +24,7 @@ fn gate_messages(input: &[u8]) -> (Vec<Bytes>, Option<RejectReason>) {
             GateEvent::Request(request_kind) => {
                 raw.clear();
                 is_chunked = String::from_utf8_lossy(released).to_lowercase().contains("\r\ntransfer-encoding:");
-                assert_ne!(request_kind, RequestKind::Head, "no HEAD in the samples");
+                assert_ne!(request_kind, RequestKind::Head, "the samples contain no HEAD request");
             }
             GateEvent::End => {
                 raw.extend_from_slice(released);
@@ -43,8 +43,8 @@ fn gate_messages(input: &[u8]) -> (Vec<Bytes>, Option<RejectReason>) {
 fn dechunk(mut raw: &[u8]) -> Bytes {
     let mut body = Vec::new();
     loop {
-        let end = raw.iter().position(|&byte| byte == b'\r').expect("a size line");
-        let size = usize::from_str_radix(std::str::from_utf8(&raw[..end]).expect("digits"), 16).expect("a size");
+        let end = raw.iter().position(|&byte| byte == b'\r').unwrap();
+        let size = usize::from_str_radix(std::str::from_utf8(&raw[..end]).unwrap(), 16).unwrap();
         if size == 0 {
             return body.into();
         }
@@ -80,7 +80,8 @@ fn mutated_requests() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// Sends `input` in pieces of `cut` bytes and compares what hyper's service saw with what the gate counted.
+/// Sends `input` in writes of `write_size` bytes, and compares the bodies that hyper's service
+/// receives with the gate's.
 async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError> {
     let (expected, rejection) = gate_messages(&input);
     let mut server = TestServer::with_buffer(MessageLimits::default(), 256);
@@ -88,7 +89,7 @@ async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError>
     let text = String::from_utf8_lossy(&input).into_owned();
     let writer = tokio::spawn(async move {
         for chunk in input.chunks(write_size) {
-            // The server may close early, after a refusal.
+            // The server may close early after a rejection.
             if write_half.write_all(chunk).await.is_err() {
                 break;
             }
@@ -100,24 +101,24 @@ async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError>
     let mut buffer = [0; 4096];
     while rejection.is_some() || output.matches("\r\n\r\nfine").count() < expected.len() {
         let read = timeout(TEST_TIMEOUT, read_half.read(&mut buffer)).await;
-        let Ok(read) = read else { return Err(TestCaseError::fail(format!("stuck: {text:?} {output:?}"))) };
+        let Ok(read) = read else { return Err(TestCaseError::fail(format!("read timed out: {text:?} {output:?}"))) };
         let read = read.unwrap_or(0);
         if read == 0 {
             break;
         }
         output.push_str(&String::from_utf8_lossy(&buffer[..read]));
     }
-    let write_half = writer.await.expect("no panic");
+    let write_half = writer.await.unwrap();
     server.client = read_half.unsplit(write_half);
     drop(server.client);
-    let _ = timeout(TEST_TIMEOUT, server.task).await.expect("the server ends");
-    let received: Vec<_> = server.requests.lock().expect("no panic").iter().filter_map(|(_, _, body)| body.clone()).collect();
+    let _ = timeout(TEST_TIMEOUT, server.task).await.unwrap();
+    let received: Vec<_> = server.requests.lock().unwrap().iter().filter_map(|(_, _, body)| body.clone()).collect();
     let closes = text.contains("HTTP/1.0") || text.to_lowercase().contains("close");
     if !closes {
         prop_assert_eq!(&received, &expected, "{:?} {:?}", text, output);
         prop_assert_eq!(server.handle.rejection(), rejection, "{:?} {:?}", text, output);
-        // hyper hands out the connection of whoever has offered another protocol, and then waits for no room for the last answer
-        // to a body that was refused.
+        // After a request that offers an upgrade, hyper releases the connection without waiting for
+        // write capacity, so the final 400 for a rejected body may be lost.
         if rejection.is_some() && !text.to_lowercase().contains("upgrade") {
             prop_assert!(output.contains("HTTP/1.1 400 Bad Request\r\n"), "{:?} {:?}", text, output);
         }
@@ -131,7 +132,7 @@ proptest! {
 
     #[test]
     fn agrees_with_hyper_on_framing(input in mutated_requests(), write_size in 1..200usize) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(compare(input, write_size))?;
     }
 }

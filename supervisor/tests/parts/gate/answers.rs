@@ -1,9 +1,9 @@
-//! The same care with answers.
+//! Response framing checks of the gate.
 
 use http::Method;
-use nova_supervisor::protocol::framing::{RequestKind, Gate, MessageLimits, FeedProgress, RejectReason};
+use nova_supervisor::protocol::framing::{FeedProgress, Gate, MessageLimits, RejectReason, RequestKind};
 
-use super::raw::{feed_responses, feed_in_chunks};
+use super::raw::{feed_in_chunks, feed_responses};
 
 #[track_caller]
 fn assert_response_rejected(method: Method, input: &str, expected: RejectReason) {
@@ -26,7 +26,11 @@ fn rejects_ambiguous_response_framing() {
     assert_response_rejected(Method::GET, &both, RejectReason::LengthAndChunked);
     let duplicate = format!("{ok}Content-Length: 3\r\nContent-Length: 3\r\n\r\nabc");
     assert_response_rejected(Method::GET, &duplicate, RejectReason::DuplicateContentLength);
-    assert_response_rejected(Method::GET, &format!("{ok}Content-Length: 3, 3\r\n\r\nabc"), RejectReason::BadContentLength);
+    assert_response_rejected(
+        Method::GET,
+        &format!("{ok}Content-Length: 3, 3\r\n\r\nabc"),
+        RejectReason::BadContentLength,
+    );
     assert_response_rejected(
         Method::GET,
         &format!("{ok}Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n"),
@@ -53,7 +57,10 @@ fn rejects_unsolicited_101() {
 #[test]
 fn rejects_unsolicited_response() {
     let response = "HTTP/1.1 204 No Content\r\n\r\n";
-    assert_eq!(feed_in_chunks(Gate::responses(MessageLimits::default()), response.as_bytes(), 1).3, Some(RejectReason::UnsolicitedResponse));
+    assert_eq!(
+        feed_in_chunks(Gate::responses(MessageLimits::default()), response.as_bytes(), 1).3,
+        Some(RejectReason::UnsolicitedResponse)
+    );
     let (released, heads, ends, rejection) = feed_responses(Method::GET, response.repeat(2).as_bytes());
     assert_eq!((released.as_slice(), heads, ends), (response.as_bytes(), 1, 1));
     assert_eq!(rejection, Some(RejectReason::UnsolicitedResponse));
@@ -63,7 +70,11 @@ fn rejects_unsolicited_response() {
 fn limits_interim_responses() {
     let interim = "HTTP/1.1 100 Continue\r\n\r\n";
     let final_response = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
-    assert_response_rejected(Method::GET, &format!("{}{final_response}", interim.repeat(17)), RejectReason::TooManyInterim);
+    assert_response_rejected(
+        Method::GET,
+        &format!("{}{final_response}", interim.repeat(17)),
+        RejectReason::TooManyInterim,
+    );
     let at_limit = format!("{}{final_response}", interim.repeat(16));
     assert_eq!(feed_responses(Method::GET, at_limit.as_bytes()), (at_limit.clone().into_bytes(), 17, 1, None));
 }
@@ -81,7 +92,11 @@ fn validates_status_line() {
         "HTTP/1.1 2x0 OK",
         "HTTP/1.1 200OK",
     ] {
-        assert_response_rejected(Method::GET, &format!("{line}\r\nContent-Length: 0\r\n\r\n"), RejectReason::BadStatusLine);
+        assert_response_rejected(
+            Method::GET,
+            &format!("{line}\r\nContent-Length: 0\r\n\r\n"),
+            RejectReason::BadStatusLine,
+        );
     }
     assert_response_rejected(Method::GET, "ICY 200 OK\r\n\r\n", RejectReason::BadVersion);
     assert_response_rejected(Method::GET, "HTTP/2.0 200 OK\r\n\r\n", RejectReason::BadVersion);
@@ -115,5 +130,9 @@ fn allows_non_ascii_in_header_values() {
         Method::GET,
         "HTTP/1.1 200 OK\r\nContent-Disposition: a; filename=caf\u{e9}\r\nContent-Length: 0\r\n\r\n",
     );
-    assert_response_rejected(Method::GET, "HTTP/1.1 200 OK\r\nX\u{e9}: a\r\nContent-Length: 0\r\n\r\n", RejectReason::NonAscii);
+    assert_response_rejected(
+        Method::GET,
+        "HTTP/1.1 200 OK\r\nX\u{e9}: a\r\nContent-Length: 0\r\n\r\n",
+        RejectReason::NonAscii,
+    );
 }

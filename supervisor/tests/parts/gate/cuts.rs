@@ -1,12 +1,13 @@
-//! Neither the cut of the input nor its mutation changes what the gate and httparse call a message.
+//! The gate's result is independent of how its input is fragmented, and agrees with httparse on
+//! mutated input.
 
 use http::Method;
-use nova_supervisor::protocol::framing::{GateEvent, Gate, MessageLimits, escape_target};
+use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, escape_target};
 use proptest::prelude::*;
 
-use super::raw::{CHUNKED_HEAD, feed_responses, feed_requests, feed_in_chunks};
+use super::raw::{CHUNKED_HEAD, feed_in_chunks, feed_requests, feed_responses};
 
-/// One of each kind of message, good and bad.
+/// Returns one valid or invalid sample of each kind of message.
 fn samples() -> Vec<String> {
     let get = "GET /a HTTP/1.1\r\nHost: a\r\n\r\n";
     vec![
@@ -29,7 +30,11 @@ fn ignores_input_fragmentation() {
     for sample in samples() {
         let expected = feed_requests(sample.as_bytes());
         for chunk_size in 1..sample.len() {
-            assert_eq!(feed_in_chunks(Gate::requests(MessageLimits::default()), sample.as_bytes(), chunk_size), expected, "{sample:?} by {chunk_size}");
+            assert_eq!(
+                feed_in_chunks(Gate::requests(MessageLimits::default()), sample.as_bytes(), chunk_size),
+                expected,
+                "{sample:?} in chunks of {chunk_size}"
+            );
         }
         for offset in 1..sample.len() {
             let mut gate = Gate::requests(MessageLimits::default());
@@ -39,14 +44,14 @@ fn ignores_input_fragmentation() {
                 assert_eq!(
                     (first.release + second.release, second.rejection),
                     (expected.0.len(), expected.3),
-                    "{sample:?} at {offset}"
+                    "{sample:?} split at {offset}"
                 );
             }
         }
     }
 }
 
-/// Bytes that matter to a parser.
+/// Generates bytes, biased towards those that are significant to an HTTP parser.
 fn interesting_byte() -> impl Strategy<Value = u8> {
     prop_oneof![prop::sample::select(b"\r\n\t\0 :;,#/*0159afAF+-_.%[]@?\"<>`HT".to_vec()), any::<u8>(),]
 }
@@ -71,8 +76,8 @@ fn mutated() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The smoke run of the fuzz targets: no panic, no dependence on the cut, and httparse ends every head where the gate
-    /// does.
+    /// Smoke run of the fuzz targets: no panics, no dependence on fragmentation, and httparse ends
+    /// each head where the gate does.
     #[test]
     fn fuzz_smoke_requests(input in mutated(), chunk_size in 1..40usize) {
         let expected = feed_requests(&input);

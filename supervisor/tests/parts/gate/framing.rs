@@ -1,8 +1,8 @@
-//! Lengths, chunks and bytes of heads: items 42 to 51 of the check list of request smuggling.
+//! HTTP/1 request smuggling through ambiguous lengths, chunked encoding and invalid header bytes.
 
 use nova_supervisor::protocol::framing::RejectReason;
 
-use super::raw::{CHUNKED_HEAD, assert_accepted, assert_rejected, assert_body_rejected, feed_requests};
+use super::raw::{CHUNKED_HEAD, assert_accepted, assert_body_rejected, assert_rejected, feed_requests};
 
 #[test]
 fn rejects_content_length_with_chunked() {
@@ -44,7 +44,10 @@ fn accepts_only_plain_chunked_encoding() {
         assert_accepted(&format!("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding:{value}\r\n\r\n0\r\n\r\n"), 1);
     }
     let duplicate = "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n";
-    assert_rejected(&format!("POST / HTTP/1.1\r\nHost: a\r\n{duplicate}\r\n0\r\n\r\n"), RejectReason::BadTransferEncoding);
+    assert_rejected(
+        &format!("POST / HTTP/1.1\r\nHost: a\r\n{duplicate}\r\n0\r\n\r\n"),
+        RejectReason::BadTransferEncoding,
+    );
     let http10 = "POST / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n";
     assert_rejected(http10, RejectReason::BadTransferEncoding);
 }
@@ -88,7 +91,10 @@ fn rejects_bare_lf_and_cr() {
 fn rejects_obs_fold() {
     assert_rejected("GET / HTTP/1.1\r\nHost: a\r\nX: y\r\n z\r\n\r\n", RejectReason::ObsFold);
     assert_rejected("GET / HTTP/1.1\r\n Host: a\r\n\r\n", RejectReason::ObsFold);
-    assert_rejected("GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding:\r\n chunked\r\n\r\n", RejectReason::BadTransferEncoding);
+    assert_rejected(
+        "GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding:\r\n chunked\r\n\r\n",
+        RejectReason::BadTransferEncoding,
+    );
 }
 
 #[test]
@@ -121,7 +127,10 @@ fn rejects_malformed_content_length() {
         "9999999999999999999",
         "\"5\"",
     ] {
-        assert_rejected(&format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {value}\r\n\r\n"), RejectReason::BadContentLength);
+        assert_rejected(
+            &format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {value}\r\n\r\n"),
+            RejectReason::BadContentLength,
+        );
     }
     assert_accepted("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n", 1);
     for value in ["5", " 5 ", "\t5\t", "   5"] {

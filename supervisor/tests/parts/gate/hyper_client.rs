@@ -1,4 +1,4 @@
-//! What hyper as a client sees behind the gate.
+//! Tests the gate underneath a hyper HTTP/1 client.
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
@@ -11,7 +11,8 @@ use tokio::time::timeout;
 
 use super::server::TEST_TIMEOUT;
 
-/// Sends `requests` one after the other over one connection to an app that answers each with the next of `answers`.
+/// Sends `requests` sequentially on one connection to an app that replies with `responses` in
+/// order.
 async fn send_requests(
     requests: Vec<Request<Empty<Bytes>>>,
     responses: Vec<&'static str>,
@@ -19,20 +20,20 @@ async fn send_requests(
     let (mut app, stream) = duplex(64 * 1024);
     let io = GatedIo::client(stream, MessageLimits::default());
     let handle = io.handle();
-    let (mut sender, conn) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.expect("no io yet");
+    let (mut sender, conn) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.unwrap();
     tokio::spawn(conn);
     tokio::spawn(async move {
         for raw_response in responses {
             let mut head = Vec::new();
             while !head.ends_with(b"\r\n\r\n") {
-                head.push(app.read_u8().await.expect("a request"));
+                head.push(app.read_u8().await.unwrap());
             }
-            app.write_all(raw_response.as_bytes()).await.expect("open");
+            app.write_all(raw_response.as_bytes()).await.unwrap();
             if raw_response.contains("until the end") {
                 return;
             }
         }
-        // Stays open until the client goes.
+        // Keep the connection open until the client closes it.
         let _ = app.read_u8().await;
     });
     let mut results = Vec::new();
@@ -43,14 +44,14 @@ async fn send_requests(
             let status = response.status();
             Ok((status, response.into_body().collect().await?.to_bytes()))
         };
-        results.push(timeout(TEST_TIMEOUT, result).await.expect("an answer in time"));
+        results.push(timeout(TEST_TIMEOUT, result).await.unwrap());
     }
     (results, handle)
 }
 
 fn request(method: Method) -> Request<Empty<Bytes>> {
     let request = Request::builder().method(method).uri("/").header(header::HOST, "a");
-    request.body(Empty::new()).expect("a request")
+    request.body(Empty::new()).unwrap()
 }
 
 #[tokio::test]
@@ -71,9 +72,10 @@ async fn rejects_ambiguous_responses() {
 
 #[tokio::test]
 async fn extra_response_prevents_reuse() {
-    let two_responses = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
+    let two_responses =
+        "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
     let (results, handle) = send_requests(vec![request(Method::GET), request(Method::GET)], vec![two_responses]).await;
-    assert_eq!(results[0].as_ref().expect("the first answer").1, "hi");
+    assert_eq!(results[0].as_ref().unwrap().1, "hi");
     assert!(results[1].is_err());
     assert_eq!((handle.rejection(), handle.is_reusable()), (Some(RejectReason::UnsolicitedResponse), false));
 }
@@ -89,7 +91,7 @@ async fn reuses_connection_for_head_and_get() {
         ],
     )
     .await;
-    let bodies: Vec<_> = results.into_iter().map(|result| result.expect("an answer").1).collect();
+    let bodies: Vec<_> = results.into_iter().map(|result| result.unwrap().1).collect();
     assert_eq!(bodies, ["", "hi", ""]);
     assert!(handle.is_reusable() && handle.rejection().is_none() && handle.outbound_rejection().is_none());
 }
@@ -98,7 +100,7 @@ async fn reuses_connection_for_head_and_get() {
 async fn close_delimited_response_prevents_reuse() {
     let raw_response = "HTTP/1.1 200 OK\r\n\r\nuntil the end";
     let (results, handle) = send_requests(vec![request(Method::GET)], vec![raw_response]).await;
-    assert_eq!(results[0].as_ref().expect("an answer").1, "until the end");
+    assert_eq!(results[0].as_ref().unwrap().1, "until the end");
     assert_eq!((handle.rejection(), handle.is_reusable()), (None, false));
 }
 
@@ -115,25 +117,26 @@ async fn reports_invalid_outbound_request() {
 async fn preserves_bytes_sent_with_101() {
     let (mut app, stream) = duplex(64 * 1024);
     let io = GatedIo::client(stream, MessageLimits::default());
-    let (mut sender, conn) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.expect("no io yet");
+    let (mut sender, conn) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.unwrap();
     tokio::spawn(conn.with_upgrades());
     let mut upgrade = request(Method::GET);
-    upgrade.headers_mut().insert(header::CONNECTION, "upgrade".parse().expect("a value"));
-    upgrade.headers_mut().insert(header::UPGRADE, "websocket".parse().expect("a value"));
+    upgrade.headers_mut().insert(header::CONNECTION, "upgrade".parse().unwrap());
+    upgrade.headers_mut().insert(header::UPGRADE, "websocket".parse().unwrap());
     let respond = async {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            head.push(app.read_u8().await.expect("a request"));
+            head.push(app.read_u8().await.unwrap());
         }
-        let switching_protocols = "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nframe\n";
-        app.write_all(switching_protocols.as_bytes()).await.expect("room");
+        let switching_protocols =
+            "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nframe\n";
+        app.write_all(switching_protocols.as_bytes()).await.unwrap();
     };
     let (response, ()) =
-        timeout(TEST_TIMEOUT, async { tokio::join!(sender.send_request(upgrade), respond) }).await.expect("in time");
-    let mut response = response.expect("an answer");
+        timeout(TEST_TIMEOUT, async { tokio::join!(sender.send_request(upgrade), respond) }).await.unwrap();
+    let mut response = response.unwrap();
     assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
-    let upgraded = hyper::upgrade::on(&mut response).await.expect("an upgrade");
-    let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().expect("our stream");
+    let upgraded = hyper::upgrade::on(&mut response).await.unwrap();
+    let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().unwrap();
     let (_stream, early) = parts.io.into_inner().into_parts();
     assert_eq!((parts.read_buf, early), (Bytes::new(), Bytes::from_static(b"frame\n")));
 }

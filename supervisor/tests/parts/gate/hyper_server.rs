@@ -1,4 +1,4 @@
-//! What hyper as a server sees behind the gate, and what the client gets back.
+//! Tests the gate underneath a hyper HTTP/1 server, including the responses that clients receive.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,11 +24,11 @@ async fn withholds_partial_head() {
     let mut buffer = [0; 1024];
     let head = get("/a");
     for byte in &head.as_bytes()[..head.len() - 1] {
-        client.write_all(&[*byte]).await.expect("room");
+        client.write_all(&[*byte]).await.unwrap();
         assert!(io.read(&mut buffer).now_or_never().is_none());
     }
-    client.write_all(b"\n").await.expect("room");
-    let read = io.read(&mut buffer).await.expect("a head");
+    client.write_all(b"\n").await.unwrap();
+    let read = io.read(&mut buffer).await.unwrap();
     assert_eq!(&buffer[..read], head.as_bytes());
 }
 
@@ -37,10 +37,10 @@ async fn supports_single_byte_reads() {
     let (mut client, stream) = duplex(1024);
     let mut io = GatedIo::server(stream, MessageLimits::default());
     let input = format!("{}POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello", get("/a"));
-    client.write_all(input.as_bytes()).await.expect("room");
+    client.write_all(input.as_bytes()).await.unwrap();
     let mut received = Vec::new();
     while received.len() < input.len() {
-        received.push(io.read_u8().await.expect("a byte"));
+        received.push(io.read_u8().await.unwrap());
     }
     assert_eq!(received, input.as_bytes());
 }
@@ -49,7 +49,7 @@ async fn supports_single_byte_reads() {
 async fn stops_pipeline_at_malformed_request() {
     let mut server = TestServer::start(MessageLimits::default());
     server.send(format!("{}GET /bad HTTP/1.1\nHost: a\n\n{}", get("/slow"), get("/third"))).await;
-    // The refused bytes are read while the first request is still being answered.
+    // The gate reads the malformed request while the first response is still pending.
     while server.handle.rejection().is_none() {
         tokio::task::yield_now().await;
     }
@@ -76,24 +76,29 @@ async fn rejects_first_request_with_400_or_431() {
         assert!(text.contains("application/problem+json"), "{text}");
         assert_eq!((server.paths().len(), server.handle.rejection()), (0, Some(reason)));
         drop(server.client);
-        timeout(TEST_TIMEOUT, server.task).await.expect("ends").expect("no panic").expect("a clean end");
+        timeout(TEST_TIMEOUT, server.task).await.unwrap().unwrap().unwrap();
     }
 }
 
 #[tokio::test]
 async fn returns_408_on_head_timeout() {
-    let mut server = TestServer::start(MessageLimits { head_timeout: Duration::from_millis(50), ..MessageLimits::default() });
+    let mut server =
+        TestServer::start(MessageLimits { head_timeout: Duration::from_millis(50), ..MessageLimits::default() });
     server.send(get("/first")).await;
     server.read_until("fine").await;
     server.send("GET /second HTTP/1.1\r\nHo").await;
     let text = server.read_to_end().await;
     assert!(text.starts_with("HTTP/1.1 408 Request Timeout\r\n"), "{text}");
-    assert_eq!((server.paths(), server.handle.rejection()), (vec!["/first".to_owned()], Some(RejectReason::HeadTimeout)));
+    assert_eq!(
+        (server.paths(), server.handle.rejection()),
+        (vec!["/first".to_owned()], Some(RejectReason::HeadTimeout))
+    );
 }
 
 #[tokio::test]
 async fn head_timeout_ignores_idle_connection() {
-    let mut server = TestServer::start(MessageLimits { head_timeout: Duration::from_millis(5), ..MessageLimits::default() });
+    let mut server =
+        TestServer::start(MessageLimits { head_timeout: Duration::from_millis(5), ..MessageLimits::default() });
     for idle in ["", "\r\n"] {
         server.send(idle).await;
         assert!(timeout(Duration::from_millis(50), server.client.read_u8()).await.is_err());
@@ -110,7 +115,7 @@ async fn surfaces_body_rejection_to_service() {
     server.send(format!("{head}5\r\nhello\r\n5;x\r\nhello\r\n0\r\n\r\n{}", get("/next"))).await;
     let text = server.read_to_end().await;
     assert!(text.starts_with("HTTP/1.1 400 Bad Request\r\n") && !text.contains(" 200 "), "{text}");
-    assert_eq!(*server.requests.lock().expect("no panic"), [(Method::POST, "/up".to_owned(), None)]);
+    assert_eq!(*server.requests.lock().unwrap(), [(Method::POST, "/up".to_owned(), None)]);
     assert_eq!(server.handle.rejection(), Some(RejectReason::BadChunk));
 }
 
@@ -132,7 +137,7 @@ async fn tunnels_early_connect_payload() {
     assert!(text.starts_with("HTTP/1.1 200 OK\r\n") && text.ends_with("\r\n\r\nGET \0\n\n"), "{text:?}");
     server.send("\n\r\0 more").await;
     server.read_until("\n\r\0 more").await;
-    server.client.shutdown().await.expect("open");
+    server.client.shutdown().await.unwrap();
     assert_eq!(server.read_to_end().await, "");
     assert_eq!((server.paths().len(), server.handle.rejection()), (1, None));
 }
@@ -197,20 +202,20 @@ async fn sends_100_continue() {
 async fn detects_eof_during_pending_connect() {
     let (mut client, stream) = duplex(1024);
     let mut io = GatedIo::server(stream, MessageLimits::default());
-    client.write_all(b"CONNECT a:1 HTTP/1.1\r\n\r\n").await.expect("room");
+    client.write_all(b"CONNECT a:1 HTTP/1.1\r\n\r\n").await.unwrap();
     let mut buffer = [0; 1024];
-    assert!(io.read(&mut buffer).await.expect("a head") > 0);
+    assert!(io.read(&mut buffer).await.unwrap() > 0);
     drop(client);
-    assert_eq!(timeout(TEST_TIMEOUT, io.read(&mut buffer)).await.expect("noticed").expect("an end"), 0);
+    assert_eq!(timeout(TEST_TIMEOUT, io.read(&mut buffer)).await.unwrap().unwrap(), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn serves_slow_half_closed_client() {
     for requests in [1, 2] {
-        // Less room than an answer takes.
+        // The buffer is smaller than one response.
         let mut server = TestServer::with_buffer(MessageLimits::default(), 64);
         server.send(get("/a").repeat(requests)).await;
-        server.client.shutdown().await.expect("open");
+        server.client.shutdown().await.unwrap();
         tokio::time::sleep(TEST_TIMEOUT / 2).await;
         let text = server.read_to_end().await;
         assert_eq!(text.matches("\r\n\r\nfine").count(), requests, "{text}");
@@ -221,7 +226,7 @@ async fn serves_slow_half_closed_client() {
 async fn times_out_half_closed_client() {
     let mut server = TestServer::start(MessageLimits::default());
     server.send(get("/slow")).await;
-    server.client.shutdown().await.expect("open");
+    server.client.shutdown().await.unwrap();
     assert_eq!((server.read_to_end().await, server.paths()), (String::new(), Vec::new()));
 }
 
@@ -243,13 +248,17 @@ async fn delivers_early_response_during_upload() {
     }
 }
 
-/// What a client reads that first sends everything. It tries again when it was held up for longer than the gate reads what it refuses.
+/// Writes all of `parts` before reading the response. Retries if the test stalled for longer than
+/// the gate's lingering close.
 async fn send_all_with_retry(parts: &[&[u8]]) -> String {
     loop {
         let start = Instant::now();
         match send_all(parts).await {
             Ok(text) => return text,
-            Err(error) => assert!(start.elapsed() >= Duration::from_secs(1), "what is still sent is read: {error}"),
+            Err(error) => assert!(
+                start.elapsed() >= Duration::from_secs(1),
+                "the gate stopped reading during its lingering close: {error}"
+            ),
         }
     }
 }
@@ -258,7 +267,7 @@ async fn send_all(parts: &[&[u8]]) -> io::Result<String> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let mut client = tokio::net::TcpStream::connect(listener.local_addr()?).await?;
     let (stream, _) = listener.accept().await?;
-    // Answers without a look at the body, as a denial does.
+    // Responds without reading the body, as a denial does.
     let service = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Full::<Bytes>::default())) });
     let io = TokioIo::new(GatedIo::server(stream, MessageLimits::default()));
     tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(io, service).with_upgrades());
@@ -267,7 +276,7 @@ async fn send_all(parts: &[&[u8]]) -> io::Result<String> {
         tokio::task::yield_now().await;
     }
     let mut text = String::new();
-    timeout(TEST_TIMEOUT, client.read_to_string(&mut text)).await.expect("closed")?;
+    timeout(TEST_TIMEOUT, client.read_to_string(&mut text)).await.unwrap()?;
     Ok(text)
 }
 

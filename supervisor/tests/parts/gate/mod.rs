@@ -1,5 +1,5 @@
-//! The gate on raw bytes (numbers in the names are items of the check list of request smuggling), and around a stream with hyper
-//! behind it.
+//! Request smuggling tests for the HTTP/1 gate, both on raw bytes and wrapped around a stream that
+//! hyper reads.
 
 mod agreement;
 mod answers;

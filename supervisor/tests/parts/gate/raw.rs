@@ -1,10 +1,15 @@
-//! The gate on raw bytes: what it releases, and why it stops.
+//! Helpers that feed raw bytes to a gate, without hyper.
 
 use http::Method;
-use nova_supervisor::protocol::framing::{Gate, MessageLimits, FeedProgress, RejectReason};
+use nova_supervisor::protocol::framing::{FeedProgress, Gate, MessageLimits, RejectReason};
 
-/// Everything that a gate releases of `input`, and the refusal, when it comes in pieces of `cut` bytes.
-pub(crate) fn feed_in_chunks(mut gate: Gate, input: &[u8], chunk_size: usize) -> (Vec<u8>, usize, usize, Option<RejectReason>) {
+/// Feeds `input` to `gate` in chunks. Returns the released bytes, the head count, the complete
+/// message count and any rejection.
+pub(crate) fn feed_in_chunks(
+    mut gate: Gate,
+    input: &[u8],
+    chunk_size: usize,
+) -> (Vec<u8>, usize, usize, Option<RejectReason>) {
     let (mut buffered, mut released) = (Vec::new(), Vec::new());
     let (mut heads, mut completed) = (0, 0);
     for chunk in input.chunks(chunk_size.max(1)) {
@@ -29,13 +34,13 @@ pub(crate) fn feed_responses(method: Method, input: &[u8]) -> (Vec<u8>, usize, u
     feed_in_chunks(gate, input, usize::MAX)
 }
 
-/// Nothing of it may reach the parser, and the reason is this one.
+/// Asserts that `input` is rejected with `reason` and that none of it is released to the parser.
 #[track_caller]
 pub(crate) fn assert_rejected(input: &str, reason: RejectReason) {
     assert_eq!(feed_requests(input.as_bytes()), (Vec::new(), 0, 0, Some(reason)), "{input:?}");
 }
 
-/// The head may reach the parser, but nothing behind it.
+/// Asserts that `head` is released but the message is rejected with `reason` before it completes.
 #[track_caller]
 pub(crate) fn assert_body_rejected(head: &str, body: &str, reason: RejectReason) {
     let (released, heads, completed, actual) = feed_requests(format!("{head}{body}").as_bytes());

@@ -1,14 +1,18 @@
-//! Requests as wholes, and what follows them: items 52 to 59 of the check list of request smuggling.
+//! HTTP/1 request smuggling through request lines, pipelining, unexpected bodies and upgrades.
 
-use nova_supervisor::protocol::framing::{RequestKind, GateEvent, ExchangeTracker, Gate, MessageLimits, RejectReason};
+use nova_supervisor::protocol::framing::{ExchangeTracker, Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
 
 use super::raw::{assert_accepted, assert_rejected, feed_requests};
 
 #[test]
 fn releases_request_before_malformed_one() {
     let valid = "GET /a HTTP/1.1\r\nHost: a\r\n\r\n";
-    let (released, heads, completed, rejection) = feed_requests(format!("{valid}GET /b HTTP/1.1\nHost: a\n\n{valid}").as_bytes());
-    assert_eq!((released.as_slice(), heads, completed, rejection), (valid.as_bytes(), 1, 1, Some(RejectReason::BareLf)));
+    let (released, heads, completed, rejection) =
+        feed_requests(format!("{valid}GET /b HTTP/1.1\nHost: a\n\n{valid}").as_bytes());
+    assert_eq!(
+        (released.as_slice(), heads, completed, rejection),
+        (valid.as_bytes(), 1, 1, Some(RejectReason::BareLf))
+    );
     assert_accepted(&valid.repeat(3), 3);
 }
 
@@ -21,7 +25,7 @@ fn body_on_get_prevents_reuse() {
             assert_accepted(&request.repeat(2), 2);
             let mut exchange = ExchangeTracker::new(MessageLimits::default());
             assert_eq!(exchange.scan_requests(request.as_bytes()), Ok(request.len()));
-            // Whoever reads no body of it takes that for the next request.
+            // An upstream that ignores the body would parse it as the next request.
             assert_eq!(exchange.is_reusable(), method == "POST", "{request:?}");
         }
         assert_accepted(&format!("{method} / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"), 1);
@@ -67,7 +71,7 @@ fn holds_bytes_during_pending_upgrade() {
     let upgrade = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     let mut gate = Gate::requests(MessageLimits::default());
     let input = upgrade.repeat(2);
-    assert_eq!(gate.step(input.as_bytes()).expect("a request").event, GateEvent::Request(RequestKind::Upgrade));
+    assert_eq!(gate.step(input.as_bytes()).unwrap().event, GateEvent::Request(RequestKind::Upgrade));
     assert_eq!(gate.feed(&input.as_bytes()[upgrade.len()..]).release, 0);
     gate.resume();
     assert_eq!(gate.feed(&input.as_bytes()[upgrade.len()..]).release, upgrade.len());
@@ -86,6 +90,9 @@ fn limits_head_size_and_header_count() {
     let long = format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(70_000));
     assert_rejected(&long, RejectReason::HeadTooLarge);
     assert_rejected(&format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(70_000)), RejectReason::HeadTooLarge);
-    assert_rejected(&format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(100)), RejectReason::TooManyHeaders);
+    assert_rejected(
+        &format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(100)),
+        RejectReason::TooManyHeaders,
+    );
     assert_accepted(&format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(99)), 1);
 }

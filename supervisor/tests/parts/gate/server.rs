@@ -1,4 +1,4 @@
-//! A hyper server behind a gate.
+//! Test fixture: a hyper HTTP/1 server behind a gate.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -19,15 +19,16 @@ use tokio::time::timeout;
 
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A request as the service saw it. A body that failed is `None`.
+/// Method, target and body of each request that reached the service. The body is `None` if reading
+/// it failed.
 pub(crate) type RequestLog = Arc<Mutex<Vec<(Method, String, Option<Bytes>)>>>;
 
-/// A hyper server behind a gate, and the client's end of its stream.
+/// A gated hyper server and the client end of its in-memory stream.
 pub(crate) struct TestServer {
     pub(crate) client: DuplexStream,
     pub(crate) requests: RequestLog,
     pub(crate) handle: GateHandle,
-    /// Answers to `/slow` wait for it.
+    /// Unblocks the response to `/slow`.
     pub(crate) release_slow: Arc<Notify>,
     pub(crate) task: JoinHandle<hyper::Result<()>>,
 }
@@ -50,24 +51,24 @@ impl TestServer {
     }
 
     pub(crate) async fn send(&mut self, bytes: impl AsRef<[u8]>) {
-        self.client.write_all(bytes.as_ref()).await.expect("the server reads");
+        self.client.write_all(bytes.as_ref()).await.unwrap();
     }
 
-    /// Everything until the server closes.
+    /// Reads until the server closes the connection.
     pub(crate) async fn read_to_end(&mut self) -> String {
         let mut received = Vec::new();
-        timeout(TEST_TIMEOUT, self.client.read_to_end(&mut received)).await.expect("the server closes").expect("a clean end");
-        String::from_utf8(received).expect("text")
+        timeout(TEST_TIMEOUT, self.client.read_to_end(&mut received)).await.unwrap().unwrap();
+        String::from_utf8(received).unwrap()
     }
 
-    /// Reads until `text` came.
+    /// Reads until the received data contains `text`.
     pub(crate) async fn read_until(&mut self, text: &str) -> String {
         let mut received = String::new();
         while !received.contains(text) {
             let mut buf = [0; 1024];
             let read = timeout(TEST_TIMEOUT, self.client.read(&mut buf)).await;
-            assert!(read.is_ok(), "no {text:?}: {received:?}");
-            let read = read.expect("in time").expect("readable");
+            assert!(read.is_ok(), "timed out waiting for {text:?}: {received:?}");
+            let read = read.unwrap().unwrap();
             assert!(read > 0, "closed before {text:?}: {received:?}");
             received.push_str(&String::from_utf8_lossy(&buf[..read]));
         }
@@ -75,7 +76,7 @@ impl TestServer {
     }
 
     pub(crate) fn paths(&self) -> Vec<String> {
-        self.requests.lock().expect("no panic").iter().map(|(_, path, _)| path.clone()).collect()
+        self.requests.lock().unwrap().iter().map(|(_, path, _)| path.clone()).collect()
     }
 }
 
@@ -93,7 +94,7 @@ async fn handle_request(
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).ok();
     let failed = body.is_none();
     let target = head.uri.to_string();
-    requests.lock().expect("no panic").push((head.method.clone(), target.clone(), body));
+    requests.lock().unwrap().push((head.method.clone(), target.clone(), body));
     let mut response = Response::new(Full::new(Bytes::from_static(b"fine")));
     if failed {
         *response.status_mut() = gate.rejection().map_or(StatusCode::BAD_GATEWAY, RejectReason::status);
@@ -101,8 +102,8 @@ async fn handle_request(
         *response.status_mut() = StatusCode::FORBIDDEN;
     } else if target.ends_with("/ws") {
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-        response.headers_mut().insert(header::CONNECTION, "upgrade".parse().expect("a value"));
-        response.headers_mut().insert(header::UPGRADE, "websocket".parse().expect("a value"));
+        response.headers_mut().insert(header::CONNECTION, "upgrade".parse().unwrap());
+        response.headers_mut().insert(header::UPGRADE, "websocket".parse().unwrap());
         *response.body_mut() = Full::default();
         tokio::spawn(echo(upgrade));
     } else if head.method == Method::CONNECT {
@@ -114,25 +115,26 @@ async fn handle_request(
     Ok(response)
 }
 
-/// As the supervisor does: hyper hands out the connection of whoever has asked to leave HTTP, also when that was declined, and a
-/// plain drop could cut the last answer off.
+/// Closes the connection gracefully, as the supervisor does. hyper hands over the connection after
+/// any upgrade request, even a declined one, and dropping it could truncate the last response.
 async fn close_gracefully(upgrade: hyper::upgrade::OnUpgrade) {
     let Ok(upgraded) = upgrade.await else { return };
-    let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().expect("our stream");
-    // The caller may be gone.
+    let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().unwrap();
+    // The client may have disconnected.
     let _ = parts.io.into_inner().close().await;
 }
 
-/// The tunnel: what hyper read too much of must be nothing, what the gate held comes first.
+/// Echoes tunnel data, starting with the bytes buffered by the gate. hyper must not have read past
+/// the head.
 async fn echo(upgrade: hyper::upgrade::OnUpgrade) {
-    let upgraded = upgrade.await.expect("an upgrade");
-    let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().expect("our stream");
-    assert!(parts.read_buf.is_empty(), "hyper saw bytes of the tunnel");
+    let upgraded = upgrade.await.unwrap();
+    let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().unwrap();
+    assert!(parts.read_buf.is_empty(), "hyper consumed tunnel bytes");
     let (mut stream, early) = parts.io.into_inner().into_parts();
-    stream.write_all(&early).await.expect("open");
+    stream.write_all(&early).await.unwrap();
     let (mut reader, mut writer) = tokio::io::split(stream);
-    tokio::io::copy(&mut reader, &mut writer).await.expect("a tunnel");
-    writer.shutdown().await.expect("open");
+    tokio::io::copy(&mut reader, &mut writer).await.unwrap();
+    writer.shutdown().await.unwrap();
 }
 
 pub(crate) fn get(path: &str) -> String {

@@ -1,6 +1,6 @@
-//! Request identity: items 31 to 39 of the check list of request smuggling.
+//! HTTP/1 request smuggling through the request target and the `Host` header.
 
-use nova_supervisor::protocol::framing::{Gate, MessageLimits, FeedProgress, RejectReason};
+use nova_supervisor::protocol::framing::{FeedProgress, Gate, MessageLimits, RejectReason};
 
 use super::raw::{assert_accepted, assert_rejected, feed_requests};
 
@@ -13,6 +13,7 @@ fn absolute_form_requires_host_header() {
 
 #[test]
 fn connect_allows_other_or_missing_host() {
+    // Node.js sends the proxy's address as the `Host`.
     let connect = "CONNECT api.test:443 HTTP/1.1\r\nHost: 127.0.0.1:3128\r\nConnection: keep-alive\r\n\r\n";
     assert_accepted(connect, 1);
     assert_accepted("CONNECT api.test:443 HTTP/1.1\r\n\r\n", 1);
@@ -58,8 +59,11 @@ fn connect_requires_host_and_port() {
 #[test]
 fn rejects_connect_with_body() {
     assert_rejected("CONNECT a:1 HTTP/1.1\r\nContent-Length: 4\r\n\r\nGET ", RejectReason::UnexpectedBody);
-    assert_rejected("CONNECT a:1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", RejectReason::UnexpectedBody);
-    // Windows clients say so with every CONNECT.
+    assert_rejected(
+        "CONNECT a:1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        RejectReason::UnexpectedBody,
+    );
+    // Windows clients send `Content-Length: 0` with every CONNECT.
     assert_accepted("CONNECT a:1 HTTP/1.1\r\nContent-Length: 0\r\n\r\n", 1);
 }
 

@@ -1,7 +1,8 @@
-//! The seccomp part of a profile for container runtimes. Nobody there refuses what [`never`] lists, so the file has to.
+//! Exports seccomp profiles for container runtimes. Runtimes do not enforce the [`never`] list, so
+//! the exported rules must encode it.
 
 use nova_daemon::report::InvalidFieldError;
-use nova_proto::syscalls::never::{self, GUARDS, ArgumentCondition};
+use nova_proto::syscalls::never::{self, ArgumentCondition, GUARDS};
 use serde_json::{Value as Json, json};
 
 use crate::arch::Arch;
@@ -9,25 +10,31 @@ use crate::error::ProfileError;
 use crate::seccomp::{Condition, Operator, SYSCALL_ARG_COUNT, Seccomp};
 use crate::{Profile, tables};
 
-/// The seccomp part for `linux.seccomp` of a container, and for `docker run --security-opt seccomp=FILE`.
+/// Exports the profile for a container's `linux.seccomp` or for
+/// `docker run --security-opt seccomp=FILE`.
 ///
 /// # Errors
-/// When a runtime could not keep a condition together with what no profile can allow.
+/// Fails if a runtime could not safely enforce a condition together with the [`never`] list.
 pub fn export_oci(profile: &Profile) -> Result<String, ProfileError> {
     Ok(format!("{:#}\n", to_oci_json(&profile.seccomp)?))
 }
 
-/// The seccomp part as a `SeccompProfile` of the Security Profiles Operator.
+/// Exports the profile as a `SeccompProfile` for the Security Profiles Operator.
 ///
 /// # Errors
-/// The same, and when a condition has a number that the operator cannot write.
+/// Fails like [`export_oci`], and also if a condition's value does not fit in an `i64`.
 pub fn export_spo(profile: &Profile) -> Result<String, ProfileError> {
     let conditions = profile.seccomp.syscalls.iter().flat_map(|rule| &rule.args);
-    if let Some(large) = conditions.flat_map(|args| [args.value, args.value_two]).find(|value| i64::try_from(*value).is_err())
+    if let Some(large) =
+        conditions.flat_map(|args| [args.value, args.value_two]).find(|value| i64::try_from(*value).is_err())
     {
         let message = format!("{large} is too large for a SeccompProfile");
         let remedy = "compare the lower bits only, with SCMP_CMP_MASKED_EQ";
-        return Err(ProfileError::Diagnostics(vec![InvalidFieldError::new("seccomp.syscalls.args.value", message, remedy)]));
+        return Err(ProfileError::Diagnostics(vec![InvalidFieldError::new(
+            "seccomp.syscalls.args.value",
+            message,
+            remedy,
+        )]));
     }
     let document: Json = json!({
         "apiVersion": "security-profiles-operator.x-k8s.io/v1",
@@ -45,7 +52,7 @@ fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {
             let args = apply_guard(name, &rule.args)?;
             if let Some(condition) = args.iter().find(|condition| condition.ignores_high_bits()) {
                 let message = format!(
-                    "runtimes compare all 64 bits of register {} of {name}, which an app can bypass",
+                    "runtimes compare all 64 bits of argument {} of {name}, which an app can bypass",
                     condition.index
                 );
                 return Err(inexpressible_error(message));
@@ -53,7 +60,8 @@ fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {
             allowed.add(name, args);
         }
     }
-    // Not refused like the rest: C libraries take `clone` only where `clone3` is absent.
+    // These need their own errno: libc falls back to `clone` only if `clone3` appears
+    // unimplemented.
     let enosys_rules = GUARDS
         .iter()
         .filter(|guard| guard.condition == ArgumentCondition::Always)
@@ -62,20 +70,23 @@ fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {
     Ok(json!({"defaultAction": allowed.default_action, "architectures": allowed.architectures, "syscalls": rules}))
 }
 
-/// Conditions under which a call is allowed, and its guard does not refuse it.
+/// Adds the syscall's guard to `args`, so that the rule cannot allow anything that the guard
+/// denies.
 fn apply_guard(call: &str, args: &[Condition]) -> Result<Vec<Condition>, ProfileError> {
     let mut conditions = args.to_vec();
     let Some(guard) = guard_condition(call) else { return Ok(conditions) };
-    // Runtimes take two conditions on one register for alternatives.
+    // Runtimes OR two conditions on the same argument, so they must be merged into one.
     let existing = conditions.iter_mut().find(|existing| existing.index == guard.index);
     match existing {
-        Some(existing) => *existing = intersect(call, *existing, guard).ok_or_else(|| guard_conflict_error(call, guard.index))?,
+        Some(existing) => {
+            *existing = intersect(call, *existing, guard).ok_or_else(|| guard_conflict_error(call, guard.index))?
+        }
         None => conditions.push(guard),
     }
     Ok(conditions)
 }
 
-/// What a guard leaves of a call.
+/// Returns a condition that excludes the arguments denied by the syscall's guard.
 fn guard_condition(call: &str) -> Option<Condition> {
     let guard = GUARDS.iter().find(|guard| guard.call.name == call)?;
     match guard.condition {
@@ -83,14 +94,14 @@ fn guard_condition(call: &str) -> Option<Condition> {
         ArgumentCondition::AnyBit { register, mask } => {
             Some(Condition { index: register, value: mask.into(), value_two: 0, op: Operator::MaskedEqual })
         }
-        // Not all other numbers: runtimes compare 64 bits, and the kernel takes 32 of them.
+        // `NotEqual` could be bypassed: runtimes compare 64 bits, but the kernel only uses 32.
         ArgumentCondition::Equal { register, value } => {
             Some(Condition { index: register, value: value.into(), value_two: 0, op: Operator::Less })
         }
     }
 }
 
-/// One condition for two on the same register; `None`: there is none.
+/// Combines two conditions on the same argument, if their conjunction can be expressed as one.
 fn intersect(call: &str, existing: Condition, guard: Condition) -> Option<Condition> {
     let is_denied = |value| {
         let number = Arch::X86_64.syscall_number(call);
@@ -102,24 +113,28 @@ fn intersect(call: &str, existing: Condition, guard: Condition) -> Option<Condit
         (Operator::Less, Operator::Less) => Some(Condition { value: existing.value.min(guard.value), ..existing }),
         (Operator::NotEqual, Operator::Less) if existing.value == guard.value => Some(guard),
         (Operator::MaskedEqual, Operator::MaskedEqual) if existing.value & existing.value_two & guard.value == 0 => {
-            Some(Condition { value: existing.value | guard.value, value_two: existing.value & existing.value_two, ..existing })
+            Some(Condition {
+                value: existing.value | guard.value,
+                value_two: existing.value & existing.value_two,
+                ..existing
+            })
         }
         _ => None,
     }
 }
 
 fn guard_conflict_error(call: &str, register: u8) -> ProfileError {
-    let message = format!("a condition on register {register} of {call} would let through what no profile can allow");
+    let message = format!("a condition on argument {register} of {call} would allow values that are always denied");
     inexpressible_error(message)
 }
 
 fn inexpressible_error(message: String) -> ProfileError {
-    let remedy = "write a rule with SCMP_CMP_EQ for each value that the app needs";
+    let remedy = "add a rule with SCMP_CMP_EQ for each value that the app needs";
     ProfileError::Diagnostics(vec![InvalidFieldError::new("seccomp.syscalls.args", message, remedy)])
 }
 
-/// Whether a condition says only what a guard says of every profile.
+/// Returns whether `condition` merely repeats a guard that applies to every profile.
 pub(super) fn is_implied_by_guard(call: &str, condition: &Condition) -> bool {
-    // A limit for numbers keeps out more than its guard.
+    // A `Less` bound excludes more than its guard does, so it is not redundant.
     condition.op == Operator::MaskedEqual && guard_condition(call) == Some(*condition)
 }

@@ -1,4 +1,5 @@
-//! Profiles of others as they are written: every member that changes what is allowed, and no other.
+//! Deserialization of third-party seccomp profiles. Only the fields that affect allowed syscalls
+//! are read.
 
 use nova_bundle::canonical::Json as Strict;
 use nova_daemon::report::Report;
@@ -11,9 +12,9 @@ use crate::arch::Arch;
 use crate::error::ProfileError;
 use crate::seccomp::{Condition, Operator, SYSCALL_ARG_COUNT};
 
-/// What Docker calls our architectures.
+/// Docker's names for the supported architectures.
 const DOCKER_ARCHES: [&str; 2] = ["amd64", "arm64"];
-/// What a call fails with where a rule does not say it.
+/// Default errno for rules without `errnoRet`.
 const EPERM: u64 = 1;
 
 #[derive(Deserialize)]
@@ -24,12 +25,12 @@ pub(super) struct ForeignSeccomp {
     pub(super) default_errno_ret: Option<u64>,
     #[serde(default)]
     pub(super) architectures: Vec<String>,
-    /// Docker's default only.
+    /// Only in Docker's default profile.
     #[serde(default)]
     pub(super) arch_map: Vec<ArchMapEntry>,
     #[serde(default)]
     pub(super) syscalls: Vec<ForeignRule>,
-    /// The operator's only.
+    /// Only in the Security Profiles Operator's format.
     #[serde(default)]
     pub(super) base_profile_name: String,
 }
@@ -43,7 +44,7 @@ pub(super) struct ArchMapEntry {
 pub(super) struct ForeignRule {
     #[serde(default)]
     names: Vec<String>,
-    /// Of old Docker profiles.
+    /// Used by old Docker profiles instead of `names`.
     #[serde(default)]
     name: String,
     pub(super) action: String,
@@ -67,7 +68,7 @@ struct ForeignCondition {
     op: Operator,
 }
 
-/// Where a rule of Docker's default counts.
+/// The `includes` or `excludes` filter of a rule in Docker's default profile.
 #[derive(Deserialize, Default)]
 struct RuleFilter {
     #[serde(default)]
@@ -76,14 +77,13 @@ struct RuleFilter {
     caps: Vec<String>,
 }
 
-/// What an action comes to.
 #[derive(PartialEq, Eq)]
 pub(super) enum Effect {
     Allow,
     Deny,
 }
 
-/// `None`: something in between, which a profile has no place for.
+/// Classifies a seccomp action. Returns `None` for actions that neither allow nor deny.
 pub(super) fn effect(action: &str) -> Option<Effect> {
     match action {
         "SCMP_ACT_ALLOW" => Some(Effect::Allow),
@@ -94,7 +94,7 @@ pub(super) fn effect(action: &str) -> Option<Effect> {
     }
 }
 
-/// As the specification writes an architecture.
+/// Returns the architecture's name in the OCI specification.
 pub(super) fn oci_arch_name(arch: Arch) -> String {
     match arch {
         Arch::X86_64 => "SCMP_ARCH_X86_64".to_owned(),
@@ -103,7 +103,8 @@ pub(super) fn oci_arch_name(arch: Arch) -> String {
 }
 
 impl ForeignRule {
-    /// Whether it counts on our architectures for a container without capabilities.
+    /// Returns whether the rule applies to a container without capabilities on the supported
+    /// architectures.
     pub(super) fn is_applicable(&self) -> bool {
         let empty = RuleFilter::default();
         let (includes, excludes) = (self.includes.as_ref().unwrap_or(&empty), self.excludes.as_ref().unwrap_or(&empty));
@@ -113,7 +114,7 @@ impl ForeignRule {
             && !excludes.arches.iter().any(is_supported)
     }
 
-    /// Whether this is what it does.
+    /// Returns whether the rule has this action and errno.
     pub(super) fn has_action(&self, action: &str, errno: Option<u64>) -> bool {
         self.action == action && self.errno_ret.unwrap_or(EPERM) == errno.unwrap_or(EPERM)
     }
@@ -123,27 +124,36 @@ impl ForeignRule {
         self.names.iter().chain(single).cloned().collect()
     }
 
-    /// Its conditions hold together, unless two are about one register: runtimes then take each for itself.
+    /// Returns the rule's alternative condition sets. Runtimes AND the conditions, unless two share
+    /// an argument, in which case they OR all of them.
     pub(super) fn alternatives(&self) -> Vec<Vec<Condition>> {
         let args: Vec<Condition> = self.args.iter().flatten().map(ForeignCondition::to_condition).collect();
-        let is_repeated = |condition: &Condition| args.iter().filter(|other| other.index == condition.index).count() > 1;
+        let is_repeated =
+            |condition: &Condition| args.iter().filter(|other| other.index == condition.index).count() > 1;
         if args.iter().any(is_repeated) { args.into_iter().map(|arg| vec![arg]).collect() } else { vec![args] }
     }
 
-    /// Whether the conditions of both may hold for the same registers.
+    /// Returns whether both rules may match the same arguments.
     pub(super) fn may_overlap(&self, other: &Self) -> bool {
         let other_alternatives = other.alternatives();
-        self.alternatives().iter().any(|left| other_alternatives.iter().any(|right| conditions_may_overlap(left, right)))
+        self.alternatives()
+            .iter()
+            .any(|left| other_alternatives.iter().any(|right| conditions_may_overlap(left, right)))
     }
 }
 
 impl ForeignCondition {
     fn to_condition(&self) -> Condition {
-        Condition { index: self.index, value: parse_value(&self.value), value_two: parse_value(&self.value_two), op: self.op }
+        Condition {
+            index: self.index,
+            value: parse_value(&self.value),
+            value_two: parse_value(&self.value_two),
+            op: self.op,
+        }
     }
 }
 
-/// That they cannot is seen where one asks for a value that the other refuses.
+/// Conservative check: returns `false` only if one set requires a value that the other rejects.
 fn conditions_may_overlap(left: &[Condition], right: &[Condition]) -> bool {
     let contradicts = |left: &Condition, right: &Condition| {
         left.index == right.index && right.op == Operator::Equal && !left.holds(&[right.value; SYSCALL_ARG_COUNT])
@@ -151,12 +161,13 @@ fn conditions_may_overlap(left: &[Condition], right: &[Condition]) -> bool {
     !left.iter().any(|left| right.iter().any(|right| contradicts(left, right) || contradicts(right, left)))
 }
 
-/// The operator writes numbers with a sign.
+/// Parses a value. The Security Profiles Operator writes signed integers.
 fn parse_value(value: &Json) -> u64 {
     value.as_u64().or_else(|| value.as_i64().map(i64::cast_unsigned)).unwrap_or_default()
 }
 
-/// Finds the seccomp part of a file, in the document with this `metadata.name` if one is given.
+/// Parses the seccomp section of a file, selecting the document by `metadata.name` if `name` is
+/// given.
 pub(super) fn parse(file: &str, text: &str, name: Option<&str>) -> Result<ForeignSeccomp, ProfileError> {
     let mut documents: Vec<Json> = if text.trim_start().starts_with('{') {
         Strict::parse(text.as_bytes())?;
@@ -178,7 +189,9 @@ pub(super) fn parse(file: &str, text: &str, name: Option<&str>) -> Result<Foreig
     };
     let found = seccomp_part(document);
     ForeignSeccomp::deserialize(found).map_err(|error| {
-        ProfileError::Structure(format!("{error}, in a seccomp profile of OCI, Docker or the Security Profiles Operator"))
+        ProfileError::Structure(format!(
+            "{error}, in a seccomp profile of OCI, Docker or the Security Profiles Operator"
+        ))
     })
 }
 
@@ -190,7 +203,7 @@ fn metadata_name(document: &Json) -> Option<&str> {
     document.pointer("/metadata/name")?.as_str()
 }
 
-/// YAML as JSON: what is not quoted and reads like a number, a truth value or nothing is that.
+/// Converts YAML to JSON, resolving unquoted scalars to numbers, booleans or null.
 fn yaml_to_json(node: &Node) -> Json {
     match &node.value {
         Value::List(items) => items.iter().map(yaml_to_json).collect(),

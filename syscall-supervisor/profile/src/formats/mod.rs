@@ -1,5 +1,5 @@
-//! The seccomp part of a profile in the files of others: the OCI runtime specification, Docker's default profile, and the
-//! `SeccompProfile` of the Security Profiles Operator.
+//! Import and export of third-party seccomp formats: the OCI runtime specification, Docker's
+//! default profile, and the Security Profiles Operator's `SeccompProfile`.
 
 mod export;
 mod foreign;
@@ -16,41 +16,48 @@ use foreign::{Effect, ForeignRule, ForeignSeccomp};
 
 pub use export::{export_oci, export_spo};
 
-/// What was read of a foreign profile.
+/// The result of importing a third-party seccomp profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedSeccomp {
-    /// What it allows.
+    /// The allowed syscalls.
     pub seccomp: Seccomp,
-    /// What of it has no place in a profile, for people.
+    /// Human-readable descriptions of the parts that could not be imported.
     pub skipped: BTreeSet<String>,
 }
 
-/// Reads a foreign profile: JSON or YAML, alone, in a container's `config.json`, or in a `SeccompProfile`. Docker's default is taken as
-/// for a container without capabilities, on a kernel that is new enough for all of it. `name` selects a profile in multi-document YAML by
-/// its `metadata.name`.
+/// Imports a seccomp profile in JSON or YAML, either standalone or within a container's
+/// `config.json` or a `SeccompProfile`.
+///
+/// Docker's default profile is evaluated for a container without capabilities on a sufficiently
+/// recent kernel. `name` selects a profile in multi-document YAML by its `metadata.name`.
 ///
 /// # Errors
-/// When it is none of these, or refuses nothing by itself.
+/// Fails if the format is not recognized, or if the default action does not deny.
 pub fn import(file: &str, text: &str, name: Option<&str>) -> Result<ImportedSeccomp, ProfileError> {
     let ForeignSeccomp { default_action, default_errno_ret, architectures, arch_map, syscalls, base_profile_name } =
         foreign::parse(file, text, name)?;
     if foreign::effect(&default_action) != Some(Effect::Deny) {
-        let message = format!("{default_action} lets through what no rule names");
-        let remedy = "a list of what is refused cannot become one of what is allowed: record the app instead";
+        let message = format!("{default_action} allows unlisted syscalls");
+        let remedy = "a denylist cannot be converted to an allowlist: record the app instead";
         return Err(ProfileError::Diagnostics(vec![InvalidFieldError::new("defaultAction", message, remedy)]));
     }
     let mut skipped = BTreeSet::new();
     if !base_profile_name.is_empty() {
-        skipped.insert(format!("what profile {base_profile_name} allows: import and merge that one too"));
+        skipped.insert(format!("base profile {base_profile_name}: import and merge it too"));
     }
-    let listed_arches = architectures.into_iter().chain(arch_map.into_iter().map(|row| row.architecture)).collect::<Vec<_>>();
-    let arches = Arch::ALL.into_iter().filter(|arch| listed_arches.is_empty() || listed_arches.contains(&foreign::oci_arch_name(*arch)));
+    let listed_arches =
+        architectures.into_iter().chain(arch_map.into_iter().map(|row| row.architecture)).collect::<Vec<_>>();
+    let arches = Arch::ALL
+        .into_iter()
+        .filter(|arch| listed_arches.is_empty() || listed_arches.contains(&foreign::oci_arch_name(*arch)));
     let mut seccomp = Seccomp::empty(arches.collect());
     let rules = syscalls.into_iter().filter(ForeignRule::is_applicable);
     let (allow_rules, other_rules): (Vec<_>, Vec<_>) =
         rules.partition(|rule| foreign::effect(&rule.action) == Some(Effect::Allow));
-    // Runtimes pass over what happens anyway. Any other rule may win over one that allows the same call.
-    let other_rules: Vec<_> = other_rules.iter().filter(|rule| !rule.has_action(&default_action, default_errno_ret)).collect();
+    // Runtimes skip rules that repeat the default action. Any other rule may override one that
+    // allows the same syscall.
+    let other_rules: Vec<_> =
+        other_rules.iter().filter(|rule| !rule.has_action(&default_action, default_errno_ret)).collect();
     for rule in other_rules.iter().filter(|rule| foreign::effect(&rule.action).is_none()) {
         skipped.insert(format!("rules with {}: {}", rule.action, rule.all_names().join(", ")));
     }
@@ -60,11 +67,16 @@ pub fn import(file: &str, text: &str, name: Option<&str>) -> Result<ImportedSecc
     Ok(ImportedSeccomp { seccomp, skipped })
 }
 
-fn import_rule(rule: &ForeignRule, other_rules: &[&ForeignRule], seccomp: &mut Seccomp, skipped: &mut BTreeSet<String>) {
-    // The rest are names of 32-bit architectures.
+fn import_rule(
+    rule: &ForeignRule,
+    other_rules: &[&ForeignRule],
+    seccomp: &mut Seccomp,
+    skipped: &mut BTreeSet<String>,
+) {
+    // Unknown names belong to 32-bit architectures.
     for name in rule.all_names().into_iter().filter(|name| is_syscall(name)) {
         if tables::is_always_denied(&name) {
-            skipped.insert(format!("{name}, which is refused whatever a profile says"));
+            skipped.insert(format!("{name}, which is always denied"));
         } else if other_rules.iter().any(|other| other.all_names().contains(&name) && other.may_overlap(rule)) {
             skipped.insert(format!("{name}, which one rule allows and another does not"));
         } else {

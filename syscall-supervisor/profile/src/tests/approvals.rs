@@ -1,4 +1,4 @@
-//! Who must approve what, and what a node takes.
+//! Tests for approval requirements and signature verification.
 
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
 
@@ -11,10 +11,10 @@ struct Signer {
 }
 
 fn signer(id: &'static str) -> Signer {
-    let pair = KeyPair::eddsa().expect("a key");
+    let pair = KeyPair::eddsa().unwrap();
     let mut keys = VerifyKeys::default();
     keys.insert(id, pair.algorithm, pair.public_pem);
-    Signer { id, key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key"), keys }
+    Signer { id, key: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(), keys }
 }
 
 /// The release key, and one approver for each role.
@@ -31,18 +31,23 @@ impl Signers {
 
     fn approval(&self, profile: &Profile, role: Role) -> Approval {
         let approver = if role == Role::Owner { &self.owner } else { &self.security };
-        approve(profile, role, &approver.key, approver.id).expect("approved")
+        approve(profile, role, &approver.key, approver.id).unwrap()
     }
 
-    fn sign(&self, profile: &Profile, live: Option<&VerifiedProfile>, approvals: &[Approval]) -> Result<String, ProfileError> {
+    fn sign(
+        &self,
+        profile: &Profile,
+        live: Option<&VerifiedProfile>,
+        approvals: &[Approval],
+    ) -> Result<String, ProfileError> {
         let approvers = ApproverKeys { owners: &self.owner.keys, security: &self.security.keys };
         sign(profile, live, approvals, approvers, &self.release.key, self.release.id)
     }
 
     fn live(&self, profile: &Profile) -> VerifiedProfile {
         let both = [self.approval(profile, Role::Owner), self.approval(profile, Role::Security)];
-        let file = self.sign(profile, None, &both).expect("signed");
-        verify(file.as_bytes(), &self.release.keys).expect("verified")
+        let file = self.sign(profile, None, &both).unwrap();
+        verify(file.as_bytes(), &self.release.keys).unwrap()
     }
 }
 
@@ -58,9 +63,9 @@ fn requires_security_approval_for_risks() {
     assert_eq!(reason(signers.sign(&low_risk, None, std::slice::from_ref(&owner))), "");
     let risky: [fn(&mut Json); 10] = [
         |p| p["seccomp"]["syscalls"][0]["names"] = json!(["execve", "memfd_create"]),
-        // MPTCP, and any protocol.
+        // MPTCP, then an unconstrained protocol.
         |p| p["seccomp"]["syscalls"][1]["args"][2]["value"] = json!(262),
-        |p| drop(p["seccomp"]["syscalls"][1]["args"].as_array_mut().expect("a list").pop()),
+        |p| drop(p["seccomp"]["syscalls"][1]["args"].as_array_mut().unwrap().pop()),
         |p| p["seccomp"]["syscalls"][0]["names"] = json!(["execve", "chroot"]),
         |p| p["seccomp"]["syscalls"][1]["args"] = json!([]),
         |p| p["nova"]["execute"] = json!([]),
@@ -73,18 +78,21 @@ fn requires_security_approval_for_risks() {
         let risky = profile(change);
         let (owner, security) = (signers.approval(&risky, Role::Owner), signers.approval(&risky, Role::Security));
         assert_eq!(reason(signers.sign(&risky, None, std::slice::from_ref(&owner))), "not_approved");
-        let file = signers.sign(&risky, None, &[owner, security]).expect("both have approved");
-        let verified = verify(file.as_bytes(), &signers.release.keys).expect("verified");
+        let file = signers.sign(&risky, None, &[owner, security]).unwrap();
+        let verified = verify(file.as_bytes(), &signers.release.keys).unwrap();
         assert_eq!(verified.approvals, ["owner:olga", "security:sven"]);
     }
-    // An owner's key opens no door of security's, and an approval is for one text.
+    // An owner's key cannot approve for security, and an approval is bound to one profile.
     let relabeled = Approval { role: Role::Security, ..owner.clone() };
     assert_eq!(reason(signers.sign(&low_risk, None, &[relabeled])), "unknown_key");
     assert_eq!(reason(signers.sign(&profile(|p| p["serial"] = json!(4)), None, &[owner])), "bad_signature");
     let shared_keys = ApproverKeys { owners: &signers.owner.keys, security: &signers.owner.keys };
     let both_roles =
-        [Role::Owner, Role::Security].map(|role| approve(&low_risk, role, &signers.owner.key, "olga").expect("approved"));
-    assert_eq!(reason(sign(&low_risk, None, &both_roles, shared_keys, &signers.release.key, "release")), "same_approver");
+        [Role::Owner, Role::Security].map(|role| approve(&low_risk, role, &signers.owner.key, "olga").unwrap());
+    assert_eq!(
+        reason(sign(&low_risk, None, &both_roles, shared_keys, &signers.release.key, "release")),
+        "same_approver"
+    );
 }
 
 #[test]
@@ -114,8 +122,8 @@ fn records_ancestor_profiles() {
     let mut ancestors = Vec::new();
     for serial in [4, 5] {
         ancestors.push(live.sha256.clone());
-        let file = signers.sign(&profile(|p| p["serial"] = json!(serial)), Some(&live), &[]).expect("nothing new");
-        live = verify(file.as_bytes(), &signers.release.keys).expect("verified");
+        let file = signers.sign(&profile(|p| p["serial"] = json!(serial)), Some(&live), &[]).unwrap();
+        live = verify(file.as_bytes(), &signers.release.keys).unwrap();
         assert_eq!(live.ancestors, ancestors);
         let tampered = file.replace(&ancestors[0], &"0".repeat(64));
         assert_eq!(reason(verify(tampered.as_bytes(), &signers.release.keys)), "bad_signature");
@@ -125,8 +133,8 @@ fn records_ancestor_profiles() {
 #[test]
 fn verifies_only_release_signature() {
     let (signers, profile) = (Signers::new(), profile(|_| {}));
-    let file = signers.sign(&profile, None, &[signers.approval(&profile, Role::Owner)]).expect("signed");
-    let verified = verify(file.as_bytes(), &signers.release.keys).expect("verified");
+    let file = signers.sign(&profile, None, &[signers.approval(&profile, Role::Owner)]).unwrap();
+    let verified = verify(file.as_bytes(), &signers.release.keys).unwrap();
     assert_eq!((&verified.profile, &verified.sha256), (&profile, &profile.sha256()));
     assert_eq!(reason(verify(file.as_bytes(), &signer("release").keys)), "bad_signature");
     assert_eq!(reason(verify(file.as_bytes(), &signers.owner.keys)), "unknown_key");
@@ -138,13 +146,13 @@ fn verifies_only_release_signature() {
         |f| f["profile"]["seccomp"]["syscalls"][0]["names"] = json!(["execve", "ptrace"]),
     ];
     for edit in edits {
-        let mut edited: Json = serde_json::from_str(&file).expect("JSON");
+        let mut edited: Json = serde_json::from_str(&file).unwrap();
         edit(&mut edited);
         assert_eq!(reason(verify(edited.to_string().as_bytes(), &signers.release.keys)), "bad_signature", "{edited}");
     }
-    let mut substituted: Json = serde_json::from_str(&file).expect("JSON");
-    // An approval is signed in another form: it cannot stand for the signature of a release.
-    substituted["jws"] = json!(approve(&profile, Role::Owner, &signers.release.key, "release").expect("approved").jws);
+    let mut substituted: Json = serde_json::from_str(&file).unwrap();
+    // An approval has a different JWS type, so it cannot serve as a release signature.
+    substituted["jws"] = json!(approve(&profile, Role::Owner, &signers.release.key, "release").unwrap().jws);
     assert_eq!(reason(verify(substituted.to_string().as_bytes(), &signers.release.keys)), "bad_form");
     assert_eq!(reason(verify(profile.to_json().as_bytes(), &signers.release.keys)), "bad_form");
 }
@@ -153,8 +161,9 @@ fn verifies_only_release_signature() {
 fn rejects_always_denied_syscall() {
     let signers = Signers::new();
     let with_mount = profile(|p| p["seccomp"]["syscalls"][0]["names"] = json!(["execve", "mount"]));
-    let error = signers.sign(&with_mount, None, &[signers.approval(&with_mount, Role::Owner)]).expect_err("refused");
-    assert!(error.to_string().contains("mount is refused whatever a profile says"), "{error}");
+    let error =
+        signers.sign(&with_mount, None, &[signers.approval(&with_mount, Role::Owner)]).expect_err("signing must fail");
+    assert!(error.to_string().contains("mount is always denied"), "{error}");
 }
 
 #[test]
@@ -195,13 +204,13 @@ fn reports_added_and_removed_permissions() {
 #[test]
 fn rejects_one_key_under_two_ids() {
     let (release, profile) = (signer("release"), profile(|_| {}));
-    for pair in [KeyPair::eddsa(), KeyPair::es256()].map(|pair| pair.expect("a key")) {
-        let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key");
+    for pair in [KeyPair::eddsa(), KeyPair::es256()].map(|pair| pair.unwrap()) {
+        let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
         let mut keys = VerifyKeys::default();
         keys.insert("olga", pair.algorithm, pair.public_pem.replace('\n', "\r\n"));
         keys.insert("sven", pair.algorithm, pair.public_pem);
         let both = [(Role::Owner, "olga"), (Role::Security, "sven")];
-        let both = both.map(|(role, id)| approve(&profile, role, &key, id).expect("approved"));
+        let both = both.map(|(role, id)| approve(&profile, role, &key, id).unwrap());
         let approvers = ApproverKeys { owners: &keys, security: &keys };
         assert_eq!(reason(sign(&profile, None, &both, approvers, &release.key, release.id)), "same_approver");
     }

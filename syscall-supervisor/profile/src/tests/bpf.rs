@@ -1,37 +1,39 @@
-//! The filter that the kernel gets, run by an interpreter of its own, must say what the profile says.
+//! Runs generated BPF filters in an independent interpreter and compares the results with the
+//! profile.
 
-#![allow(clippy::panic, reason = "a test that cannot go on")]
+#![allow(clippy::panic, reason = "tests abort by panicking")]
 
 use super::*;
 
-/// Runs a program of classic BPF over a call, as the kernel does; panics where the kernel would refuse to load it.
+/// Interprets a classic BPF program for one syscall. Panics on programs that the kernel would
+/// reject.
 fn run(program: &[u8], arch: u32, number: u32, registers: &[u64; SYSCALL_ARG_COUNT]) -> u32 {
     let mut data = [number.to_le_bytes(), arch.to_le_bytes()].concat();
-    // The address of the instruction, which nobody asks for.
+    // The `instruction_pointer` field, which no filter reads.
     data.extend([0; 8]);
     data.extend(registers.iter().flat_map(|register| register.to_le_bytes()));
-    let read_u32 = |bytes: &[u8], offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"));
+    let read_u32 = |bytes: &[u8], offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap());
     let (mut pc, mut accumulator) = (0, 0);
     loop {
         let instruction = &program[pc * 8..pc * 8 + 8];
         let (code, value) = (u16::from_le_bytes([instruction[0], instruction[1]]), read_u32(instruction, 4));
         let mut branch = |holds: bool| pc += usize::from(instruction[if holds { 2 } else { 3 }]);
         match code {
-            0x20 => accumulator = read_u32(&data, usize::try_from(value).expect("an offset")),
+            0x20 => accumulator = read_u32(&data, usize::try_from(value).unwrap()),
             0x54 => accumulator &= value,
-            0x05 => pc += usize::try_from(value).expect("a distance"),
+            0x05 => pc += usize::try_from(value).unwrap(),
             0x15 => branch(accumulator == value),
             0x25 => branch(accumulator > value),
             0x35 => branch(accumulator >= value),
             0x45 => branch(accumulator & value != 0),
             0x06 => return value,
-            _ => panic!("the kernel knows no instruction {code:#x}"),
+            _ => panic!("unknown BPF opcode {code:#x}"),
         }
         pc += 1;
     }
 }
 
-/// What the filter of a profile must answer, said without any filter.
+/// Computes the expected seccomp action directly from the profile.
 fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &[u64; SYSCALL_ARG_COUNT]) -> u32 {
     if arch != guest.audit_arch() || (guest == Arch::X86_64 && number >= 0x4000_0000) {
         return 0x7fc0_0000;
@@ -55,14 +57,16 @@ fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &
 
 fn any_number() -> impl Strategy<Value = (Arch, u32)> {
     let arch = prop::sample::select(Arch::ALL.to_vec());
-    (arch, prop::sample::select(SAMPLE_SYSCALLS.to_vec()), any::<u32>(), 0..10u8).prop_map(|(arch, name, other, choice)| {
-        let number = arch.syscall_number(name).unwrap_or(other);
-        match choice {
-            0 => (arch, other),
-            1 => (arch, number | 0x4000_0000),
-            _ => (arch, number),
-        }
-    })
+    (arch, prop::sample::select(SAMPLE_SYSCALLS.to_vec()), any::<u32>(), 0..10u8).prop_map(
+        |(arch, name, other, choice)| {
+            let number = arch.syscall_number(name).unwrap_or(other);
+            match choice {
+                0 => (arch, other),
+                1 => (arch, number | 0x4000_0000),
+                _ => (arch, number),
+            }
+        },
+    )
 }
 
 proptest! {
@@ -82,7 +86,7 @@ proptest! {
         let arch = foreign.unwrap_or(guest.audit_arch());
         let action = run(&plan.filters[0], arch, number, &registers);
         prop_assert_eq!(action, expected(&profile.seccomp, guest, arch, number, &registers));
-        // What the kernel lets through by itself is what the node would let through.
+        // The filter must allow only syscalls that the node would also allow.
         let call = PendingCall { id: 0, thread: 0, arch, number, registers, exec: None };
         let decision = profile.decide(&call);
         match action {
@@ -131,10 +135,10 @@ proptest! {
 #[test]
 fn vmm_filter_denies_af_vsock() {
     for arch in Arch::ALL {
-        let socket = arch.syscall_number("socket").expect("every architecture has it");
+        let socket = arch.syscall_number("socket").unwrap();
         let action_for = |family| run(&filter_for_vmm(arch), arch.audit_arch(), socket, &[family, 1, 0, 0, 0, 0]);
         assert_eq!(action_for(40), 0x0005_0001, "EPERM");
-        assert_eq!(action_for(1), 0x7fff_0000, "its Unix sockets are what it talks to us by");
+        assert_eq!(action_for(1), 0x7fff_0000, "the VMM needs Unix sockets to reach the supervisor");
     }
 }
 
@@ -171,12 +175,12 @@ fn compares_boundary_values() {
 
 #[test]
 fn high_bits_do_not_bypass_imported_rules() {
-    let socket = Arch::X86_64.syscall_number("socket").expect("a number");
+    let socket = Arch::X86_64.syscall_number("socket").unwrap();
     for (op, value) in [("SCMP_CMP_NE", 16), ("SCMP_CMP_GT", 16), ("SCMP_CMP_GE", 17)] {
         let rule =
             json!({"names": ["socket"], "action": "SCMP_ACT_ALLOW", "args": [{"index": 0, "op": op, "value": value}]});
         let text = json!({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [rule]}).to_string();
-        let profile = Profile { seccomp: import("foreign", &text, None).expect("imported").seccomp, ..profile(|_| {}) };
+        let profile = Profile { seccomp: import("foreign", &text, None).unwrap().seccomp, ..profile(|_| {}) };
         for (family, is_allowed) in [(17, true), (16, false), (1 << 32 | 16, false), (1 << 32 | 40, false)] {
             let registers = [family, 0, 0, 0, 0, 0];
             let action = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit_arch(), socket, &registers);

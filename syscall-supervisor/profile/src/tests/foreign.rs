@@ -1,9 +1,9 @@
-//! Profiles of others, in and out.
+//! Tests for importing and exporting third-party seccomp profiles.
 
 use super::*;
 
 fn imported(text: &str) -> ImportedSeccomp {
-    import("foreign", text, None).expect("a profile")
+    import("foreign", text, None).unwrap()
 }
 
 fn allowed(seccomp: &Seccomp, arch: Arch) -> Vec<String> {
@@ -13,29 +13,33 @@ fn allowed(seccomp: &Seccomp, arch: Arch) -> Vec<String> {
 #[test]
 fn round_trips_export_and_import() {
     let profile = profile(|p| p["seccomp"]["syscalls"][0]["names"] = json!(["clone", "execve", "read"]));
-    for text in [export_oci(&profile), export_spo(&profile)].map(|text| text.expect("written")) {
-        assert_eq!(imported(&text), ImportedSeccomp { seccomp: profile.seccomp.clone(), skipped: BTreeSet::new() }, "{text}");
+    for text in [export_oci(&profile), export_spo(&profile)].map(|text| text.unwrap()) {
+        assert_eq!(
+            imported(&text),
+            ImportedSeccomp { seccomp: profile.seccomp.clone(), skipped: BTreeSet::new() },
+            "{text}"
+        );
     }
     let config = json!({"ociVersion": "1.2.0", "linux": {"seccomp": profile.seccomp}}).to_string();
     assert_eq!(imported(&config).seccomp, profile.seccomp, "a container's config.json");
     let large = Condition { index: 0, value: u64::MAX, value_two: 0, op: Operator::Equal };
     let mut profile = profile;
     profile.seccomp.syscalls[1].args = vec![large];
-    assert!(export_spo(&profile).expect_err("refused").to_string().contains("SCMP_CMP_MASKED_EQ"));
+    assert!(export_spo(&profile).expect_err("export must fail").to_string().contains("SCMP_CMP_MASKED_EQ"));
 }
 
-/// What a runtime answers to a call by an exported file: 0, or an error.
+/// Simulates a container runtime on an exported file. Returns the errno, or 0 if allowed.
 fn runtime_errno(text: &str, call: &str, register: u64) -> u64 {
-    let file: Json = serde_json::from_str(text).expect("JSON");
+    let file: Json = serde_json::from_str(text).unwrap();
     let matches_rule = |rule: &&Json| {
-        let condition = |arg: &Json| serde_json::from_value::<Condition>(arg.clone()).expect("a condition");
+        let condition = |arg: &Json| serde_json::from_value::<Condition>(arg.clone()).unwrap();
         let mut args = rule["args"].as_array().into_iter().flatten().map(condition);
-        rule["names"].as_array().expect("names").contains(&json!(call))
+        rule["names"].as_array().unwrap().contains(&json!(call))
             && args.all(|condition| condition.holds(&[register; SYSCALL_ARG_COUNT]))
     };
-    match file["syscalls"].as_array().expect("rules").iter().find(matches_rule) {
+    match file["syscalls"].as_array().unwrap().iter().find(matches_rule) {
         Some(rule) if rule["action"] == "SCMP_ACT_ALLOW" => 0,
-        Some(rule) => rule["errnoRet"].as_u64().expect("an error"),
+        Some(rule) => rule["errnoRet"].as_u64().unwrap(),
         None => 1,
     }
 }
@@ -46,7 +50,7 @@ fn export_enforces_denylist() {
         let names = ["clone", "clone3", "execve", "mount", "seccomp", "socket"];
         p["seccomp"]["syscalls"] = json!([{"names": names, "action": "SCMP_ACT_ALLOW"}]);
     });
-    let text = export_oci(&permissive).expect("written");
+    let text = export_oci(&permissive).unwrap();
     for (call, register, errno) in [
         ("execve", 0, 0),
         ("mount", 0, 1),
@@ -57,7 +61,7 @@ fn export_enforces_denylist() {
         ("seccomp", 9, 1),
         ("socket", 2, 0),
         ("socket", 40, 1),
-        // The kernel looks at the lower half.
+        // The kernel only uses the low 32 bits.
         ("socket", 1 << 32 | 40, 1),
     ] {
         assert_eq!(runtime_errno(&text, call, register), errno, "{call} with {register:#x}: {text}");
@@ -81,11 +85,11 @@ fn export_merges_conditions_with_guards() {
         ("clone", kind.clone(), 0x311, 0x312),
         ("clone", kind, 0x11, 0x1000_0011),
     ] {
-        let text = export(call, condition).expect("written");
+        let text = export(call, condition).unwrap();
         assert_eq!([allowed, denied].map(|register| runtime_errno(&text, call, register)), [0, 1], "{text}");
     }
     for condition in [compare("SCMP_CMP_EQ", 40), compare("SCMP_CMP_GT", 2)] {
-        let error = export("socket", condition).expect_err("refused").to_string();
+        let error = export("socket", condition).expect_err("export must fail").to_string();
         assert!(error.contains("for each value"), "{error}");
     }
 }
@@ -99,7 +103,7 @@ fn skips_and_reports_conflicting_rules() {
             {"names": ["personality"], "action": "SCMP_ACT_ERRNO", "errnoRet": 13},
             {"names": ["socket"], "action": "SCMP_ACT_KILL", "args": [{"index": 0, "value": 16, "op": "SCMP_CMP_EQ"}]},
             {"names": ["listen"], "action": "SCMP_ACT_NOTIFY"},
-            // This happens anyway, so runtimes pass over it.
+            // Same as the default action, so runtimes skip it.
             {"names": ["read"], "action": "SCMP_ACT_ERRNO", "errnoRet": 1},
             {"names": ["read", "personality", "socket", "listen"], "action": "SCMP_ACT_ALLOW"},
         ],
@@ -118,7 +122,7 @@ fn imports_disjoint_rules() {
         json!({"names": ["socket"], "action": action, "args": args.collect::<Json>()})
     };
     let count_imported = |rules: Vec<Json>| {
-        // As Podman and CRI-O do: no netlink socket for the kernel's audit log.
+        // As in Podman and CRI-O: deny NETLINK_AUDIT sockets.
         let deny_rule = rule("SCMP_ACT_KILL", &[(0, "SCMP_CMP_EQ", 16), (2, "SCMP_CMP_EQ", 9)]);
         let rules: Vec<Json> = [deny_rule].into_iter().chain(rules).collect();
         imported(&json!({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules}).to_string()).seccomp.syscalls.len()
@@ -182,7 +186,7 @@ fn imports_docker_default_profile() {
 fn rejects_denylist_profiles() {
     for action in ["SCMP_ACT_ALLOW", "SCMP_ACT_LOG"] {
         let text = json!({"defaultAction": action, "syscalls": []}).to_string();
-        let error = import("foreign", &text, None).expect_err("refused").to_string();
+        let error = import("foreign", &text, None).expect_err("import must fail").to_string();
         assert!(error.contains("record the app instead"), "{error}");
     }
     for text in ["", "[]", "{}", "a: *b", "{\"defaultAction\": 1}"] {
@@ -195,7 +199,7 @@ fn export_rejects_rules_that_high_bits_bypass() {
     for op in ["SCMP_CMP_NE", "SCMP_CMP_GT", "SCMP_CMP_GE"] {
         let profile = profile(|p| p["seccomp"]["syscalls"][1]["args"][2]["op"] = json!(op));
         let error = export_oci(&profile).expect_err(op).to_string();
-        assert!(error.contains("all 64 bits of register 2 of socket"), "{error}");
+        assert!(error.contains("all 64 bits of argument 2 of socket"), "{error}");
     }
 }
 
@@ -209,9 +213,9 @@ fn imports_multi_document_yaml() {
     assert_eq!(allowed(&imported(&one).seccomp, Arch::X86_64), ["read"]);
     let two = one + &document("write");
     for name in [None, Some("other")] {
-        let error = import("foreign", &two, name).expect_err("ambiguous").to_string();
+        let error = import("foreign", &two, name).unwrap_err().to_string();
         assert!(error.contains(r#"["read", "write"]: choose one with --name"#), "{error}");
     }
-    let chosen = import("foreign", &two, Some("write")).expect("imported");
+    let chosen = import("foreign", &two, Some("write")).unwrap();
     assert_eq!(allowed(&chosen.seccomp, Arch::X86_64), ["write"]);
 }

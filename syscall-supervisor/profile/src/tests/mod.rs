@@ -1,4 +1,4 @@
-//! Profiles: strict to read, bound to what they are for, and never more than the tables allow.
+//! Tests for profile parsing, hashing and decisions.
 
 mod approvals;
 mod bpf;
@@ -7,15 +7,15 @@ mod proposals;
 
 use std::collections::BTreeSet;
 
-use nova_proto::syscalls::never::{GUARDS, ALWAYS_DENIED};
-use nova_proto::syscalls::{PendingCall, ExecFile, ExecTarget};
+use nova_proto::syscalls::never::{ALWAYS_DENIED, GUARDS};
+use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall};
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
 
 use super::seccomp::SYSCALL_ARG_COUNT;
 use super::*;
 
-/// What the tests change.
+/// A valid profile for tests to modify.
 fn document() -> Json {
     json!({
         "version": 1, "tenant": "t", "workload": "web", "image": format!("sha256:{}", "ab".repeat(32)), "serial": 3,
@@ -38,16 +38,16 @@ fn document() -> Json {
 fn profile(change: impl FnOnce(&mut Json)) -> Profile {
     let mut document = document();
     change(&mut document);
-    Profile::parse(document.to_string().as_bytes()).expect("a profile")
+    Profile::parse(document.to_string().as_bytes()).unwrap()
 }
 
 fn parse_error(change: impl FnOnce(&mut Json)) -> String {
     let mut document = document();
     change(&mut document);
-    Profile::parse(document.to_string().as_bytes()).expect_err("refused").to_string()
+    Profile::parse(document.to_string().as_bytes()).unwrap_err().to_string()
 }
 
-/// A call on x86-64.
+/// Builds a pending x86-64 syscall.
 fn call(name: &str, registers: [u64; SYSCALL_ARG_COUNT], target: Option<ExecTarget>) -> PendingCall {
     let number = Arch::X86_64.syscall_number(name).expect(name);
     PendingCall { id: 1, thread: 1, arch: Arch::X86_64.audit_arch(), number, registers, exec: target }
@@ -63,23 +63,23 @@ fn exec_target(files: &[(&str, Option<u8>)]) -> Option<ExecTarget> {
 
 #[test]
 fn rejects_invalid_profiles_with_remedy() {
-    /// What is told of a change.
+    /// The expected message and the edit that causes it.
     type Case = (&'static str, fn(&mut Json));
     let cases: [Case; 15] = [
         ("unknown field `comment`", |p| p["comment"] = json!("x")),
-        ("missing field `image`", |p| drop(p.as_object_mut().expect("a map").remove("image"))),
+        ("missing field `image`", |p| drop(p.as_object_mut().unwrap().remove("image"))),
         ("image digest", |p| p["image"] = json!("nginx:latest")),
-        ("use a newer nova", |p| p["version"] = json!(2)),
-        ("no call is named \"raed\"", |p| p["seccomp"]["syscalls"][0]["names"][0] = json!("raed")),
+        ("upgrade nova", |p| p["version"] = json!(2)),
+        ("unknown syscall \"raed\"", |p| p["seccomp"]["syscalls"][0]["names"][0] = json!("raed")),
         ("SCMP_ACT_LOG", |p| p["seccomp"]["defaultAction"] = json!("SCMP_ACT_LOG")),
-        ("write 0 to 5", |p| p["seccomp"]["syscalls"][1]["args"][0]["index"] = json!(6)),
-        ("write two rules", |p| p["seccomp"]["syscalls"][1]["args"][0]["index"] = json!(1)),
-        ("what sha256sum prints", |p| p["nova"]["programs"][0]["sha256"] = json!("AB")),
-        ("without links", |p| p["nova"]["programs"][0]["path"] = json!("/app/../bin/sh")),
-        ("without links", |p| p["nova"]["execute"][0] = json!("app")),
-        ("how a terminal shows it", |p| p["nova"]["programs"][0]["path"] = json!("/app/web\u{1b}[1A\u{1b}[2K")),
-        ("how a terminal shows it", |p| p["nova"]["execute"][0] = json!("/app/\u{202e}hsab")),
-        ("name folders", |p| p["nova"]["execute"] = json!(vec![format!("/{}", "x".repeat(4000)); 20])),
+        ("use 0 to 5", |p| p["seccomp"]["syscalls"][1]["args"][0]["index"] = json!(6)),
+        ("use a separate rule", |p| p["seccomp"]["syscalls"][1]["args"][0]["index"] = json!(1)),
+        ("the output of sha256sum", |p| p["nova"]["programs"][0]["sha256"] = json!("AB")),
+        ("without symlinks", |p| p["nova"]["programs"][0]["path"] = json!("/app/../bin/sh")),
+        ("without symlinks", |p| p["nova"]["execute"][0] = json!("app")),
+        ("terminal control characters", |p| p["nova"]["programs"][0]["path"] = json!("/app/web\u{1b}[1A\u{1b}[2K")),
+        ("terminal control characters", |p| p["nova"]["execute"][0] = json!("/app/\u{202e}hsab")),
+        ("list directories", |p| p["nova"]["execute"] = json!(vec![format!("/{}", "x".repeat(4000)); 20])),
         ("add execve", |p| p["seccomp"]["syscalls"][0]["names"] = json!(["read"])),
     ];
     for (want, change) in cases {
@@ -90,25 +90,32 @@ fn rejects_invalid_profiles_with_remedy() {
         p["version"] = json!(2);
         p["nova"]["execute"][0] = json!("");
     });
-    assert_eq!(errors.lines().count(), 2, "all mistakes at once: {errors}");
+    assert_eq!(errors.lines().count(), 2, "both errors must be reported: {errors}");
     let text = document().to_string().replacen("\"serial\":3", "\"serial\":3,\"serial\":4", 1);
-    assert!(Profile::parse(text.as_bytes()).is_err(), "a member twice");
+    assert!(Profile::parse(text.as_bytes()).is_err(), "duplicate keys must be rejected");
     let original = profile(|_| {});
-    assert_eq!(Profile::parse(original.to_json().as_bytes()).expect("its own text"), original);
+    assert_eq!(Profile::parse(original.to_json().as_bytes()).unwrap(), original);
 }
 
 #[test]
 fn could_allow_needs_name_and_hashes() {
-    let could_allow_exec = |files: &[(&str, Option<u8>)]| could_allow(&call("execve", [0; SYSCALL_ARG_COUNT], exec_target(files)));
+    let could_allow_exec =
+        |files: &[(&str, Option<u8>)]| could_allow(&call("execve", [0; SYSCALL_ARG_COUNT], exec_target(files)));
     assert!(could_allow_exec(&[("/bin/sh", Some(1))]));
     assert!(!could_allow_exec(&[]) && !could_allow_exec(&[("", Some(1))]) && !could_allow_exec(&[("/bin/sh", None)]));
-    assert!(!could_allow_exec(&[("/script", Some(1)), ("/interpreter", None)]), "each of them");
+    assert!(!could_allow_exec(&[("/script", Some(1)), ("/interpreter", None)]), "every file must have a hash");
     for c in ['\u{1b}', '\u{ad}', '\u{200b}', '\u{202e}', '\u{2060}', '\u{feff}', '\u{e0041}'] {
-        assert!(!could_allow_exec(&[(format!("/bin/{c}hs").as_str(), Some(1))]), "no profile takes that name: {c:?}");
+        assert!(!could_allow_exec(&[(format!("/bin/{c}hs").as_str(), Some(1))]), "profiles cannot contain {c:?}");
     }
     assert!(!could_allow(&call("execve", [0; SYSCALL_ARG_COUNT], None)));
-    assert!(could_allow(&call("syslog", [0; SYSCALL_ARG_COUNT], None)) && !could_allow(&call("mount", [0; SYSCALL_ARG_COUNT], None)));
-    assert!(!could_allow(&PendingCall { number: 9999, ..call("read", [0; SYSCALL_ARG_COUNT], None) }), "a call without a name");
+    assert!(
+        could_allow(&call("syslog", [0; SYSCALL_ARG_COUNT], None))
+            && !could_allow(&call("mount", [0; SYSCALL_ARG_COUNT], None))
+    );
+    assert!(
+        !could_allow(&PendingCall { number: 9999, ..call("read", [0; SYSCALL_ARG_COUNT], None) }),
+        "unknown syscall"
+    );
 }
 
 #[test]
@@ -121,9 +128,9 @@ fn hashes_canonical_form() {
 
 #[test]
 fn schema_matches_profile_and_docs() {
-    let schema = schema().expect("JSON");
-    let original = serde_json::to_value(profile(|_| {})).expect("JSON");
-    let keys = |value: &Json| value.as_object().expect("a map").keys().cloned().collect::<BTreeSet<_>>();
+    let schema = schema().unwrap();
+    let original = serde_json::to_value(profile(|_| {})).unwrap();
+    let keys = |value: &Json| value.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
     for (schema_path, profile_path) in [
         ("", ""),
         ("/$defs/seccomp", "/seccomp"),
@@ -135,8 +142,11 @@ fn schema_matches_profile_and_docs() {
         let properties = schema.pointer(&format!("{schema_path}/properties")).expect(schema_path);
         assert_eq!(keys(properties), keys(original.pointer(profile_path).expect(profile_path)), "{schema_path}");
     }
-    let document: Json = serde_json::from_str(include_str!("../../../../docs/profiles.schema.json")).expect("JSON");
-    assert!(document == schema, "renew it: cargo run -p nova-policy -- profile schema > docs/profiles.schema.json");
+    let document: Json = serde_json::from_str(include_str!("../../../../docs/profiles.schema.json")).unwrap();
+    assert!(
+        document == schema,
+        "schema is out of date: cargo run -p nova-policy -- profile schema > docs/profiles.schema.json"
+    );
 }
 
 #[test]
@@ -156,16 +166,20 @@ fn denies_forbidden_syscalls_even_if_listed() {
         ("clone3", no_args, 38),
         ("clone", [0x1000_0000, 0, 0, 0, 0, 0], 1),
         ("seccomp", [1, 8, 0, 0, 0, 0], 1),
-        // The kernel looks at the lower half.
+        // The kernel only uses the low 32 bits.
         ("seccomp", [1, 0xffff_ffff_0000_0009, 0, 0, 0, 0], 1),
         ("socket", [1 << 32 | 40, 1, 0, 0, 0, 0], 1),
     ] {
         let call = call(name, registers, None);
         assert_eq!((permissive.decide(&call), decide_while_recording(&call)), (denied(errno), denied(errno)), "{name}");
     }
-    assert_eq!(permissive.decide(&call("clone", [0x11, 0, 0, 0, 0, 0], None)).reason, SyscallReason::Listed, "a thread");
+    assert_eq!(
+        permissive.decide(&call("clone", [0x11, 0, 0, 0, 0, 0], None)).reason,
+        SyscallReason::Listed,
+        "clone without namespace flags is allowed"
+    );
     let arch_count = |name: &str| Arch::ALL.iter().filter_map(|arch| arch.syscall_number(name)).count();
-    assert!(tables::BASELINE_SYSCALLS.iter().all(|name| arch_count(name) > 0), "a name that no architecture has");
+    assert!(tables::BASELINE_SYSCALLS.iter().all(|name| arch_count(name) > 0), "baseline contains an unknown syscall");
     assert!(tables::RISKY_SYSCALLS.iter().all(|(name, _)| arch_count(name) > 0 && !is_always_denied(name)));
 }
 
@@ -192,7 +206,10 @@ fn checks_program_and_interpreter_hashes() {
     let denied = |reason| SyscallDecision { errno: 1, reason };
     for (files, want) in [
         (&[("/app/web", Some(1))][..], SyscallDecision { errno: 0, reason: SyscallReason::Listed }),
-        (&[("/app/run.sh", Some(2)), ("/bin/sh", Some(3))], SyscallDecision { errno: 0, reason: SyscallReason::Listed }),
+        (
+            &[("/app/run.sh", Some(2)), ("/bin/sh", Some(3))],
+            SyscallDecision { errno: 0, reason: SyscallReason::Listed },
+        ),
         (&[("/app/run.sh", Some(2)), ("/tmp/sh", Some(3))], denied(SyscallReason::ProgramNotListed)),
         (&[("/app/web", Some(9))], denied(SyscallReason::ProgramNotListed)),
         (&[("/app/web", None)], denied(SyscallReason::Unreadable)),
@@ -201,9 +218,12 @@ fn checks_program_and_interpreter_hashes() {
     ] {
         assert_eq!(decide(exec_target(files)), want, "{files:?}");
     }
-    assert_eq!(decide(None), denied(SyscallReason::Unreadable), "nobody said what would start");
+    assert_eq!(decide(None), denied(SyscallReason::Unreadable), "exec without a reported target");
     let without_execve = profile_without_execve();
-    assert_eq!(without_execve.decide(&call("execve", [0; SYSCALL_ARG_COUNT], exec_target(&[]))).reason, SyscallReason::CallNotListed);
+    assert_eq!(
+        without_execve.decide(&call("execve", [0; SYSCALL_ARG_COUNT], exec_target(&[]))).reason,
+        SyscallReason::CallNotListed
+    );
 }
 
 fn profile_without_execve() -> Profile {
@@ -220,7 +240,9 @@ fn checks_architecture_and_arguments() {
     assert_eq!(only_arm.decide(&read).reason, SyscallReason::ForeignArch);
     let both = profile(|_| {});
     assert_eq!(both.decide(&read).reason, SyscallReason::Listed);
-    for foreign in [PendingCall { number: read.number | 0x4000_0000, ..read.clone() }, PendingCall { arch: 0x4000_0003, ..read }] {
+    for foreign in
+        [PendingCall { number: read.number | 0x4000_0000, ..read.clone() }, PendingCall { arch: 0x4000_0003, ..read }]
+    {
         assert_eq!(both.decide(&foreign).reason, SyscallReason::ForeignArch);
         assert_eq!(decide_while_recording(&foreign).reason, SyscallReason::ForeignArch);
     }
@@ -245,7 +267,8 @@ fn recording_denies_uninspected_exec() {
     assert_eq!(decide_while_recording(&call("execve", [0; SYSCALL_ARG_COUNT], None)).reason, SyscallReason::Unreadable);
 }
 
-/// Any profile that can be written, mostly about a few calls, so that random ones meet.
+/// Generates arbitrary seccomp sections over a small set of syscalls, so that rules and calls often
+/// coincide.
 fn any_seccomp() -> impl Strategy<Value = Seccomp> {
     use Operator::{AtLeast, AtMost, Equal, Greater, Less, MaskedEqual, NotEqual};
     let op = prop::sample::select(vec![NotEqual, Less, AtMost, Equal, AtLeast, Greater, MaskedEqual]);
@@ -255,8 +278,9 @@ fn any_seccomp() -> impl Strategy<Value = Seccomp> {
         value_two,
         op,
     });
-    let args = prop::collection::btree_map(0..6u8, condition, 0..4)
-        .prop_map(|conditions| conditions.into_iter().map(|(index, condition)| Condition { index, ..condition }).collect::<Vec<_>>());
+    let args = prop::collection::btree_map(0..6u8, condition, 0..4).prop_map(|conditions| {
+        conditions.into_iter().map(|(index, condition)| Condition { index, ..condition }).collect::<Vec<_>>()
+    });
     let names = prop::collection::vec(prop::sample::select(SAMPLE_SYSCALLS.to_vec()), 1..6);
     let rule = (names, args).prop_map(|(names, args)| Rule {
         names: names.into_iter().map(str::to_owned).collect(),
@@ -271,7 +295,7 @@ fn any_seccomp() -> impl Strategy<Value = Seccomp> {
     })
 }
 
-/// Calls that random profiles and programs are about.
+/// Syscalls used in generated profiles and calls.
 const SAMPLE_SYSCALLS: [&str; 12] = [
     "read",
     "write",
@@ -287,7 +311,7 @@ const SAMPLE_SYSCALLS: [&str; 12] = [
     "futex",
 ];
 
-/// Numbers whose halves are often alike.
+/// Generates values whose 32-bit halves often collide.
 fn any_value() -> impl Strategy<Value = u64> {
     let half = prop::sample::select(vec![0u32, 1, 2, 8, 40, 0x1000_0000, u32::MAX]);
     prop_oneof![4 => (half.clone(), half).prop_map(|(high, low)| u64::from(high) << 32 | u64::from(low)), 1 => any::<u64>()]

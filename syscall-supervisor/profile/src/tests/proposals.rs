@@ -1,8 +1,8 @@
-//! From a log to a profile.
+//! Tests for proposing profiles from audit logs.
 
 use super::*;
 
-/// A line of the audit log, as the syscall supervisor writes it.
+/// Builds an audit record as the syscall supervisor writes it.
 fn record(name: &str, change: impl FnOnce(&mut Json)) -> String {
     let mut record = json!({
         "time": "2026-01-01T00:00:00Z", "kind": "syscall", "workload": "web", "tenant": "t", "pod_uid": "pod-web",
@@ -14,7 +14,7 @@ fn record(name: &str, change: impl FnOnce(&mut Json)) -> String {
 }
 
 fn options(from: Option<Profile>) -> ProposalOptions {
-    ProposalOptions { tenant: None, workload: WorkloadId::new("web").expect("an id"), image: None, from }
+    ProposalOptions { tenant: None, workload: WorkloadId::new("web").unwrap(), image: None, from }
 }
 
 fn exec_of(path: &str, byte: u8) -> Option<ExecTarget> {
@@ -36,8 +36,8 @@ fn allows_only_recorded_behaviour() {
         record("bind", |l| l["reason"] = json!("unanswered")),
         "{\"kind\":\"request\",\"workload\":\"web\"}\nhalf a li".to_owned(),
     ];
-    let Proposal { profile, skipped, .. } = propose(&log.concat(), options(None)).expect("a proposal");
-    assert_eq!((profile.serial, profile.image.as_str()), (1, document()["image"].as_str().expect("a text")));
+    let Proposal { profile, skipped, .. } = propose(&log.concat(), options(None)).unwrap();
+    assert_eq!((profile.serial, profile.image.as_str()), (1, document()["image"].as_str().unwrap()));
     let reason = |name, registers, target| profile.decide(&call(name, registers, target)).reason;
     let no_args = [0; SYSCALL_ARG_COUNT];
     for name in ["read", "listen"] {
@@ -60,11 +60,11 @@ fn reports_dropped_records() {
         record("read", |l| {
             (l["kind"], l["reason"]) = (json!("left_out"), json!("log_budget"));
             (l["workload"], l["count"]) = (json!(workload), json!(count));
-            l.as_object_mut().expect("a map").retain(|key, _| !["call", "number", "arch"].contains(&key.as_str()));
+            l.as_object_mut().unwrap().retain(|key, _| !["call", "number", "arch"].contains(&key.as_str()));
         })
     };
     let log = [record("listen", |_| {}), gap("web", 40), gap("other", 100), gap("web", 2)].concat();
-    let skipped = propose(&log, options(None)).expect("a proposal").skipped;
+    let skipped = propose(&log, options(None)).unwrap().skipped;
     let notes: Vec<&String> = skipped.iter().collect();
     assert!(notes.len() == 1 && notes[0].starts_with("42 events") && notes[0].contains("bytes_per_hour"), "{notes:?}");
 }
@@ -72,20 +72,20 @@ fn reports_dropped_records() {
 #[test]
 fn skips_program_with_unprintable_name() {
     let exec = |path: &str| record("execve", |l| (l["program"], l["sha256"]) = (json!(path), json!("01".repeat(32))));
-    // As the log writes an escape sequence.
+    // The log's escaped form of a terminal control sequence.
     let log = exec("/app/web") + &exec(r"/app/x\x1b[2K");
-    let Proposal { profile, skipped, .. } = propose(&log, options(None)).expect("a proposal");
+    let Proposal { profile, skipped, .. } = propose(&log, options(None)).unwrap();
     assert_eq!(profile.nova.programs.iter().map(|program| program.path.as_str()).collect::<Vec<_>>(), ["/app/web"]);
-    assert!(skipped.len() == 1 && skipped.iter().all(|note| note.contains("plain letters")), "{skipped:?}");
+    assert!(skipped.len() == 1 && skipped.iter().all(|note| note.contains("printable characters")), "{skipped:?}");
 }
 
 #[test]
 fn flags_writable_exec_dir_as_risk() {
     let log = record("execve", |l| (l["program"], l["sha256"]) = (json!("/tmp/build/tool"), json!("01".repeat(32))));
-    let profile = propose(&log, options(None)).expect("a proposal").profile;
+    let profile = propose(&log, options(None)).unwrap().profile;
     assert!(profile.nova.execute.contains(&"/tmp/build".to_owned()), "{:?}", profile.nova.execute);
     let changes = compare(None, &profile);
-    let dir = changes.iter().find(|change| change.what == "/tmp/build").expect("it is told");
+    let dir = changes.iter().find(|change| change.what == "/tmp/build").unwrap();
     assert_eq!(dir.role(), Some(Role::Security));
 }
 
@@ -98,9 +98,9 @@ fn allows_executing_loader() {
         })
     };
     let log = ["/nix/store/x-glibc/lib/ld.so", "/usr/lib/x86_64-linux-gnu/ld.so", ""].map(exec_with_loader).concat();
-    let profile = propose(&log, options(None)).expect("a proposal").profile;
+    let profile = propose(&log, options(None)).unwrap().profile;
     assert_eq!(profile.nova.execute, ["/app/web", "/nix/store/x-glibc/lib/ld.so", "/usr/lib/x86_64-linux-gnu/ld.so"]);
-    assert_eq!(profile.nova.programs.len(), 1, "it starts nothing by itself");
+    assert_eq!(profile.nova.programs.len(), 1, "the loader must not be listed as a program");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn adds_baseline_to_imported_profile() {
         p["nova"] = json!({"programs": [], "execute": []});
     });
     let log = record("execve", |l| (l["program"], l["sha256"]) = (json!("/app/web"), json!("01".repeat(32))));
-    let next = propose(&log, options(Some(imported))).expect("a proposal").profile;
+    let next = propose(&log, options(Some(imported))).unwrap().profile;
     for name in ["read", "listen", "mmap", "exit_group"] {
         assert_eq!(next.decide(&call(name, [0; SYSCALL_ARG_COUNT], None)).reason, SyscallReason::Listed, "{name}");
     }
@@ -121,7 +121,7 @@ fn adds_baseline_to_imported_profile() {
 fn extends_live_profile_from_denial() {
     let live = profile(|_| {});
     let log = record("listen", |l| (l["verdict"], l["reason"]) = (json!("deny"), json!("call_not_listed")));
-    let next = propose(&log, options(Some(live.clone()))).expect("a proposal").profile;
+    let next = propose(&log, options(Some(live.clone()))).unwrap().profile;
     let changes = compare(Some(&live), &next);
     assert_eq!(changes.iter().map(|change| change.what.as_str()).collect::<Vec<_>>(), ["listen"]);
     assert_eq!(next.serial, live.serial + 1);
@@ -131,9 +131,12 @@ fn extends_live_profile_from_denial() {
 fn reuses_executable_dir_of_live_profile() {
     let live = profile(|p| p["nova"]["execute"] = json!(["/lib", "/usr/bin"]));
     let log = record("execve", |l| (l["program"], l["sha256"]) = (json!("/usr/bin/tool"), json!("01".repeat(32))));
-    let next = propose(&log, options(Some(live.clone()))).expect("a proposal").profile;
+    let next = propose(&log, options(Some(live.clone()))).unwrap().profile;
     assert_eq!(next.nova.execute, live.nova.execute);
-    assert_eq!(next.decide(&call("execve", [0; SYSCALL_ARG_COUNT], exec_of("/usr/bin/tool", 1))).reason, SyscallReason::Listed);
+    assert_eq!(
+        next.decide(&call("execve", [0; SYSCALL_ARG_COUNT], exec_of("/usr/bin/tool", 1))).reason,
+        SyscallReason::Listed
+    );
 }
 
 #[test]
@@ -143,42 +146,44 @@ fn collapses_excess_paths_into_dirs() {
         record("execve", |l| (l["program"], l["sha256"]) = (json!(path), json!("01".repeat(32))))
     };
     let log: String = (0..300).map(exec).collect();
-    let profile = propose(&log, options(None)).expect("a proposal").profile;
+    let profile = propose(&log, options(None)).unwrap().profile;
     assert_eq!(profile.nova.execute, ["/usr/lib/helper", "/usr/bin"]);
     assert_eq!(profile.nova.programs.len(), 300);
 }
 
 #[test]
 fn rejects_empty_log_or_multiple_images() {
-    let propose_error = |log: &str| propose(log, options(None)).expect_err("refused").to_string();
+    let propose_error = |log: &str| propose(log, options(None)).expect_err("propose must fail").to_string();
     assert!(propose_error("").contains("record it first"));
     let other = record("listen", |l| l["image"] = json!(format!("sha256:{}", "cd".repeat(32))));
     let both = record("listen", |_| {}) + &other;
     assert!(propose_error(&both).contains("--image"));
-    let image = ImageDigest::new(format!("sha256:{}", "cd".repeat(32))).expect("a digest");
-    let chosen = propose(&both, ProposalOptions { image: Some(image.clone()), ..options(None) }).expect("a proposal");
+    let image = ImageDigest::new(format!("sha256:{}", "cd".repeat(32))).unwrap();
+    let chosen = propose(&both, ProposalOptions { image: Some(image.clone()), ..options(None) }).unwrap();
     assert_eq!(chosen.profile.image, image);
 }
 
 fn exec_record(tenant: &str, path: &str) -> String {
-    record("execve", |l| (l["tenant"], l["program"], l["sha256"]) = (json!(tenant), json!(path), json!("01".repeat(32))))
+    record("execve", |l| {
+        (l["tenant"], l["program"], l["sha256"]) = (json!(tenant), json!(path), json!("01".repeat(32)))
+    })
 }
 
 #[test]
 fn keeps_tenants_apart() {
     let log = exec_record("other", "/bin/id") + &exec_record("t", "/app/web");
-    assert!(propose(&log, options(None)).expect_err("ambiguous").to_string().contains("--tenant"));
-    let other = |from| ProposalOptions { tenant: Some("other".parse().expect("an id")), ..options(from) };
-    let chosen = propose(&log, other(None)).expect("a proposal").profile;
+    assert!(propose(&log, options(None)).unwrap_err().to_string().contains("--tenant"));
+    let other = |from| ProposalOptions { tenant: Some("other".parse().unwrap()), ..options(from) };
+    let chosen = propose(&log, other(None)).unwrap().profile;
     assert_eq!((chosen.tenant.as_str(), chosen.nova.execute), ("other", vec!["/bin/id".to_owned()]));
     let live = profile(|_| {});
-    assert_eq!(propose(&log, options(Some(live.clone()))).expect("a proposal").profile.nova, live.nova);
+    assert_eq!(propose(&log, options(Some(live.clone()))).unwrap().profile.nova, live.nova);
     assert!(propose(&log, other(Some(live))).is_err());
 }
 
 #[test]
 fn warns_about_executable_directories() {
-    let warnings = |path, from| propose(&exec_record("t", path), options(from)).expect("a proposal").warnings.concat();
+    let warnings = |path, from| propose(&exec_record("t", path), options(from)).unwrap().warnings.concat();
     assert_eq!(warnings("/app/web", None), "");
     let staged = warnings("/var/tools/tool", None);
     assert!(staged.contains("/var/tools") && staged.contains("EXDEV"), "{staged}");
@@ -188,6 +193,6 @@ fn warns_about_executable_directories() {
 #[test]
 fn keeps_unlimited_execute_of_live_profile() {
     let live = profile(|p| p["nova"]["execute"] = json!([]));
-    let next = propose(&exec_record("t", "/bin/id"), options(Some(live))).expect("a proposal").profile;
+    let next = propose(&exec_record("t", "/bin/id"), options(Some(live))).unwrap().profile;
     assert!(next.nova.execute.is_empty() && next.nova.programs.len() == 2, "{:?}", next.nova);
 }

@@ -1,4 +1,4 @@
-//! The app of the guest: three ports with different manners, on loopback TCP.
+//! The guest app: loopback TCP ports with different behaviours.
 
 use std::net::Ipv4Addr;
 
@@ -6,24 +6,24 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-/// Speaks first, echoes to the end, then says in eight bytes how much that was.
+/// Sends a greeting, echoes until EOF, then sends the byte count as a big-endian `u64`.
 pub(super) const ECHO: u16 = 8080;
-/// Speaks first and ends its side at once, then counts what still comes.
+/// Sends a greeting, half-closes immediately, then counts the bytes it receives.
 pub(super) const HALF_CLOSE: u16 = 8081;
-/// Declared to the relay, but nobody listens.
+/// Declared to the relay, but has no listener.
 pub(super) const CLOSED: u16 = 8082;
-/// Not declared to the relay, though somebody listens.
+/// Has a listener, but is not declared to the relay.
 pub(super) const UNDECLARED: u16 = 8083;
-/// What the app says first.
+/// Sent by the app before it reads anything.
 pub(super) const GREETING: &[u8] = b"the app speaks first\n";
 
-/// The running app.
+/// Handle to the running app.
 pub(super) struct Apps {
-    /// How much each connection of [`ENDS_FIRST`] still sent.
+    /// Bytes received on each [`HALF_CLOSE`] connection.
     pub(super) byte_counts: mpsc::UnboundedReceiver<usize>,
 }
 
-/// Starts every part of it.
+/// Starts all listeners.
 pub(super) async fn start() -> std::io::Result<Apps> {
     let (count_tx, byte_counts) = mpsc::unbounded_channel();
     serve(ECHO, |stream| async move { echo(stream).await }).await?;
@@ -63,7 +63,7 @@ async fn half_close_then_count(mut stream: TcpStream, count_tx: &mpsc::Unbounded
     stream.shutdown().await?;
     let mut received = Vec::new();
     stream.read_to_end(&mut received).await?;
-    // Fails only when the checks have ended.
+    // Fails only after the checks have finished.
     let _ = count_tx.send(received.len());
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The supervisor's side of what guests dial: its listener, its table and its reader of hellos, and who called.
+//! Accepts guest connections with the supervisor's own vsock listener, endpoint table and hello
+//! reader.
 
 use std::io;
 use std::sync::Arc;
@@ -14,29 +15,30 @@ use tokio::time::timeout;
 
 use crate::stand::CID_X;
 
-/// For a connection to arrive. The relay's presence waits up to two seconds between two tries.
+/// Time to wait for a guest connection. The relay backs off for up to two seconds between presence
+/// attempts.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One connection of a guest.
+/// An accepted guest connection.
 pub(super) struct GuestConnection {
-    /// The peer as the kernel names it.
+    /// Peer CID reported by the kernel.
     pub(super) cid: u32,
-    /// Whose endpoint that is.
+    /// Workload of the endpoint with that CID.
     pub(super) workload: Option<String>,
-    /// What it said, read with that endpoint's token.
+    /// The hello, validated against that endpoint's boot token.
     pub(super) hello: Result<(Hello, GuestStream), ReceiveHelloError>,
-    /// How long saying it took.
+    /// Time spent reading the hello.
     pub(super) elapsed: Duration,
 }
 
-/// All of them, in order.
+/// Queue of accepted guest connections.
 pub(super) struct GuestAcceptor {
     receiver: mpsc::UnboundedReceiver<GuestConnection>,
     held: Vec<GuestStream>,
 }
 
 impl GuestAcceptor {
-    /// Listens as the supervisor does.
+    /// Listens on `port` the same way the supervisor does.
     pub(super) fn listen(port: u32, table: Arc<EndpointTable>) -> io::Result<Self> {
         let listener = VsockListener::bind(port)?;
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -48,47 +50,56 @@ impl GuestAcceptor {
         Ok(Self { receiver, held: Vec::new() })
     }
 
-    /// The next one.
+    /// Waits for the next connection.
     pub(super) async fn next(&mut self) -> anyhow::Result<GuestConnection> {
-        timeout(ACCEPT_TIMEOUT, self.receiver.recv()).await.context("nothing arrived")?.context("the listener failed")
+        timeout(ACCEPT_TIMEOUT, self.receiver.recv())
+            .await
+            .context("timed out waiting for a guest connection")?
+            .context("the listener failed")
     }
 
-    /// Holds a connection open to the end, so that its guest does not dial again.
+    /// Keeps a connection open so that its guest does not reconnect.
     pub(super) fn hold_open(&mut self, stream: GuestStream) {
         self.held.push(stream);
     }
 
-    /// The next one, which must be a valid hello of guest x.
+    /// Waits for the next connection and checks that it is a valid hello from guest x.
     pub(super) async fn expect_hello_from_x(&mut self, kind: HelloKind, target: &str) -> anyhow::Result<GuestStream> {
         let connection = self.next().await?;
         connection.ensure_from_x()?;
         let (hello, stream) = connection.hello?;
         let actual = (hello.kind, hello.target.as_str(), hello.framed);
-        ensure!(actual == (kind, target, false), "the hello says {actual:?}");
+        ensure!(actual == (kind, target, false), "unexpected hello: {actual:?}");
         Ok(stream)
     }
 }
 
 impl GuestConnection {
-    /// Whatever it said, it must be guest x.
+    /// Checks that the connection is attributed to guest x, regardless of its hello.
     pub(super) fn ensure_from_x(&self) -> anyhow::Result<()> {
-        ensure!(self.cid == CID_X, "the peer's CID is {}", self.cid);
-        ensure!(self.workload.as_deref() == Some("x"), "the workload is {:?}", self.workload);
+        ensure!(self.cid == CID_X, "unexpected peer CID {}", self.cid);
+        ensure!(self.workload.as_deref() == Some("x"), "unexpected workload {:?}", self.workload);
         Ok(())
     }
 
-    /// It must be guest x and its hello refused as `wanted`.
+    /// Checks that the connection came from guest x and that its hello was rejected with
+    /// `expected`.
     pub(super) fn ensure_rejected(&self, expected: ReceiveHelloError) -> anyhow::Result<()> {
         self.ensure_from_x()?;
         match &self.hello {
-            Err(error) => ensure!(*error == expected, "refused, but as {error:?}"),
-            Ok((hello, _)) => anyhow::bail!("accepted: {:?} {:?}", hello.kind, hello.target),
+            Err(error) => ensure!(*error == expected, "rejected with unexpected error {error:?}"),
+            Ok((hello, _)) => anyhow::bail!("hello was accepted: {:?} {:?}", hello.kind, hello.target),
         }
         Ok(())
     }
 }
 
-async fn identify(cid: u32, socket: GuestSocket, table: Arc<EndpointTable>, sender: mpsc::UnboundedSender<GuestConnection>) {
+async fn identify(
+    cid: u32,
+    socket: GuestSocket,
+    table: Arc<EndpointTable>,
+    sender: mpsc::UnboundedSender<GuestConnection>,
+) {
     let start = Instant::now();
     let endpoint = table.load().by_cid(cid).map(|endpoint| endpoint.spec());
     let hello = match (&endpoint, UnixStream::new(socket)) {
@@ -96,6 +107,6 @@ async fn identify(cid: u32, socket: GuestSocket, table: Arc<EndpointTable>, send
         _ => Err(ReceiveHelloError::Invalid),
     };
     let workload = endpoint.map(|spec| spec.workload.id.to_string());
-    // Fails only when the checks have ended.
+    // Fails only after the checks have finished.
     let _ = sender.send(GuestConnection { cid, workload, hello, elapsed: start.elapsed() });
 }

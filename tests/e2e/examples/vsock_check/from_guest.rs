@@ -1,4 +1,5 @@
-//! What a guest dials: who it is comes from the kernel, whatever it says.
+//! Checks guest-initiated connections. The guest's identity comes from the kernel's peer CID, never
+//! from its hello.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsRawFd;
@@ -15,28 +16,40 @@ use tokio::net::TcpStream;
 use tokio_vsock::VsockStream;
 
 use crate::arrivals::GuestAcceptor;
-use crate::stand::{CID_SERVICE_A, CID_X, HOST_PORT, Fixture};
+use crate::stand::{CID_SERVICE_A, CID_X, Fixture, HOST_PORT};
 use crate::{CheckResult, Reporter};
 
 /// The relay's proxy port.
 const PROXY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 3128);
 /// The relay's port for the dependency `db.t.nova:5432`.
 const DEPENDENCY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 1, 1), 5432);
-/// Minimum time before a silent guest is refused.
+/// Minimum time before a guest with an incomplete hello is rejected.
 const MIN_HELLO_TIMEOUT: Duration = Duration::from_millis(1900);
 
 pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture, acceptor: &mut GuestAcceptor) {
-    report.check("the supervisor's port can be taken only once", async { port_is_exclusive() }).await;
-    report.check("the relay's presence arrives as the peer's CID", presence(acceptor)).await;
-    report.check("a proxy connection arrives as the peer's CID and keeps half-close", proxy(acceptor)).await;
-    report.check("a dependency connection names what it wants, not who wants it", dependency(acceptor)).await;
-    report.check("a hello that names another workload is still the peer's", ignores_claimed_name(fixture, acceptor)).await;
-    report.check("another endpoint's boot token is refused as the peer's", rejects_foreign_token(fixture, acceptor)).await;
-    report.check("a hello that only the host may send is refused", rejects_host_only_hello(fixture, acceptor)).await;
-    report.check("bytes that are no hello are refused", rejects_garbage(acceptor)).await;
-    report.check("a guest that says nothing is closed after two seconds", times_out_partial_hello(acceptor)).await;
-    report.check("dialling the host by its other CID changes nobody's identity", host_cid_keeps_identity(fixture, acceptor)).await;
-    report.check("a process cannot choose the CID that it dials from", async { cannot_bind_other_cid() }).await;
+    report.check("the supervisor's port can be bound only once", async { port_is_exclusive() }).await;
+    report.check("a presence connection is identified by peer CID", presence(acceptor)).await;
+    report.check("a proxy connection is identified by peer CID and supports half-close", proxy(acceptor)).await;
+    report.check("a dependency hello carries the target, not the source", dependency(acceptor)).await;
+    report
+        .check("a hello naming another workload is attributed to the peer", ignores_claimed_name(fixture, acceptor))
+        .await;
+    report
+        .check(
+            "another endpoint's boot token is rejected and attributed to the peer",
+            rejects_foreign_token(fixture, acceptor),
+        )
+        .await;
+    report.check("a host-only hello from a guest is rejected", rejects_host_only_hello(fixture, acceptor)).await;
+    report.check("a malformed hello is rejected", rejects_garbage(acceptor)).await;
+    report.check("an incomplete hello times out after two seconds", times_out_partial_hello(acceptor)).await;
+    report
+        .check(
+            "connecting to the host CID does not change the peer identity",
+            host_cid_keeps_identity(fixture, acceptor),
+        )
+        .await;
+    report.check("a process cannot choose its source CID", async { cannot_bind_other_cid() }).await;
 }
 
 fn port_is_exclusive() -> CheckResult {
@@ -47,10 +60,11 @@ fn port_is_exclusive() -> CheckResult {
     Ok("address in use".into())
 }
 
-/// Closed by us, the relay comes again.
+/// The relay reconnects after the host closes its presence connection.
 async fn presence(acceptor: &mut GuestAcceptor) -> CheckResult {
     drop(acceptor.expect_hello_from_x(HelloKind::Presence, "").await?);
-    let second = acceptor.expect_hello_from_x(HelloKind::Presence, "").await.context("after the first was closed")?;
+    let second =
+        acceptor.expect_hello_from_x(HelloKind::Presence, "").await.context("after closing the first connection")?;
     acceptor.hold_open(second);
     Ok(format!("peer CID {CID_X}, twice"))
 }
@@ -67,28 +81,29 @@ async fn dependency(acceptor: &mut GuestAcceptor) -> CheckResult {
     exchange_with_half_close(app, stream).await
 }
 
-/// The supervisor answers only after the app has ended its side: a link without half-close loses the answer.
+/// Responds only after the app has half-closed, so a link without half-close support would lose the
+/// response.
 async fn exchange_with_half_close(mut app: TcpStream, mut stream: GuestStream) -> CheckResult {
     stream.write_all(b"first").await?;
     let mut first = [0; 5];
     app.read_exact(&mut first).await?;
-    app.write_all(b"question").await?;
+    app.write_all(b"request").await?;
     app.shutdown().await?;
     let (mut request, mut response) = (Vec::new(), Vec::new());
     stream.read_to_end(&mut request).await?;
-    stream.write_all(b"late answer").await?;
+    stream.write_all(b"late response").await?;
     stream.shutdown().await?;
     app.read_to_end(&mut response).await?;
     let actual = (&first[..], request.as_slice(), response.as_slice());
-    ensure!(actual == (&b"first"[..], &b"question"[..], &b"late answer"[..]), "{actual:?}");
-    Ok(format!("peer CID {CID_X}, answered after the end"))
+    ensure!(actual == (&b"first"[..], &b"request"[..], &b"late response"[..]), "{actual:?}");
+    Ok(format!("peer CID {CID_X}, response delivered after half-close"))
 }
 
 async fn ignores_claimed_name(fixture: &Fixture, acceptor: &mut GuestAcceptor) -> CheckResult {
     let target = "service-a.t.nova:443";
     let _guest = dial(CID_X, &hello(HelloKind::Dependency, fixture.x.guest.boot_token, target)).await?;
     acceptor.expect_hello_from_x(HelloKind::Dependency, target).await?;
-    Ok("decided as x".into())
+    Ok("attributed to x".into())
 }
 
 async fn rejects_foreign_token(fixture: &Fixture, acceptor: &mut GuestAcceptor) -> CheckResult {
@@ -100,29 +115,30 @@ async fn rejects_foreign_token(fixture: &Fixture, acceptor: &mut GuestAcceptor) 
 async fn rejects_host_only_hello(fixture: &Fixture, acceptor: &mut GuestAcceptor) -> CheckResult {
     let _guest = dial(CID_X, &hello(HelloKind::Tcp, fixture.x.guest.boot_token, "8080")).await?;
     acceptor.next().await?.ensure_rejected(ReceiveHelloError::Invalid)?;
-    Ok("refused".into())
+    Ok("rejected".into())
 }
 
 async fn rejects_garbage(acceptor: &mut GuestAcceptor) -> CheckResult {
     let mut guest = dial(CID_X, b"GET http://service-a.t.nova/ HTTP/1.1\r\n\r\n").await?;
     acceptor.next().await?.ensure_rejected(ReceiveHelloError::Invalid)?;
     let mut response = Vec::new();
-    // A close before everything was read is a reset.
+    // Closing with unread data causes a reset.
     let _ = guest.read_to_end(&mut response).await;
-    ensure!(response.is_empty(), "answered {response:?}");
-    Ok("closed without an answer".into())
+    ensure!(response.is_empty(), "unexpected response {response:?}");
+    Ok("closed without a response".into())
 }
 
 async fn times_out_partial_hello(acceptor: &mut GuestAcceptor) -> CheckResult {
     let mut guest = dial(CID_X, b"NOVR").await?;
     let connection = acceptor.next().await?;
     connection.ensure_rejected(ReceiveHelloError::Invalid)?;
-    ensure!(connection.elapsed >= MIN_HELLO_TIMEOUT, "after {:?}", connection.elapsed);
-    ensure!(guest.read(&mut [0]).await.unwrap_or(0) == 0, "answered");
+    ensure!(connection.elapsed >= MIN_HELLO_TIMEOUT, "closed too early, after {:?}", connection.elapsed);
+    ensure!(guest.read(&mut [0]).await.unwrap_or(0) == 0, "unexpected response");
     Ok(format!("after {:?}", connection.elapsed))
 }
 
-/// CID 2 is the host, and without a host transport also this machine: the caller stays who it is.
+/// CID 2 addresses the host, or the local machine if there is no host transport. Either way the
+/// peer's identity must not change.
 async fn host_cid_keeps_identity(fixture: &Fixture, acceptor: &mut GuestAcceptor) -> CheckResult {
     let host = nix::libc::VMADDR_CID_HOST;
     let _guest = dial(host, &hello(HelloKind::Proxy, fixture.x.guest.boot_token, "")).await?;
@@ -141,12 +157,13 @@ fn cannot_bind_other_cid() -> CheckResult {
 
 pub(super) fn hello(kind: HelloKind, token: BootToken, target: &str) -> Vec<u8> {
     let hello = Hello { kind, framed: false, token: token.0, target: target.to_owned() };
-    // What does not fit becomes nothing, which no check takes for a hello.
+    // An oversized hello encodes as empty, which no check accepts as valid.
     hello.encode().unwrap_or_default()
 }
 
 async fn dial(cid: u32, initial_bytes: &[u8]) -> anyhow::Result<VsockStream> {
-    let mut stream = VsockStream::connect(tokio_vsock::VsockAddr::new(cid, HOST_PORT)).await.context("dialling")?;
+    let mut stream =
+        VsockStream::connect(tokio_vsock::VsockAddr::new(cid, HOST_PORT)).await.context("failed to connect")?;
     stream.write_all(initial_bytes).await?;
     Ok(stream)
 }

@@ -1,14 +1,16 @@
-//! The guest link over AF_VSOCK, for real: both ends of it in one virtual machine, over the kernel's loopback transport.
+//! Tests the guest link over real `AF_VSOCK`. Both ends run in one VM, connected by the kernel's
+//! vsock loopback transport.
 //!
 //! ```text
-//! virtual machine: nova-init --> nova-relay (host_cid 1: the loopback's name for "the other end")
-//!                            \-> this program, which plays the app and, with the supervisor's own code, the supervisor
+//! virtual machine: nova-init --> nova-relay (host_cid 1, the loopback CID)
+//!                            \-> this program, acting as the app and (with the supervisor's code)
+//!                            as the supervisor
 //!   supervisor part, host port 15001  <== AF_VSOCK ==  nova-relay  <-- TCP --  app part
 //!   supervisor part                   == AF_VSOCK ==>  nova-relay, guest port 15080  -- TCP -->  app part
 //! ```
 //!
-//! Each check is one line of JSON on the console, `{"check":..,"ok":..,"detail":..,"ms":..}`, and a last line counts them.
-//! `tests/e2e/tests/vsock/mod.rs` boots the machine and reads them.
+//! Each check prints one JSON line to the console, `{"check":..,"ok":..,"detail":..,"ms":..}`,
+//! followed by a summary line. The `vsock` integration test boots the VM and parses this output.
 
 mod app;
 mod arrivals;
@@ -23,11 +25,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 
 use self::arrivals::GuestAcceptor;
-use self::stand::{HOST_PORT, Fixture};
+use self::stand::{Fixture, HOST_PORT};
 
-/// Word on the kernel's command line without which nothing is tried: AF_VSOCK of a real machine is not ours to open.
+/// Kernel command line parameter that must be present, so that the checks never open `AF_VSOCK`
+/// sockets on a real host.
 const OPT_IN_PARAM: &str = "nova.vsock_check";
-/// Longest time for one check, under an emulator beside a busy compiler.
+/// Timeout for one check, allowing for emulation on a loaded machine.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn main() -> ExitCode {
@@ -41,7 +44,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs every check; whether all of them hold.
+/// Runs all checks and returns whether they passed.
 fn run() -> anyhow::Result<bool> {
     let command_line = std::fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?;
     if !command_line.split_whitespace().any(|param| param == OPT_IN_PARAM) {
@@ -62,10 +65,10 @@ async fn run_all() -> anyhow::Result<bool> {
     Ok(report.failed == 0)
 }
 
-/// What a check found out, for people.
+/// Result of a check. The `Ok` value is a human-readable detail.
 type CheckResult = anyhow::Result<String>;
 
-/// Says what each check showed, as soon as it is known.
+/// Runs checks and prints each result as soon as it is known.
 #[derive(Default)]
 struct Reporter {
     checks: usize,
@@ -75,7 +78,9 @@ struct Reporter {
 impl Reporter {
     async fn check(&mut self, name: &str, future: impl Future<Output = CheckResult>) {
         let start = Instant::now();
-        let outcome = tokio::time::timeout(CHECK_TIMEOUT, future).await.unwrap_or_else(|_| bail!("not done within {CHECK_TIMEOUT:?}"));
+        let outcome = tokio::time::timeout(CHECK_TIMEOUT, future)
+            .await
+            .unwrap_or_else(|_| bail!("timed out after {CHECK_TIMEOUT:?}"));
         self.checks += 1;
         self.failed += usize::from(outcome.is_err());
         let (ok, detail) = match outcome {

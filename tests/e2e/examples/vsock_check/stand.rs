@@ -1,4 +1,4 @@
-//! Who is who in the machine: two endpoints, of which only one can be the loopback's peer.
+//! Test endpoints. There are two, and only x has the CID that loopback connections come from.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,29 +11,28 @@ use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
 use nova_supervisor::net::guest::AppConnector;
 
-/// Where the supervisor listens.
+/// The supervisor's vsock port.
 pub(super) const HOST_PORT: u32 = 15001;
-/// Where the relay listens.
+/// The relay's vsock port.
 pub(super) const GUEST_PORT: u32 = 15080;
-/// Another port of relays, on which nobody listens.
+/// A vsock port with no listener.
 pub(super) const UNUSED_PORT: u32 = 15999;
-/// The loopback's peer, VMADDR_CID_LOCAL: in this machine that is guest x.
+/// `VMADDR_CID_LOCAL`, the peer CID of loopback connections. Assigned to guest x.
 pub(super) const CID_X: u32 = 1;
-/// The guest that x would like to be.
+/// CID of the guest that x tries to impersonate.
 pub(super) const CID_SERVICE_A: u32 = 42;
-/// A guest that does not exist.
+/// A CID that no guest has.
 pub(super) const CID_UNKNOWN: u32 = 4242;
 
-/// The two endpoints.
 pub(super) struct Fixture {
-    /// Of the guest that this machine plays.
+    /// Endpoint of the guest that this VM acts as.
     pub(super) x: EndpointSpec,
-    /// Of the other guest.
+    /// Endpoint of the impersonated guest.
     pub(super) service_a: EndpointSpec,
 }
 
 impl Fixture {
-    /// The boot token is the one that nova-init gave the relay.
+    /// Builds the endpoints. x uses the boot token that nova-init passed to the relay.
     pub(super) fn from_environment() -> anyhow::Result<Self> {
         let hex = std::env::var("NOVA_CHECK_TOKEN").context("NOVA_CHECK_TOKEN")?;
         let mut token = [0; 16];
@@ -44,7 +43,7 @@ impl Fixture {
         })
     }
 
-    /// Both, as the supervisor knows them.
+    /// Returns an endpoint table with both endpoints.
     pub(super) fn table(&self) -> Arc<EndpointTable> {
         let table = EndpointTable::default();
         for spec in [&self.x, &self.service_a] {
@@ -53,13 +52,13 @@ impl Fixture {
         Arc::new(table)
     }
 
-    /// The guest x on another CID.
+    /// Returns x's spec with a different CID.
     pub(super) fn x_with_cid(&self, cid: u32) -> EndpointSpec {
         self.x.clone().with_guest(Guest { backend: Backend::Vsock { cid }, ..self.x.guest.clone() })
     }
 }
 
-/// Relays on `guest_port`; hybrid sockets are nowhere.
+/// Returns a connector for relays on `guest_port`. Its hybrid vsock directory does not exist.
 pub(super) fn connector_for(guest_port: u32) -> AppConnector {
     AppConnector { root: PathBuf::from("/nonexistent"), guest_port, sockets: Arc::default() }
 }

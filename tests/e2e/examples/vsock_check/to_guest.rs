@@ -1,4 +1,5 @@
-//! What the supervisor dials: the relay's answers, whole streams, and nobody being there.
+//! Checks supervisor-initiated connections: relay status codes, bulk transfer, and connections to a
+//! missing peer.
 
 use std::process::Stdio;
 use std::time::Instant;
@@ -18,50 +19,53 @@ use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 use tokio_vsock::{VsockAddr, VsockStream};
 
-use crate::app::{Apps, CLOSED, ECHO, HALF_CLOSE, GREETING, UNDECLARED};
-use crate::stand::{CID_UNKNOWN, CID_X, GUEST_PORT, Fixture, UNUSED_PORT, connector_for};
+use crate::app::{Apps, CLOSED, ECHO, GREETING, HALF_CLOSE, UNDECLARED};
+use crate::stand::{CID_UNKNOWN, CID_X, Fixture, GUEST_PORT, UNUSED_PORT, connector_for};
 use crate::{CheckResult, Reporter};
 
-/// Bytes each way.
+/// Bytes sent in each direction.
 const TRANSFER_LEN: usize = 8 << 20;
-/// Connections at once.
+/// Number of concurrent connections.
 const BURST_CONNECTIONS: usize = 200;
-/// Guest port of the relay that waits for CID 2.
+/// Guest port of the relay that accepts only CID 2.
 const STRICT_PORT: u32 = 15090;
 
 pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture, mut apps: Apps) {
+    report.check("an undeclared port reports Absent", expect_status(&fixture.x, UNDECLARED, HelloStatus::Absent)).await;
     report
-        .check("a port that the guest does not declare is absent", expect_status(&fixture.x, UNDECLARED, HelloStatus::Absent))
+        .check("a port without a listener reports Refused", expect_status(&fixture.x, CLOSED, HelloStatus::Refused))
         .await;
-    report.check("a port on which the app does not listen is refused", expect_status(&fixture.x, CLOSED, HelloStatus::Refused)).await;
     let stale = fixture.x.clone().with_guest(Guest { boot_token: BootToken([0x33; 16]), ..fixture.x.guest.clone() });
     report.check("a wrong boot token is denied", expect_status(&stale, ECHO, HelloStatus::Denied)).await;
-    report.check("a relay closes a peer that is not its host", relay_rejects_non_host(fixture)).await;
+    report.check("the relay rejects a peer other than the host", relay_rejects_non_host(fixture)).await;
     report
-        .check("a guest that waits for its configuration takes none that is not its host's", init_rejects_non_host_config(fixture))
+        .check(
+            "an unconfigured guest accepts a configuration only from the host",
+            init_rejects_non_host_config(fixture),
+        )
         .await;
     let unused = fails_immediately(UNUSED_PORT, CID_X, fixture, Errno::ECONNRESET);
-    report.check("a port on which no relay listens fails at once", unused).await;
+    report.check("connecting to a port without a relay fails immediately", unused).await;
     let unknown_cid = fails_immediately(GUEST_PORT, CID_UNKNOWN, fixture, Errno::ENODEV);
-    report.check("a CID that no guest has fails at once", unknown_cid).await;
-    report.check("the server speaks first and 8 MiB go each way, then the end", echo(fixture)).await;
-    report.check("the app ends its side first and still gets everything", app_half_closes(fixture, &mut apps)).await;
-    report.check("200 connections at once are all served", burst(fixture)).await;
+    report.check("connecting to an unknown CID fails immediately", unknown_cid).await;
+    report.check("a server-first stream carries 8 MiB each way, then EOF", echo(fixture)).await;
+    report.check("the app receives all data after half-closing", app_half_closes(fixture, &mut apps)).await;
+    report.check("200 concurrent connections are all served", burst(fixture)).await;
 }
 
 async fn expect_status(spec: &EndpointSpec, port: u16, expected: HelloStatus) -> CheckResult {
     match connector_for(GUEST_PORT).open(spec, &PortTarget::Tcp(port)).await {
         Err(OpenError::Guest(DialError::Status(status))) if status == expected => Ok(format!("{status:?}")),
         Err(error) => Err(error.into()),
-        Ok(_) => bail!("opened"),
+        Ok(_) => bail!("connection unexpectedly succeeded"),
     }
 }
 
 async fn dial(fixture: &Fixture, port: u16) -> anyhow::Result<GuestStream> {
     let mut stream = connector_for(GUEST_PORT).open(&fixture.x, &PortTarget::Tcp(port)).await?;
     let mut greeting = [0; GREETING.len()];
-    stream.read_exact(&mut greeting).await.context("the app's first bytes")?;
-    ensure!(greeting == GREETING, "greeted with {greeting:?}");
+    stream.read_exact(&mut greeting).await.context("failed to read the app's greeting")?;
+    ensure!(greeting == GREETING, "unexpected greeting {greeting:?}");
     Ok(stream)
 }
 
@@ -79,19 +83,19 @@ async fn echo(fixture: &Fixture) -> CheckResult {
         read.read_to_end(&mut received)
     )?;
     let count = received.split_off(TRANSFER_LEN.min(received.len()));
-    ensure!(received == sent, "{} bytes came back, or other ones", received.len());
-    ensure!(count == (TRANSFER_LEN as u64).to_be_bytes(), "after our end came {count:?}");
+    ensure!(received == sent, "echoed data differs ({} bytes received)", received.len());
+    ensure!(count == (TRANSFER_LEN as u64).to_be_bytes(), "unexpected byte count after EOF: {count:?}");
     Ok(format!("{TRANSFER_LEN} bytes each way in {:?}", start.elapsed()))
 }
 
 async fn app_half_closes(fixture: &Fixture, apps: &mut Apps) -> CheckResult {
     let mut stream = dial(fixture, HALF_CLOSE).await?;
-    ensure!(stream.read(&mut [0]).await? == 0, "no end came");
+    ensure!(stream.read(&mut [0]).await? == 0, "expected EOF");
     stream.write_all(&vec![7; TRANSFER_LEN]).await?;
     stream.shutdown().await?;
-    let received = apps.byte_counts.recv().await.context("the app is gone")?;
-    ensure!(received == TRANSFER_LEN, "the app got {received} bytes");
-    Ok(format!("{received} bytes after the app's end"))
+    let received = apps.byte_counts.recv().await.context("the app has stopped")?;
+    ensure!(received == TRANSFER_LEN, "the app received only {received} bytes");
+    Ok(format!("{received} bytes delivered after half-close"))
 }
 
 async fn burst(fixture: &Fixture) -> CheckResult {
@@ -102,12 +106,12 @@ async fn burst(fixture: &Fixture) -> CheckResult {
     }
     let mut streams = Vec::new();
     while let Some(opened) = dials.join_next().await {
-        streams.push(opened?.with_context(|| format!("after {} others", streams.len()))?);
+        streams.push(opened?.with_context(|| format!("after {} successful connections", streams.len()))?);
     }
     for stream in &mut streams {
         let mut greeting = [0; GREETING.len()];
         stream.read_exact(&mut greeting).await?;
-        ensure!(greeting == GREETING, "greeted with {greeting:?}");
+        ensure!(greeting == GREETING, "unexpected greeting {greeting:?}");
     }
     Ok(format!("{} connections", streams.len()))
 }
@@ -123,50 +127,50 @@ async fn fails_immediately(port: u32, cid: u32, fixture: &Fixture, expected: Err
             Ok(format!("{expected} after {elapsed:?}"))
         }
         Err(error) => Err(error.into()),
-        Ok(_) => bail!("opened"),
+        Ok(_) => bail!("connection unexpectedly succeeded"),
     }
 }
 
-/// Everything fits but the caller: the loopback is CID 1, and this relay waits for CID 2.
+/// The hello is valid, but comes from CID 1 (loopback) while this relay accepts only CID 2.
 async fn relay_rejects_non_host(fixture: &Fixture) -> CheckResult {
     let _relay = start_strict_relay(&fixture.x).await?;
     match connector_for(STRICT_PORT).open(&fixture.x, &PortTarget::Tcp(ECHO)).await {
         Err(OpenError::Guest(DialError::Transport(error))) => {
             use std::io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
             let closed = [UnexpectedEof, ConnectionReset, BrokenPipe, NotConnected].contains(&error.kind());
-            ensure!(closed, "it failed, but with {error}");
+            ensure!(closed, "unexpected error: {error}");
             Ok(format!("closed without a status byte ({error})"))
         }
         Err(error) => Err(error.into()),
-        Ok(_) => bail!("opened"),
+        Ok(_) => bail!("connection unexpectedly succeeded"),
     }
 }
 
-/// A configuration without a mistake, from the loopback: CID 1, and a guest takes that of CID 2 alone.
+/// Pushes a valid configuration from CID 1 (loopback). The guest must accept one only from CID 2.
 async fn init_rejects_non_host_config(fixture: &Fixture) -> CheckResult {
     let mut init = Command::new("/init")
         .args(["--config", &format!("vsock:{CONFIG_PORT}")])
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .context("nova-init as a service")?;
-    let mut stderr_lines = BufReader::new(init.stderr.take().context("a pipe")?).lines();
-    let first_line = stderr_lines.next_line().await?.context("it ended")?;
-    ensure!(first_line.contains("waits for its configuration"), "it says {first_line:?}");
+        .context("failed to start nova-init in service mode")?;
+    let mut stderr_lines = BufReader::new(init.stderr.take().context("stderr is not piped")?).lines();
+    let first_line = stderr_lines.next_line().await?.context("nova-init exited")?;
+    ensure!(first_line.contains("waiting for configuration"), "unexpected first log line {first_line:?}");
     let config = serde_json::json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": hex::encode(fixture.x.guest.boot_token.0),
         "link": {"vsock": {"host_cid": 2}}, "host_ports": [UNUSED_PORT], "guest_port": STRICT_PORT, "framed": false,
         "proxy_port": 3129, "relay_uid": 64001, "at_end": "exit",
     });
     let config = config.to_string();
-    let mut stream = VsockStream::connect(VsockAddr::new(CID_X, CONFIG_PORT)).await.context("dialling")?;
-    // It may be closed before everything is written.
+    let mut stream = VsockStream::connect(VsockAddr::new(CID_X, CONFIG_PORT)).await.context("failed to connect")?;
+    // The peer may close the connection before the write completes.
     let _ = stream.write_all(&[&encode_header(config.len())?[..], config.as_bytes()].concat()).await;
     let mut response = Vec::new();
     let _ = stream.read_to_end(&mut response).await;
-    ensure!(response.is_empty(), "it answered {response:?}");
-    ensure!(init.try_wait()?.is_none(), "it does not wait any more");
-    Ok("closed without an answer, and it still waits".into())
+    ensure!(response.is_empty(), "unexpected response {response:?}");
+    ensure!(init.try_wait()?.is_none(), "nova-init exited");
+    Ok("closed without a response, and nova-init is still waiting".into())
 }
 
 async fn start_strict_relay(spec: &EndpointSpec) -> anyhow::Result<Child> {
@@ -179,9 +183,15 @@ async fn start_strict_relay(spec: &EndpointSpec) -> anyhow::Result<Child> {
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .context("the second relay")?;
-    relay.stdin.take().context("a pipe")?.write_all(config.to_string().as_bytes()).await?;
+        .context("failed to start the second relay")?;
+    relay.stdin.take().context("stdin is not piped")?.write_all(config.to_string().as_bytes()).await?;
     let mut ready = [0; 6];
-    relay.stdout.as_mut().context("a pipe")?.read_exact(&mut ready).await.context("the second relay is not ready")?;
+    relay
+        .stdout
+        .as_mut()
+        .context("stdout is not piped")?
+        .read_exact(&mut ready)
+        .await
+        .context("the second relay is not ready")?;
     Ok(relay)
 }

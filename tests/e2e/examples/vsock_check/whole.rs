@@ -1,5 +1,7 @@
-//! The whole supervisor, as a process, on AF_VSOCK. Loopback's CID may be no endpoint's (only 3 and more are guests'), so what
-//! can be seen here is what becomes of a caller that no endpoint has.
+//! Runs the real supervisor process on `AF_VSOCK`.
+//!
+//! Guest CIDs start at 3, so the loopback CID cannot belong to an endpoint. This can therefore only
+//! check how the supervisor treats an unknown CID.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -20,35 +22,35 @@ use crate::from_guest::hello;
 use crate::stand::{CID_SERVICE_A, CID_X, Fixture};
 use crate::{CheckResult, Reporter};
 
-/// Its host port; the other one is taken by the checks.
+/// The supervisor's vsock port. The other checks occupy the default one.
 const PORT: u32 = 15002;
-/// Its folder.
+/// The supervisor's working directory.
 const DIR: &str = "/tmp/supervisor";
-/// For a close, in a machine that may be held up. The connection would stay open for ever if it were somebody's.
+/// Time to wait for the close, allowing for a stalled VM. An accepted presence connection would
+/// stay open indefinitely.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// For the supervisor to serve.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture) {
-    report.check("the whole supervisor closes a CID that no endpoint has", closes_unknown_cid(fixture)).await;
+    report.check("the supervisor process closes connections from an unknown CID", closes_unknown_cid(fixture)).await;
 }
 
 async fn closes_unknown_cid(fixture: &Fixture) -> CheckResult {
     let mut supervisor = start(fixture)?;
     wait_until_serving(&mut supervisor).await?;
-    // The endpoint's own presence would stay open.
+    // From the endpoint's own CID, this presence connection would stay open.
     let presence = hello(HelloKind::Presence, fixture.service_a.guest.boot_token, "");
     let dialled = Instant::now();
-    let mut guest = VsockStream::connect(VsockAddr::new(CID_X, PORT)).await.context("dialling")?;
-    // Fails when the close was faster.
+    let mut guest = VsockStream::connect(VsockAddr::new(CID_X, PORT)).await.context("failed to connect")?;
+    // Fails if the supervisor has already closed the connection.
     let _ = guest.write_all(&presence).await;
     expect_closed(&mut guest).await?;
-    ensure!(supervisor.try_wait()?.is_none(), "because it ended: {}", fs::read_to_string(log_path())?);
+    ensure!(supervisor.try_wait()?.is_none(), "the supervisor exited: {}", fs::read_to_string(log_path())?);
     Ok(format!("closed after {:?}", dialled.elapsed()))
 }
 
-/// Until its one endpoint would be served, if it called.
+/// Waits until the supervisor would accept connections from its only endpoint.
 async fn wait_until_serving(supervisor: &mut Child) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
@@ -58,13 +60,13 @@ async fn wait_until_serving(supervisor: &mut Child) -> anyhow::Result<()> {
         }
         let exited = supervisor.try_wait()?.is_some();
         if exited || start.elapsed() > STARTUP_TIMEOUT {
-            bail!("the supervisor does not serve ({stage}): {}", fs::read_to_string(log_path())?);
+            bail!("the supervisor is not serving ({stage}): {}", fs::read_to_string(log_path())?);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// What the operator's socket says of the endpoint.
+/// Returns the endpoint's stage as reported by the admin socket.
 async fn stage() -> anyhow::Result<String> {
     let mut admin = UnixStream::connect(Path::new(DIR).join("admin.sock")).await?;
     admin.write_all(b"{\"op\":\"endpoints\"}\n").await?;
@@ -77,13 +79,14 @@ async fn stage() -> anyhow::Result<String> {
 async fn expect_closed(guest: &mut VsockStream) -> anyhow::Result<()> {
     match tokio::time::timeout(CLOSE_TIMEOUT, guest.read(&mut [0])).await {
         Err(_) => bail!("still open after {CLOSE_TIMEOUT:?}"),
-        // An end, or a reset because the hello was not read.
-        Ok(read) => ensure!(read.unwrap_or(0) == 0, "it was answered"),
+        // Either EOF, or a reset because the hello was not read.
+        Ok(read) => ensure!(read.unwrap_or(0) == 0, "unexpected response"),
     }
     Ok(())
 }
 
-/// From files alone, rootless, with one endpoint, whose CID is another.
+/// Starts a rootless, file-configured supervisor with one endpoint, whose CID is not the loopback
+/// CID.
 fn start(fixture: &Fixture) -> anyhow::Result<Child> {
     let dir = Path::new(DIR);
     fs::DirBuilder::new().mode(0o700).create(dir)?;
@@ -109,10 +112,10 @@ fn start(fixture: &Fixture) -> anyhow::Result<Child> {
         .stderr(out)
         .kill_on_drop(true)
         .spawn()
-        .context("the supervisor")
+        .context("failed to start the supervisor")
 }
 
-/// A bundle that knows the endpoint and allows nothing.
+/// Writes a bundle that includes the endpoint and allows nothing.
 fn publish(dir: &Path, endpoints: &str) -> anyhow::Result<()> {
     let pair = KeyPair::es256()?;
     let publish_options = PublishOptions {

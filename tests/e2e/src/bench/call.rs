@@ -1,4 +1,4 @@
-//! How a caller gets to the app behind a proxy, and what it says there.
+//! Describes how a client reaches the app through a proxy, and the request it sends.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,33 +11,34 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
-/// Longest head of an answer to CONNECT.
+/// Maximum size of a CONNECT response head, in bytes.
 const MAX_HEAD_LEN: usize = 4096;
 
-/// A connection, whatever it is made of.
+/// A type-erased byte stream.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
-/// Where the proxy is.
+/// The transport to the proxy.
 #[derive(Clone)]
 pub(super) enum Transport {
     Tcp(SocketAddr),
     Unix(PathBuf),
-    /// The hybrid socket of a guest: a hello goes first, as from the guest's relay.
+    /// A guest's hybrid vsock socket. Each connection starts with a hello, as the guest relay's
+    /// would.
     Guest {
         socket: PathBuf,
         token: [u8; 16],
     },
 }
 
-/// What is asked of the proxy before anything is said to the app.
+/// The tunnel to establish through the proxy before talking to the app.
 #[derive(Clone)]
 pub(super) enum Tunnel {
     Connect(String),
     Socks(String, u16),
 }
 
-/// What a caller does.
+/// A route to the app and the request to send over it.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) transport: Transport,
@@ -47,7 +48,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// A connection to the app, or to a proxy that reads the requests.
+    /// Connects to the app, or to a proxy that parses the requests.
     pub(super) async fn connect(&self) -> anyhow::Result<Box<dyn Stream>> {
         let mut stream = self.transport.open(HelloKind::Proxy).await?;
         match &self.tunnel {
@@ -61,7 +62,7 @@ impl Target {
         })
     }
 
-    /// The same with another request.
+    /// Returns a copy that sends `request` instead.
     pub(super) fn with_request(&self, request: &str) -> Self {
         Self { request: request.into(), ..self.clone() }
     }
@@ -86,28 +87,28 @@ impl Transport {
     }
 }
 
-/// RFC 9110, section 9.3.6.
+/// Establishes an HTTP CONNECT tunnel (RFC 9110, section 9.3.6).
 async fn http_connect(stream: &mut Box<dyn Stream>, target: &str) -> anyhow::Result<()> {
     stream.write_all(format!("CONNECT {target} HTTP/1.1\r\nhost: {target}\r\n\r\n").as_bytes()).await?;
     let mut head = Vec::with_capacity(256);
     while !head.ends_with(b"\r\n\r\n") {
-        // Nobody speaks before us, so nothing of the tunnel can be read here.
-        ensure!(stream.read_buf(&mut head).await? > 0 && head.len() < MAX_HEAD_LEN, "no answer to CONNECT");
+        // The client speaks first in the tunnel, so this cannot read past the head.
+        ensure!(stream.read_buf(&mut head).await? > 0 && head.len() < MAX_HEAD_LEN, "no response to CONNECT");
     }
     ensure!(head.starts_with(b"HTTP/1.1 200 "), "CONNECT: {}", String::from_utf8_lossy(&head));
     Ok(())
 }
 
-/// RFC 1928, without authentication.
+/// Performs a SOCKS5 handshake without authentication (RFC 1928).
 async fn socks5_connect(stream: &mut Box<dyn Stream>, host: &str, port: u16) -> anyhow::Result<()> {
     stream.write_all(&[5, 1, 0]).await?;
     let mut method = [0; 2];
     stream.read_exact(&mut method).await?;
     ensure!(method == [5, 0], "SOCKS5: {method:?}");
-    let length = u8::try_from(host.len()).context("a short name")?;
+    let length = u8::try_from(host.len()).context("host name is too long")?;
     let request = [&[5, 1, 0, 3, length], host.as_bytes(), &port.to_be_bytes()].concat();
     stream.write_all(&request).await?;
-    // With an address of IPv4, which is what both of us have.
+    // Both proxies reply with an IPv4 address, so the length is fixed.
     let mut reply = [0; 10];
     stream.read_exact(&mut reply).await?;
     ensure!(reply[..4] == [5, 0, 0, 1], "SOCKS5: {reply:?}");

@@ -1,4 +1,4 @@
-//! One caller: a plain HTTP/1.1 client.
+//! A minimal HTTP/1.1 client for generating load.
 
 use std::io;
 use std::time::Duration;
@@ -7,14 +7,14 @@ use anyhow::{Context, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::call::{Target, Stream};
+use super::call::{Stream, Target};
 
-/// What takes longer is an error.
+/// Timeout for each client operation.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// What is read and written of long bodies at a time.
+/// Buffer size for reading and writing large bodies.
 const CHUNK_SIZE: usize = 64 * 1024;
 
-/// An open connection of a caller.
+/// An open client connection.
 pub(super) struct Client {
     stream: Box<dyn Stream>,
     buffer: Vec<u8>,
@@ -26,7 +26,7 @@ impl Client {
         Ok(Self { stream, buffer: vec![0; CHUNK_SIZE] })
     }
 
-    /// Sends a request, reads the whole answer, gives its status.
+    /// Sends a request, reads the whole response and returns its status.
     pub(super) async fn round_trip(&mut self, request: &str) -> anyhow::Result<u16> {
         let exchange = async {
             let (status, remaining) = self.start_request(request).await?;
@@ -36,14 +36,15 @@ impl Client {
         with_timeout(exchange).await
     }
 
-    /// Sends a request and reads the head of the answer: its status, and how much of the body is still to come.
+    /// Sends a request and reads the response head. Returns the status and the number of unread
+    /// body bytes.
     pub(super) async fn start_request(&mut self, request: &str) -> anyhow::Result<(u16, usize)> {
         self.stream.write_all(request.as_bytes()).await?;
         self.stream.flush().await?;
         self.read_response_head().await
     }
 
-    /// Reads so much of a body.
+    /// Reads and discards `remaining` body bytes.
     pub(super) async fn read_body(&mut self, mut remaining: usize) -> anyhow::Result<()> {
         while remaining > 0 {
             let len = remaining.min(self.buffer.len());
@@ -52,7 +53,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends so much of a body.
+    /// Sends `remaining` body bytes.
     pub(super) async fn send_body(&mut self, mut remaining: usize) -> anyhow::Result<()> {
         while remaining > 0 {
             let len = remaining.min(self.buffer.len());
@@ -62,12 +63,12 @@ impl Client {
         Ok(self.stream.flush().await?)
     }
 
-    /// Sends the head of a request whose body comes by [`Caller::send_body`].
+    /// Sends a request head. The body follows with [`Client::send_body`].
     pub(super) async fn send_head(&mut self, request: &str) -> anyhow::Result<()> {
         Ok(self.stream.write_all(request.as_bytes()).await?)
     }
 
-    /// The head of an answer.
+    /// Reads a response head. Returns the status and the number of unread body bytes.
     pub(super) async fn read_response_head(&mut self) -> anyhow::Result<(u16, usize)> {
         let mut filled = 0;
         let end = loop {
@@ -75,17 +76,17 @@ impl Client {
             if let Some(offset) = self.buffer[..filled].windows(4).position(|bytes| bytes == b"\r\n\r\n") {
                 break offset + 4;
             }
-            ensure!(filled < self.buffer.len(), "a head without an end");
+            ensure!(filled < self.buffer.len(), "response head is too large");
         };
         let (status, length) = parse_head(std::str::from_utf8(&self.buffer[..end])?)?;
-        let remaining = length.checked_sub(filled - end).context("more than one answer")?;
+        let remaining = length.checked_sub(filled - end).context("unexpected data after the response")?;
         Ok((status, remaining))
     }
 }
 
-/// What stands still is an error, and not a bench that hangs.
+/// Applies [`OPERATION_TIMEOUT`], so that a stall fails the benchmark instead of hanging it.
 pub(super) async fn with_timeout<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    timeout(OPERATION_TIMEOUT, future).await.context("not in time")?
+    timeout(OPERATION_TIMEOUT, future).await.context("timed out")?
 }
 
 async fn read(stream: &mut Box<dyn Stream>, buffer: &mut [u8]) -> io::Result<usize> {
@@ -95,13 +96,13 @@ async fn read(stream: &mut Box<dyn Stream>, buffer: &mut [u8]) -> io::Result<usi
     }
 }
 
-/// Status and length of the body.
+/// Parses the status and `Content-Length` from a response head.
 fn parse_head(head: &str) -> anyhow::Result<(u16, usize)> {
     let mut lines = head.split("\r\n");
-    let status = lines.next().and_then(|line| line.split(' ').nth(1)).context("a status line")?.parse()?;
+    let status = lines.next().and_then(|line| line.split(' ').nth(1)).context("missing status line")?.parse()?;
     let length = lines
         .filter_map(|line| line.split_once(':'))
         .find(|(name, _)| name.eq_ignore_ascii_case("content-length"))
-        .context("an answer without a length")?;
+        .context("response has no content-length")?;
     Ok((status, length.1.trim().parse()?))
 }

@@ -1,57 +1,57 @@
-//! What is measured: cases, and the ways through the proxies that are compared in each.
+//! Benchmark cases and the proxy configurations that each one compares.
 
 use super::call::Target;
 
-/// Something that callers do.
+/// A load pattern, measured against several proxy configurations.
 pub(super) struct Case {
-    /// For `--case` and programs.
+    /// Identifier used by `--case` and in JSON output.
     pub(super) id: &'static str,
     pub(super) title: &'static str,
-    /// Callers at once.
+    /// Number of concurrent clients.
     pub(super) clients: usize,
     pub(super) pattern: Pattern,
-    /// The first is what the others are compared with.
+    /// The first row is the baseline for the others.
     pub(super) rows: Vec<Row>,
 }
 
-/// What is counted.
+/// The traffic that clients generate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pattern {
-    /// One request after the other on each connection.
+    /// Sequential requests on persistent connections.
     KeepAlive,
-    /// A connection for every request.
+    /// A new connection for every request.
     ConnectionPerRequest,
-    /// Answers without end, by the MiB.
+    /// Endless response bodies, counted in MiB.
     Download,
-    /// Bodies without end, by the MiB.
+    /// Endless request bodies, counted in MiB.
     Upload,
 }
 
-/// One way through one proxy.
+/// One route through one proxy.
 pub(super) struct Row {
     pub(super) name: &'static str,
-    /// Of the stand's proxies.
+    /// Index into the testbed's proxies.
     pub(super) proxy: usize,
-    /// Whether muxer and relay are on the way.
+    /// Whether traffic passes through the muxer and the relay.
     pub(super) relayed: bool,
     pub(super) target: Target,
-    /// What must be refused on the same way, and how.
+    /// Requests on the same route that the proxy must deny.
     pub(super) denied: Vec<(Target, Denial)>,
-    /// The audit lines of which there must be one for everything that is counted: their `kind`.
+    /// The `kind` of audit record expected for every counted operation.
     pub(super) audit_kind: Option<&'static str>,
 }
 
-/// What a refusal looks like.
+/// The expected form of a denial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Denial {
-    /// 403, or the end of the connection.
+    /// A 403 response or a closed connection.
     ForbiddenOrClosed,
-    /// No answer: the connection is not made.
+    /// The connection is never established.
     ConnectFails,
 }
 
 impl Pattern {
-    /// What the columns count.
+    /// Returns the unit of the result columns.
     pub(super) fn unit(self) -> &'static str {
         match self {
             Self::KeepAlive | Self::ConnectionPerRequest => "request",

@@ -1,4 +1,4 @@
-//! Many callers at once, and what they and the kernel count.
+//! Load generator: drives concurrent clients and samples the proxy's CPU and memory usage.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,19 +8,18 @@ use tokio::task::JoinSet;
 
 use super::call::Target;
 use super::caller::{Client, with_timeout};
-use super::case::{Case, Pattern, Denial, Row};
+use super::case::{Case, Denial, Pattern, Row};
 use super::stand::Proxy;
 use super::upstream::LARGE_BODY_LEN;
 use super::usage;
 
-/// Threads of the load generator.
 const LOAD_THREADS: usize = 2;
-/// Everybody is connected and warm by then.
+/// Time for all clients to connect and reach a steady state before measuring.
 const WARM_UP: Duration = Duration::from_millis(700);
-/// Connections that are opened at a time when many are only held.
+/// Number of idle connections opened concurrently.
 const CONNECT_BATCH_SIZE: usize = 50;
 
-/// One measurement of one way.
+/// The result of measuring one row once.
 pub(super) struct Sample {
     pub(super) count: u64,
     pub(super) errors: u64,
@@ -28,7 +27,7 @@ pub(super) struct Sample {
     cpu: Duration,
     relay_cpu: Duration,
     pub(super) memory_kb: u64,
-    /// Microseconds, sorted.
+    /// Latencies in microseconds, sorted.
     latencies: Vec<u32>,
 }
 
@@ -37,12 +36,12 @@ impl Sample {
         self.count as f64 / self.seconds
     }
 
-    /// CPU of the proxy for each.
+    /// Returns the proxy's CPU time per operation, in microseconds.
     pub(super) fn cpu_us(&self) -> f64 {
         self.cpu.as_secs_f64() * 1e6 / self.count.max(1) as f64
     }
 
-    /// CPU of muxer and relay for each.
+    /// Returns the CPU time of the muxer and relay per operation, in microseconds.
     pub(super) fn relay_us(&self) -> f64 {
         self.relay_cpu.as_secs_f64() * 1e6 / self.count.max(1) as f64
     }
@@ -53,7 +52,7 @@ impl Sample {
     }
 }
 
-/// The time that counts.
+/// The measurement window.
 #[derive(Clone, Copy)]
 struct Window {
     start: Instant,
@@ -67,7 +66,7 @@ struct Stats {
     last_error: Option<anyhow::Error>,
 }
 
-/// Measures one way once.
+/// Measures one row once.
 pub(super) fn measure(proxy: &Proxy, row: &Row, case: &Case, duration: Duration) -> anyhow::Result<Sample> {
     let (target, pattern) = (Arc::new(row.target.clone()), case.pattern);
     let start = Instant::now() + WARM_UP;
@@ -89,12 +88,12 @@ pub(super) fn measure(proxy: &Proxy, row: &Row, case: &Case, duration: Duration)
     let memory_kb = usage::memory_kb(&proxy.pids)?;
     let mut total = Stats::default();
     for thread in threads {
-        let stats = thread.join().map_err(|_| anyhow::anyhow!("a thread of the load generator broke"))??;
+        let stats = thread.join().map_err(|_| anyhow::anyhow!("load generator thread panicked"))??;
         total.merge(stats);
     }
     if total.latencies.is_empty() {
-        let error = total.last_error.unwrap_or_else(|| anyhow::anyhow!("no answer in {seconds:.1} s"));
-        return Err(error.context("not a single answer"));
+        let error = total.last_error.unwrap_or_else(|| anyhow::anyhow!("no response in {seconds:.1} s"));
+        return Err(error.context("no request succeeded"));
     }
     total.latencies.sort_unstable();
     let count = total.latencies.len() as u64;
@@ -121,14 +120,14 @@ async fn run_client(target: Arc<Target>, pattern: Pattern, window: Window) -> St
         if let Err(error) = run_connection(&target, pattern, window, &mut stats).await {
             stats.errors += u64::from(Instant::now() < window.end);
             stats.last_error = Some(error);
-            // So that a proxy that is down does not turn into a busy loop.
+            // Avoid a busy loop if the proxy is down.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
     stats
 }
 
-/// One connection: until the end, or for one request.
+/// Drives one connection until the window ends, or for a single request if the pattern requires it.
 async fn run_connection(target: &Target, pattern: Pattern, window: Window, stats: &mut Stats) -> anyhow::Result<()> {
     let mut started = Instant::now();
     let mut client = Client::connect(target).await?;
@@ -167,7 +166,7 @@ async fn run_connection(target: &Target, pattern: Pattern, window: Window, stats
 }
 
 impl Stats {
-    /// A call counts where it ends.
+    /// Records an operation if it completed inside the window.
     fn record(&mut self, started: Instant, window: Window) {
         let now = Instant::now();
         if now >= window.start && now < window.end {
@@ -182,26 +181,31 @@ impl Stats {
     }
 }
 
-/// A proxy that serves everybody everything is fast for nothing.
+/// Checks that the proxy allows and denies the expected requests. A proxy that enforces nothing
+/// would make the comparison meaningless.
 pub(super) fn check_enforcement(row: &Row, pattern: Pattern) -> anyhow::Result<()> {
     let send = async |target: &Target| Client::connect(target).await?.round_trip(&target.request).await;
     block_on(async {
         if matches!(pattern, Pattern::KeepAlive | Pattern::ConnectionPerRequest) {
-            let status = send(&row.target).await.context("what the rule allows")?;
-            ensure!(status == 200, "what the rule allows got {status}");
+            let status = send(&row.target).await.context("allowed request failed")?;
+            ensure!(status == 200, "allowed request got status {status}");
         }
         for (target, denial) in &row.denied {
             match (send(target).await, denial) {
                 (Ok(403), Denial::ForbiddenOrClosed) | (Err(_), _) => {}
-                (Ok(status), _) => bail!("what no rule allows got {status}: {}", target.request.trim_end()),
+                (Ok(status), _) => {
+                    bail!("request that should be denied got status {status}: {}", target.request.trim_end())
+                }
             }
         }
         Ok(())
     })
 }
 
-/// Resident memory per connection that was used once and then waits, in kB, and the connections: a proxy keeps what it had of
-/// those that are gone, so that the next ones would seem to cost nothing.
+/// Measures resident memory per idle connection, in kB, after one request on each.
+///
+/// Also returns the connections, which the caller must keep open. Otherwise the proxy reuses their
+/// memory and later connections appear to be free.
 pub(super) fn idle_memory(proxy: &Proxy, target: &Target, count: usize) -> anyhow::Result<(f64, Vec<Client>)> {
     block_on(async {
         let before = usage::memory_kb(&proxy.pids)?;

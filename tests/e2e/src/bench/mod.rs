@@ -1,8 +1,9 @@
-//! `nova-lab bench`: the supervisor and a peer doing the same job in one rotation.
+//! `nova-lab bench`: compares the supervisor with another proxy doing the same job.
 //!
-//! On a machine that is busy with other things only ratios within a rotation mean anything, so the proxies take turns in
-//! short slots and what is reported is the median of the rounds. `ingress` and `egress` say who the peers are and what is
-//! asked of them; the rest is the same for both. `syscalls` has no peer: it compares an app with itself.
+//! On a busy machine only ratios within a round are meaningful, so the proxies alternate in short
+//! runs and the report shows the median over all rounds. `ingress` and `egress` define the proxies
+//! and the cases, and share the remaining modules. `syscalls` compares an app with and without
+//! syscall supervision.
 
 mod call;
 mod caller;
@@ -29,43 +30,43 @@ use case::{Case, Row};
 use load::Sample;
 use stand::Testbed;
 
-/// Connections that are only held, to see what one costs.
+/// Number of idle connections opened to measure memory per connection.
 const IDLE_CONNECTIONS: usize = 1000;
 
-/// What is measured.
+/// A benchmark suite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 enum Suite {
-    /// Calls to a workload, against HAProxy
+    /// Inbound requests to a workload, compared with HAProxy
     Ingress,
-    /// Calls of a workload, against Envoy
+    /// Outbound requests from a workload, compared with Envoy
     Egress,
-    /// An app under control of its syscalls, against the same without
+    /// An app with and without syscall supervision
     Syscalls,
 }
 
 /// Arguments of `nova-lab bench`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// What to measure
+    /// Benchmark suite to run
     #[arg(value_enum)]
     what: Suite,
-    /// Folder of the release binaries
+    /// Directory containing the release binaries
     #[arg(long)]
     bins: PathBuf,
-    /// Envoy, for `egress`
+    /// Path to the Envoy binary (required for `egress`)
     #[arg(long, required_if_eq("what", "egress"))]
     envoy: Option<PathBuf>,
-    /// Seconds of each measurement
+    /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 6)]
     seconds: u64,
-    /// How often each proxy is measured
+    /// Number of measurements per proxy
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Only this case, and no memory
+    /// Run only this case and skip the memory measurement
     #[arg(long)]
     case: Option<String>,
-    /// File whose section about this is written anew
+    /// Markdown file in which to replace this suite's section
     #[arg(long)]
     out: Option<PathBuf>,
     /// Print one JSON object instead of tables
@@ -73,10 +74,11 @@ pub struct Args {
     json: bool,
 }
 
-/// Measures and reports.
+/// Runs the selected suite and prints the report.
 ///
 /// # Errors
-/// When a part does not come up, a proxy serves whom it must not, or nothing could be measured.
+/// Fails if a component does not start, a proxy serves a request that it must deny, or a
+/// measurement yields no data.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let (testbed, description) = match args.what {
         Suite::Syscalls => return syscalls::run(args),
@@ -86,13 +88,13 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
         Suite::Egress => {
             raise_descriptor_limit()?;
-            (egress::start(&args.bins, args.envoy.as_deref().context("--envoy says where it is")?)?, egress::DESCRIPTION)
+            (egress::start(&args.bins, args.envoy.as_deref().context("--envoy is required")?)?, egress::DESCRIPTION)
         }
     };
     compare(args, testbed, description).map(|()| ExitCode::SUCCESS)
 }
 
-/// Checks that the peers refuse what they must, and measures them.
+/// Verifies that each proxy enforces the policy, then measures it.
 fn compare(args: &Args, mut testbed: Testbed, description: &str) -> anyhow::Result<()> {
     check_enforcement(&testbed)?;
     let idle = if args.case.is_none() { idle_memory(&testbed)? } else { Vec::new() };
@@ -109,8 +111,9 @@ fn compare(args: &Args, mut testbed: Testbed, description: &str) -> anyhow::Resu
         println!("{}", report.to_text());
     }
     if let Some(file) = &args.out {
-        document::write_section(file, args.what, &report.to_markdown(description)).with_context(|| file.display().to_string())?;
-        eprintln!("written: {}", file.display());
+        document::write_section(file, args.what, &report.to_markdown(description))
+            .with_context(|| file.display().to_string())?;
+        eprintln!("wrote {}", file.display());
     }
     Ok(())
 }
@@ -120,7 +123,7 @@ fn check_enforcement(testbed: &Testbed) -> anyhow::Result<()> {
         for row in &case.rows {
             load::check_enforcement(row, case.pattern).with_context(|| format!("{}, {}", case.title, row.name))?;
         }
-        eprintln!("{}: all serve what they must, and refuse what they must", case.title);
+        eprintln!("{}: all proxies allow and deny as expected", case.title);
     }
     Ok(())
 }
@@ -129,11 +132,11 @@ fn select_cases(testbed: &mut Testbed, id: Option<&str>) -> anyhow::Result<Vec<C
     let known: Vec<_> = testbed.cases.iter().map(|case| case.id).collect();
     let mut cases = std::mem::take(&mut testbed.cases);
     cases.retain(|case| id.is_none_or(|id| case.id == id));
-    ensure!(!cases.is_empty(), "no such case; there are {}", known.join(", "));
+    ensure!(!cases.is_empty(), "unknown case; expected one of {}", known.join(", "));
     Ok(cases)
 }
 
-/// Per row of the case: one sample per round.
+/// Measures one case. Returns, for each row, one sample per round.
 fn measure(testbed: &mut Testbed, case: &Case, rounds: usize, duration: Duration) -> anyhow::Result<Vec<Vec<Sample>>> {
     let mut samples: Vec<Vec<Sample>> = case.rows.iter().map(|_| Vec::new()).collect();
     for round in 1..=rounds {
@@ -150,12 +153,13 @@ fn measure(testbed: &mut Testbed, case: &Case, rounds: usize, duration: Duration
     Ok(samples)
 }
 
-/// What was measured was a supervisor that keeps its log: nothing without its line.
+/// Checks that the supervisor wrote an audit record for every counted operation, so that the
+/// results include the cost of auditing.
 fn check_audit_log(testbed: &Testbed, row: &Row, sample: &Sample) -> anyhow::Result<()> {
     let Some(kind) = row.audit_kind else { return Ok(()) };
     let records = testbed.count_audit_records(kind, sample.count)?;
     if records < sample.count {
-        bail!("{} were counted and {records} recorded", sample.count);
+        bail!("counted {} operations but found only {records} audit records", sample.count);
     }
     Ok(())
 }
@@ -163,7 +167,8 @@ fn check_audit_log(testbed: &Testbed, row: &Row, sample: &Sample) -> anyhow::Res
 fn idle_memory(testbed: &Testbed) -> anyhow::Result<Vec<(&'static str, f64)>> {
     let (mut results, mut connections) = (Vec::new(), Vec::new());
     for idle in &testbed.idle {
-        let measured = load::idle_memory(&testbed.proxies[idle.proxy], &idle.target, IDLE_CONNECTIONS).context(idle.name)?;
+        let measured =
+            load::idle_memory(&testbed.proxies[idle.proxy], &idle.target, IDLE_CONNECTIONS).context(idle.name)?;
         let (per_connection, open) = measured;
         connections.extend(open);
         eprintln!("{}: {per_connection:.1} kB", idle.name);

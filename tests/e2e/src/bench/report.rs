@@ -1,4 +1,4 @@
-//! From samples to tables.
+//! Aggregates samples into text, Markdown and JSON reports.
 
 use std::process::Command;
 
@@ -10,10 +10,10 @@ use super::case::Case;
 use super::load::Sample;
 use super::{Args, Suite};
 
-/// What everything is compared with: the first row.
+/// Index of the baseline row.
 const BASELINE: usize = 0;
 
-/// The whole outcome.
+/// The results of one benchmark run.
 #[derive(Serialize)]
 pub(super) struct Report {
     what: Suite,
@@ -41,9 +41,10 @@ struct RowReport {
     p50_ms: f64,
     p99_ms: f64,
     cpu_us: f64,
-    /// CPU of muxer and relay for each, in addition.
+    /// Additional CPU time of the muxer and relay per operation.
     relay_us: f64,
-    /// CPU for each divided by that of the first row in the same round: the median, the least and the most.
+    /// CPU time per operation relative to the baseline in the same round: median, minimum and
+    /// maximum.
     ratio: [f64; 3],
     memory_mb: f64,
     errors: u64,
@@ -75,7 +76,7 @@ impl Report {
         })
     }
 
-    /// For a terminal.
+    /// Renders the report for a terminal.
     pub(super) fn to_text(&self) -> String {
         let mut text = format!("{}\n", self.machine);
         for case in &self.cases {
@@ -89,10 +90,11 @@ impl Report {
         text
     }
 
-    /// For its section of `docs/benchmarks.md`, of which `about` says how to read it.
+    /// Renders the report as a section of `docs/benchmarks.md`, introduced by `description`.
     pub(super) fn to_markdown(&self, description: &str) -> String {
         let mut text = format!(
-            "- date: {}\n- machine: {}\n- {}\n- {} rounds of {} s per row, all rows of a table in one rotation; medians\n\n{description}\n",
+            "- date: {}\n- machine: {}\n- {}\n- {} rounds of {} s per row, with the rows of a table \
+             interleaved; values are medians\n\n{description}\n",
             self.date,
             self.machine,
             self.versions.join("\n- "),
@@ -105,9 +107,7 @@ impl Report {
             text.push_str(&format!("### {}\n\n{table}\n\n", case.title));
         }
         if !self.idle.is_empty() {
-            text.push_str(
-                "### Memory of an idle connection\n\n1000 connections, one request on each, then nothing.\n\n",
-            );
+            text.push_str("### Memory per idle connection\n\n1000 connections, each idle after one request.\n\n");
             for idle in &self.idle {
                 text.push_str(&format!("- {}: {:.1} kB\n", idle.proxy, idle.kb_per_connection));
             }
@@ -118,7 +118,11 @@ impl Report {
 
 impl CaseReport {
     fn new(case: &Case, samples: &[Vec<Sample>]) -> Self {
-        let rows = case.rows.iter().zip(samples).map(|(row, row_samples)| RowReport::new(row.name, row_samples, &samples[BASELINE]));
+        let rows = case
+            .rows
+            .iter()
+            .zip(samples)
+            .map(|(row, row_samples)| RowReport::new(row.name, row_samples, &samples[BASELINE]));
         Self { case: case.id, title: case.title, unit: case.pattern.unit(), rows: rows.collect() }
     }
 }

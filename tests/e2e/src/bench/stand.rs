@@ -1,4 +1,5 @@
-//! What both benches need around the proxies: a folder, processes, the signed bundle, the audit log.
+//! Shared setup for the proxy benchmarks: a temporary directory, child processes, the signed bundle
+//! and the audit log.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -19,38 +20,40 @@ use crate::lab::spawn::{LabProcess, run};
 use crate::lab::wait_for;
 
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Threads of each proxy.
+/// Worker threads per proxy.
 pub(super) const WORKERS: usize = 2;
-/// Boot token of every guest.
+/// Boot token shared by all guests.
 pub(super) const TOKEN: [u8; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 
-/// One proxy, which may have several ways in.
+/// The processes of one proxy, which may serve several routes.
 pub(super) struct Proxy {
     pub(super) pids: Vec<u32>,
-    /// Muxer and relay, where they are processes of their own. Their CPU is the guest's, not the proxy's.
+    /// The muxer and relay processes, if any. Their CPU time is attributed to the guest, not the
+    /// proxy.
     pub(super) relay_pids: Vec<u32>,
 }
 
-/// A connection whose memory is looked at, and of which proxy.
+/// A type of connection whose idle memory cost is measured.
 pub(super) struct IdleCase {
     pub(super) name: &'static str,
     pub(super) proxy: usize,
     pub(super) target: Target,
 }
 
-/// Everything that runs, and what is measured of it.
+/// The running processes and the cases to measure against them.
 pub(super) struct Testbed {
     pub(super) proxies: Vec<Proxy>,
     pub(super) cases: Vec<Case>,
     pub(super) idle: Vec<IdleCase>,
-    /// `--version` of the proxies.
+    /// Version strings of the proxies.
     pub(super) versions: Vec<String>,
     processes: Vec<LabProcess>,
     dir: TempDir,
 }
 
 impl Testbed {
-    /// An empty folder, on a disk, where the log of a real node would be.
+    /// Creates an empty testbed under `/var/tmp`, so that the audit log goes to disk as on a real
+    /// node.
     pub(super) fn new() -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-bench-").tempdir_in("/var/tmp")?;
         let (proxies, cases, idle, versions, processes) = Default::default();
@@ -61,7 +64,7 @@ impl Testbed {
         self.dir.path()
     }
 
-    /// Starts a program that runs until the bench ends, and gives its process id.
+    /// Spawns a process that runs until the benchmark ends, and returns its PID.
     pub(super) fn start(&mut self, name: &str, argv: &[String]) -> anyhow::Result<u32> {
         let process = LabProcess::start_in_current_netns(name, self.dir.path(), argv)?;
         let pid = process.pid();
@@ -69,12 +72,12 @@ impl Testbed {
         Ok(pid)
     }
 
-    /// Fails when a process has ended.
+    /// Fails if any process has exited.
     pub(super) fn check_alive(&mut self) -> anyhow::Result<()> {
         self.processes.iter_mut().try_for_each(LabProcess::check_alive)
     }
 
-    /// Waits until what was started does what `look` asks for.
+    /// Polls `probe` until it succeeds or [`WAIT_TIMEOUT`] elapses.
     pub(super) fn wait_for(&mut self, description: &str, probe: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
         wait_for(description, WAIT_TIMEOUT, || {
             self.check_alive()?;
@@ -90,7 +93,8 @@ impl Testbed {
         self.wait_for(&file.display().to_string(), || Ok(fs::metadata(file).map(drop)?))
     }
 
-    /// Starts the supervisor on `endpoints` and `rules`; `more` is configuration that only one bench has.
+    /// Starts the supervisor with the given endpoints and rules. `extra_config` is appended to its
+    /// configuration.
     pub(super) fn start_nova(
         &mut self,
         bins: &Path,
@@ -110,8 +114,8 @@ impl Testbed {
         self.start("supervisor", &[program, "run".into(), "--config".into(), config])
     }
 
-    /// A guest as on a link that loses half-close: the emulated muxer of the pod `pod`, and the relay, of which `relay` is the
-    /// configuration beside the link.
+    /// Starts an emulated muxer and a relay for `pod`, modelling a link that does not preserve
+    /// half-close. `relay` is merged into the relay's configuration.
     pub(super) fn start_guest(
         &mut self,
         bins: &Path,
@@ -130,10 +134,16 @@ impl Testbed {
         }
         write_secret(&dir.join("relay.json"), &config.to_string())?;
         let socket = path_string(&dir.join("guests").join(pod).join("v.sock"));
-        let muxer =
-            [path_string(&bins.join("nova-agent")), "mux".into(), "--socket".into(), socket, "--guest".into(), path_string(&guest)];
+        let muxer = [
+            path_string(&bins.join("nova-agent")),
+            "mux".into(),
+            "--socket".into(),
+            socket,
+            "--guest".into(),
+            path_string(&guest),
+        ];
         let muxer = self.start("mux", &muxer)?;
-        // It reads its configuration from standard input, as nova-init gives it.
+        // The relay reads its configuration from stdin, where `nova-init` normally supplies it.
         let (program, file) = (path_string(&bins.join("nova-relay")), path_string(&dir.join("relay.json")));
         let relay = self.start("relay", &["sh".into(), "-c".into(), "exec \"$0\" < \"$1\"".into(), program, file])?;
         Ok(vec![muxer, relay])
@@ -143,12 +153,14 @@ impl Testbed {
         self.dir().join("audit.jsonl")
     }
 
-    /// The supervisor appends, so that cutting the file is safe. A gigabyte of log is nobody's wish.
+    /// Truncates the audit log, which would otherwise reach gigabytes. This is safe because the
+    /// supervisor opens it in append mode.
     pub(super) fn truncate_audit_log(&self) -> anyhow::Result<()> {
         Ok(fs::OpenOptions::new().write(true).open(self.audit_log())?.set_len(0)?)
     }
 
-    /// Lines of that kind, as soon as there are `at_least` of them, or after a while.
+    /// Counts audit records of `kind`, waiting until there are `at_least` of them or the wait times
+    /// out.
     pub(super) fn count_audit_records(&self, kind: &str, at_least: u64) -> anyhow::Result<u64> {
         let needle = format!("\"kind\":\"{kind}\",\"");
         let matches_kind = |line: &Vec<u8>| line.windows(needle.len()).any(|window| window == needle.as_bytes());
@@ -156,9 +168,9 @@ impl Testbed {
             let file = BufReader::with_capacity(1 << 20, fs::File::open(self.audit_log())?);
             Ok(file.split(b'\n').map_while(Result::ok).filter(matches_kind).count() as u64)
         };
-        wait_for("audit lines", WAIT_TIMEOUT, || {
+        wait_for("audit records", WAIT_TIMEOUT, || {
             let records = count()?;
-            anyhow::ensure!(records >= at_least, "{records} lines");
+            anyhow::ensure!(records >= at_least, "found {records} records");
             Ok(records)
         })
         .or_else(|_| count())
@@ -179,9 +191,10 @@ fn supervisor_config(dir: &Path, ca_fd: i32) -> String {
     )
 }
 
-/// An address that is free now; whoever takes it in between makes the start fail, not the measurement wrong.
+/// Returns a currently unused address. Losing the race for it fails startup but cannot skew a
+/// measurement.
 pub(super) fn free_address(ip: &str) -> anyhow::Result<SocketAddr> {
-    TcpListener::bind((ip, 0))?.local_addr().context("a free address")
+    TcpListener::bind((ip, 0))?.local_addr().context("failed to find a free address")
 }
 
 pub(super) fn first_line(output: &[u8]) -> String {

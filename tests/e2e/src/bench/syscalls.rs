@@ -1,5 +1,7 @@
-//! What control of syscalls costs an app: the same server measures itself in a microVM under its profile, and in one without any. Emulated
-//! machines are slow, so only the ratios mean anything.
+//! Measures the overhead of syscall supervision.
+//!
+//! The same server times itself in two microVMs, one with its profile enforced and one
+//! unsupervised. Emulated VMs are slow, so only the ratios are meaningful.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -14,19 +16,19 @@ use crate::lab::files::X;
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions};
-use crate::lab::stage::{GuestKind, Artifacts};
+use crate::lab::stage::{Artifacts, GuestKind};
 use crate::lab::{recorded, web};
 
-const DESCRIPTION: &str = "One app, the HTTP server of Python, in two microVMs: under the profile that was recorded of it, and without control. \
-It takes the time of each thing itself.\n\n\
-- execve: of a file that is no program, so that nothing starts and only the question to the node is added.\n\
-- start: of a program that the profile lists, until it has ended.\n\
-- request: over loopback; what it calls, the filter in the guest's kernel allows or the node is asked.";
+const DESCRIPTION: &str = "Python's HTTP server runs in two microVMs, one with its recorded profile enforced and one unsupervised. \
+     It times each operation itself.\n\n- execve: of a non-executable file, so that nothing starts and the \
+     only added cost is the round trip to the node.\n- start: runs a program listed in the profile to \
+     completion.\n- request: one request over loopback; each syscall is either allowed by the guest kernel's \
+     filter or decided by the node.";
 
-/// What is measured.
+/// Names of the measured operations.
 const OPERATIONS: [&str; 3] = ["execve", "start", "request"];
 
-/// Each line of its answer is a name and microseconds: the median.
+/// Python script that prints one line per operation: its name and median duration in microseconds.
 const MEASURE_SCRIPT: &str = r#"
 def measure(name, times, action):
     took = []
@@ -53,17 +55,17 @@ measure("start", 20, start)
 measure("request", 100, request)
 "#;
 
-/// Port of the plain one, beside the lab's own apps.
+/// Port of the unsupervised server, distinct from those of the lab's apps.
 const BASELINE_PORT: u16 = 8090;
-/// Starts the server, sends it what to measure, and ends it.
+/// Shell script that starts the server, posts the measurement script to it and kills it.
 const BASELINE_SCRIPT: &str = "/usr/bin/python3 -I -S -c \"$1\" & \
  curl -sS --noproxy '*' --retry 60 --retry-delay 1 --retry-connrefused --data-binary \"$2\" http://127.0.0.1:$3/; kill $!";
 const EXEC_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Microseconds by name.
+/// Median duration in microseconds, by operation.
 type Timings = BTreeMap<String, f64>;
 
-/// Starts a node, brings the app under its profile, measures, reports.
+/// Starts a node, records and enforces the app's profile, then measures and reports.
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(GuestKind::Microvm)? {
         Role::Outer(code) => return Ok(code),
@@ -75,7 +77,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
     recorded::place_without_profile(&node)?;
     recorded::record(&mut node)?;
-    // The profile must allow what is measured later.
+    // Run once while recording, so that the profile allows the measured operations.
     measure_supervised(&node)?;
     recorded::enforce(&mut node)?;
     let mut rounds = Vec::new();
@@ -87,10 +89,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let table = table(&rounds);
     println!("{table}");
     if let Some(file) = &args.out {
-        let head = format!("- date: {}\n- machine: {}, guests emulated unless it has KVM", today()?, describe_machine()?);
+        let head =
+            format!("- date: {}\n- machine: {}, guests emulated unless it has KVM", today()?, describe_machine()?);
         let section = format!("{head}\n- {} rounds; medians\n\n{DESCRIPTION}\n\n{table}\n", rounds.len());
         document::write_section(file, Suite::Syscalls, &section).with_context(|| file.display().to_string())?;
-        eprintln!("written: {}", file.display());
+        eprintln!("wrote {}", file.display());
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -107,24 +110,25 @@ fn measure_baseline(node: &LabNode) -> anyhow::Result<Timings> {
     parse_timings(&output.stdout).with_context(|| output.stderr)
 }
 
-/// The server's own words may stand between.
+/// Parses the script's output, skipping any interleaved server output.
 fn parse_timings(text: &str) -> anyhow::Result<Timings> {
     let parse_line = |parse_line: &str| {
         let (name, micros) = parse_line.split_once(' ')?;
         Some((name.to_owned(), micros.parse().ok()?))
     };
     let timings: Timings = text.lines().filter_map(parse_line).collect();
-    ensure!(OPERATIONS.iter().all(|name| timings.contains_key(*name)), "not all was measured: {text}");
+    ensure!(OPERATIONS.iter().all(|name| timings.contains_key(*name)), "missing measurements in output: {text}");
     Ok(timings)
 }
 
 fn table(rounds: &[(Timings, Timings)]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN);
-    table.set_header(["", "plain us", "under a profile us", "ratio"]);
+    table.set_header(["", "unsupervised us", "supervised us", "ratio"]);
     for name in OPERATIONS {
         let median_of = |value: &dyn Fn(&(Timings, Timings)) -> f64| median(rounds.iter().map(value).collect());
-        let (baseline, supervised) = (median_of(&|(baseline, _)| baseline[name]), median_of(&|(_, supervised)| supervised[name]));
+        let (baseline, supervised) =
+            (median_of(&|(baseline, _)| baseline[name]), median_of(&|(_, supervised)| supervised[name]));
         let ratio = median_of(&|(baseline, supervised)| supervised[name] / baseline[name]);
         table.add_row([name.to_owned(), format!("{baseline:.0}"), format!("{supervised:.0}"), format!("{ratio:.2}")]);
     }

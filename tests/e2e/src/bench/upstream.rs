@@ -1,5 +1,8 @@
-//! The app behind every proxy: HTTP/1.1 with keep-alive, on TCP, in TLS, on a Unix socket, and on a hybrid socket on which it
-//! plays muxer and relay itself, so that one supervisor hop can be compared with one hop of a peer.
+//! The HTTP/1.1 keep-alive server behind every proxy.
+//!
+//! It listens on TCP, TLS, a Unix socket and a hybrid vsock socket. On the last it also acts as
+//! muxer and relay, so that a single supervisor hop can be compared with a single hop of another
+//! proxy.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,17 +17,17 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio_rustls::TlsAcceptor;
 
-/// Bytes of a large answer's body.
+/// Size of the `/large` response body, in bytes.
 pub(super) const LARGE_BODY_LEN: usize = 1024 * 1024;
-/// Large answers in a huge one.
+/// Size of the `/huge` response body, in multiples of the `/large` body.
 pub(super) const HUGE_BODY_CHUNKS: usize = 512;
-/// What `/v1/locked` wants to see as a bearer token.
+/// The bearer token that `/v1/locked` requires.
 pub(super) const BEARER_TOKEN: &str = "bench-key-0123456789abcdef";
-/// Longest request head that is understood.
+/// Maximum size of a request head, in bytes.
 const MAX_HEAD_LEN: usize = 8192;
 const BODY: &[u8; 44] = b"{\"order\": 42, \"state\": \"paid\", \"items\": 30}\n";
 
-/// Where it listens.
+/// The upstream's listeners.
 pub(super) struct Upstream {
     tcp: std::net::TcpListener,
     tls: Option<(std::net::TcpListener, TlsAcceptor)>,
@@ -32,7 +35,7 @@ pub(super) struct Upstream {
     hybrid: Option<std::os::unix::net::UnixListener>,
 }
 
-/// Its answers, made once.
+/// Precomputed responses.
 struct Responses {
     small: Vec<u8>,
     large: Vec<u8>,
@@ -41,7 +44,7 @@ struct Responses {
 }
 
 impl Upstream {
-    /// On loopback TCP, and nothing else so far.
+    /// Binds a loopback TCP listener.
     pub(super) fn bind() -> anyhow::Result<Self> {
         Ok(Self { tcp: listener()?, tls: None, unix: None, hybrid: None })
     }
@@ -55,13 +58,14 @@ impl Upstream {
         Ok(())
     }
 
-    /// The hybrid socket of a guest.
+    /// Also listens on a guest's hybrid vsock socket.
     pub(super) fn listen_hybrid(&mut self, path: &Path) -> anyhow::Result<()> {
         self.hybrid = Some(unix_listener(path)?);
         Ok(())
     }
 
-    /// As a host outside with this chain and key: TLS 1.3, and HTTP/1.1 in it. Gives where.
+    /// Adds a TLS 1.3 listener that uses the PEM chain and key in `identity`, and returns its
+    /// address.
     pub(super) fn listen_tls(&mut self, identity: &str) -> anyhow::Result<SocketAddr> {
         let chain = CertificateDer::pem_slice_iter(identity.as_bytes()).collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;
@@ -77,7 +81,7 @@ impl Upstream {
         Ok(addr)
     }
 
-    /// Serves on a thread of its own until the process ends.
+    /// Serves on a background thread until the process exits.
     pub(super) fn serve(self) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new().name("upstream".into()).spawn(move || {
@@ -101,7 +105,7 @@ fn unix_listener(path: &Path) -> anyhow::Result<std::os::unix::net::UnixListener
     Ok(listener)
 }
 
-/// A connection that breaks is the proxy's business, and shows as an error of the measurement.
+/// Runs all accept loops. Connection errors are ignored here because the clients count them.
 async fn accept(upstream: Upstream) -> anyhow::Result<()> {
     let responses: &'static Responses = Box::leak(Box::new(Responses::new()));
     let mut tasks = tokio::task::JoinSet::new();
@@ -157,12 +161,12 @@ async fn accept_unix(
     }
 }
 
-/// Plays muxer and relay.
+/// Performs the muxer's and the relay's side of the link handshake.
 async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
     let mut line = Vec::with_capacity(MAX_HYBRID_LINE_LEN);
     while line.last() != Some(&b'\n') {
         line.push(stream.read_u8().await?);
-        ensure!(line.len() <= MAX_HYBRID_LINE_LEN, "a long CONNECT line");
+        ensure!(line.len() <= MAX_HYBRID_LINE_LEN, "CONNECT line is too long");
     }
     ensure!(line.starts_with(b"CONNECT "), "not a CONNECT line");
     stream.write_all(b"OK 1024\n").await?;
@@ -171,7 +175,7 @@ async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
     let head = parse_header(&head)?;
     let mut target = vec![0; head.target_len];
     stream.read_exact(&mut target).await?;
-    ensure!(!head.with_target(&target)?.framed, "this link keeps half-close and needs no frames");
+    ensure!(!head.with_target(&target)?.framed, "unexpected framing on a link that preserves half-close");
     stream.write_u8(HelloStatus::Ok as u8).await?;
     Ok(())
 }
@@ -188,12 +192,12 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, responses: &Res
         if buffer.starts_with(b"POST /sink ") {
             return discard_body(stream).await;
         }
-        // Nobody pipelines here and no other request has a body.
+        // Clients never pipeline, and no other request has a body.
         if buffer[..filled].ends_with(b"\r\n\r\n") {
-            respond(&mut stream, &buffer[..filled], responses).await.context("answer")?;
+            respond(&mut stream, &buffer[..filled], responses).await.context("failed to write response")?;
             filled = 0;
         } else if filled == buffer.len() {
-            bail!("a long head");
+            bail!("request head is too large");
         }
     }
 }
@@ -207,7 +211,9 @@ async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, head: &[u8], responses: 
                 stream.write_all(&responses.large[responses.large.len() - LARGE_BODY_LEN..]).await?;
             }
         }
-        _ if head.starts_with(b"GET /v1/locked ") && !has_bearer_token(head) => stream.write_all(&responses.unauthorized).await?,
+        _ if head.starts_with(b"GET /v1/locked ") && !has_bearer_token(head) => {
+            stream.write_all(&responses.unauthorized).await?
+        }
         _ => stream.write_all(&responses.small).await?,
     }
     Ok(stream.flush().await?)
@@ -218,7 +224,7 @@ fn has_bearer_token(head: &[u8]) -> bool {
     head.windows(needle.len()).any(|window| window == needle.as_bytes())
 }
 
-/// Reads a body that nobody ends.
+/// Discards an endless request body.
 async fn discard_body<S: AsyncRead + Unpin>(mut stream: S) -> anyhow::Result<()> {
     let mut buffer = vec![0; 256 * 1024];
     while stream.read(&mut buffer).await? > 0 {}

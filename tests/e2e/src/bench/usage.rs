@@ -1,11 +1,11 @@
-//! What processes have used so far, as the kernel counts it.
+//! Reads the CPU and memory usage of processes from `/proc`.
 
 use std::time::Duration;
 
 use anyhow::Context;
 use nix::unistd::{SysconfVar, sysconf};
 
-/// User and system time of all threads of these processes together.
+/// Returns the total user and system time of all threads of these processes.
 pub(super) fn cpu_time(pids: &[u32]) -> anyhow::Result<Duration> {
     let ticks_per_second = sysconf(SysconfVar::CLK_TCK)?.context("CLK_TCK")?;
     let mut ticks = 0;
@@ -15,7 +15,7 @@ pub(super) fn cpu_time(pids: &[u32]) -> anyhow::Result<Duration> {
     Ok(Duration::from_secs_f64(ticks as f64 / ticks_per_second as f64))
 }
 
-/// Resident memory of these processes together, in kB.
+/// Returns the total resident memory of these processes, in kB.
 pub(super) fn memory_kb(pids: &[u32]) -> anyhow::Result<u64> {
     let mut sum = 0;
     for pid in pids {
@@ -28,8 +28,9 @@ pub(super) fn memory_kb(pids: &[u32]) -> anyhow::Result<u64> {
 
 fn cpu_ticks(pid: u32) -> anyhow::Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The name in parentheses may hold anything; behind it come state and numbers: utime and stime are the 12th and 13th.
-    let (_, fields) = stat.rsplit_once(')').context("the form of /proc/PID/stat")?;
+    // The parenthesized command name can contain any character. After it, `utime` and `stime` are
+    // the 12th and 13th fields (proc(5)).
+    let (_, fields) = stat.rsplit_once(')').context("malformed /proc/PID/stat")?;
     let mut times = fields.split_whitespace().skip(11).map(str::parse::<u64>);
     let (user, system) = (times.next().context("utime")??, times.next().context("stime")??);
     Ok(user + system)

@@ -1,4 +1,4 @@
-//! One binary that plays every part of the lab; see the sub-commands.
+//! Multi-call binary with one subcommand for each lab program and scenario.
 
 use std::process::ExitCode;
 
@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 use nova_e2e::{bench, chaos, demo, lab, node_vm, ovs, programs, upgrade};
 
 #[derive(Parser)]
-#[command(about = "The parts that the node lab is played with", version)]
+#[command(about = "Test programs and scenarios for the node lab", version)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -14,17 +14,17 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// In a guest: runs commands and apps for the lab, which connects through the guest link
+    /// Run commands and apps inside a guest on behalf of the lab
     Agent(programs::agent::Args),
-    /// An HTTP/1.1 app that records what it received
+    /// Run an HTTP/1.1 app that records its requests
     App(programs::app::Args),
-    /// A scripted conversation over one connection; the script is JSON on standard input
+    /// Run a JSON script from stdin over one connection
     Talk(programs::talk::Args),
-    /// Tries every way out of a guest that is not the relay
+    /// Try to leave a guest by every route other than the relay
     Probe(programs::probe::Args),
-    /// Many hostile connections at once
+    /// Open many hostile connections at once
     Flood(programs::flood::Args),
-    /// Callers without retries, who count what was not answered
+    /// Generate load without retries and count failed requests
     Load(programs::load::Args),
     #[command(flatten)]
     Host(HostCommand),
@@ -32,27 +32,27 @@ enum Command {
 
 #[derive(Subcommand)]
 enum HostCommand {
-    /// A TLS server that records what it received
+    /// Run a TLS server that records its requests
     Upstream(programs::upstream::Args),
-    /// A TCP server that speaks first
+    /// Run a TCP server that sends first
     TcpFirst(programs::tcp_first::Args),
-    /// A small authoritative DNS server
+    /// Run a small authoritative DNS server
     Dns(programs::dns::Args),
-    /// A raw mutual TLS client
+    /// Run a raw mutual TLS client
     Client(programs::client::Args),
-    /// The whole scenario against a node of its own
+    /// Start a node and run the demo scenarios against it
     Demo(demo::Args),
-    /// The supervisor against its peers, and what control of syscalls costs
+    /// Benchmark the supervisor and syscall supervision
     Bench(bench::Args),
-    /// Upgrades a node under load, and prints what its callers lost as JSON
+    /// Upgrade a node under load and report failed requests as JSON
     Upgrade(upgrade::Args),
-    /// A node in trouble while it is used, and whether its books balance afterwards, as JSON
+    /// Inject faults under load and report inconsistencies as JSON
     Chaos(chaos::Args),
-    /// A node behind Open vSwitch, and what comes through
+    /// Check which traffic reaches a node behind Open vSwitch
     Ovs,
-    /// Runs a command in a guest of a lab that was kept
+    /// Run a command in a guest of a lab that was kept running
     InGuest(lab::guest::InGuestArgs),
-    /// The checks of a node in a virtual machine of its own; runs only there
+    /// Run the node checks (only inside the node VM)
     NodeVm(node_vm::Args),
     #[command(hide = true)]
     Enter(lab::spawn::Args),

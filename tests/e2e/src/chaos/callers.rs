@@ -1,7 +1,7 @@
-//! Who calls, and what they write down. Nobody tries anything twice.
+//! The clients of the chaos test and their journal. Clients never retry.
 //!
-//! Each request has a path of its own, and each stream of bytes a length of its own: by these they are found again in the audit log and
-//! at the other side.
+//! Every request has a unique path and every byte stream a unique length, which identify them in
+//! the audit log and at the upstream.
 
 use std::time::{Duration, Instant};
 
@@ -13,34 +13,35 @@ use crate::lab::files::{A, X};
 use crate::lab::pki::SecretPipe;
 use crate::lab::spawn::{command, run};
 use crate::lab::world::{TCP_FIRST_HOST, TCP_FIRST_PORT};
-use crate::programs::load::{RequestResult, LoadOutcome};
+use crate::programs::load::{LoadOutcome, RequestResult};
 use crate::programs::now_ms;
 use crate::programs::talk::Step;
 use crate::programs::tcp_first::GREETING;
 
-/// Callers are started anew after so many seconds, with the identity and the roots of that moment.
+/// Length of a round in seconds. Each round starts a new client process with the current identity
+/// and trust bundle.
 const ROUND_SECONDS: &str = "5";
-/// Between two requests of a caller: few enough that two cores have time for everything else.
+/// Delay between a client's requests, chosen so that a two-core machine is not saturated.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(150);
-/// A round, with a last request that is late, on a busy machine.
+/// Timeout for a whole round, allowing for a late final request on a busy machine.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(90);
-/// What takes longer than this hangs.
+/// A stream that takes longer than this counts as hung.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
-/// Where apps find their proxy.
+/// Address of the egress proxy inside a guest.
 const PROXY: &str = "tcp:127.0.0.1:3128";
 
-/// Somebody who sends requests.
+/// The configuration of one request-sending client.
 pub(super) struct ClientSpec {
     pub(super) name: &'static str,
     mode: &'static str,
-    /// It is the app of x; otherwise somebody outside.
+    /// Whether the client runs in the guest of workload x rather than outside the node.
     pub(super) is_app: bool,
     host: &'static str,
-    /// What its paths begin with.
+    /// Prefix of the client's request paths.
     path_prefix: &'static str,
-    /// Whether a rule allows them.
+    /// Whether the policy allows the client's requests.
     pub(super) is_allowed: bool,
-    /// Direction and workload of each record that a request has if it arrives.
+    /// Direction and workload of each audit record expected for a delivered request.
     pub(super) expected_records: &'static [(&'static str, &'static str)],
 }
 
@@ -55,9 +56,9 @@ const EXTERNAL_CLIENT: ClientSpec = ClientSpec {
     is_allowed: true,
     expected_records: &[INGRESS_A],
 };
-const APP_CLIENT: ClientSpec = ClientSpec { name: "app", is_app: true, expected_records: &[EGRESS_X, INGRESS_A], ..EXTERNAL_CLIENT };
+const APP_CLIENT: ClientSpec =
+    ClientSpec { name: "app", is_app: true, expected_records: &[EGRESS_X, INGRESS_A], ..EXTERNAL_CLIENT };
 
-/// All of them.
 pub(super) static CLIENTS: [ClientSpec; 7] = [
     EXTERNAL_CLIENT,
     ClientSpec { name: "new", mode: "new", ..EXTERNAL_CLIENT },
@@ -68,36 +69,36 @@ pub(super) static CLIENTS: [ClientSpec; 7] = [
     ClientSpec { name: "refused-app", path_prefix: "/v1/secrets/", is_allowed: false, ..APP_CLIENT },
 ];
 
-/// What a caller wrote down of its requests of some seconds.
+/// The results of one client for one round.
 pub(super) struct Round {
     pub(super) client: &'static ClientSpec,
-    /// What the paths of its requests begin with, and no others.
+    /// Path prefix unique to this round.
     pub(super) path_prefix: String,
     pub(super) span: TimeSpan,
-    /// Or why there is nothing: it ended with its guest.
+    /// The results, or an error if the client was killed with its guest.
     pub(super) results: Result<Vec<RequestResult>, String>,
 }
 
-/// A stream of bytes.
+/// The result of one byte stream.
 pub(super) struct StreamResult {
     pub(super) is_app: bool,
-    /// What was sent; no other stream has the same length.
+    /// Number of bytes sent, unique to this stream.
     pub(super) bytes: u64,
     pub(super) span: TimeSpan,
-    /// Whether everything came back.
+    /// Whether the server acknowledged every byte.
     pub(super) is_complete: bool,
-    /// How it ended, or why nobody knows: its caller ended with its guest.
+    /// The way the stream ended, or an error if the client was killed with its guest.
     pub(super) end: Result<String, String>,
 }
 
-/// What all callers wrote down.
+/// The results of all clients.
 #[derive(Default)]
 pub(super) struct Journal {
     pub(super) rounds: Vec<Round>,
     pub(super) streams: Vec<StreamResult>,
 }
 
-/// Sends requests, round after round.
+/// Runs rounds of requests until the deadline.
 pub(super) fn run_requests(context: &ChaosContext<'_>, client: &'static ClientSpec) -> anyhow::Result<Vec<Round>> {
     let mut rounds = Vec::new();
     while Instant::now() < context.deadline {
@@ -115,9 +116,15 @@ pub(super) fn run_requests(context: &ChaosContext<'_>, client: &'static ClientSp
     Ok(rounds)
 }
 
-fn run_external_round(context: &ChaosContext<'_>, client: &ClientSpec, path_prefix: &str) -> anyhow::Result<Vec<RequestResult>> {
-    let (current_exe, url) = (std::env::current_exe()?.display().to_string(), format!("https://{}{path_prefix}", client.host));
-    let (to, roots) = (format!("tcp:{}:443", A.ip), context.node.run_dir.join("svids/bundle.pem").display().to_string());
+fn run_external_round(
+    context: &ChaosContext<'_>,
+    client: &ClientSpec,
+    path_prefix: &str,
+) -> anyhow::Result<Vec<RequestResult>> {
+    let (current_exe, url) =
+        (std::env::current_exe()?.display().to_string(), format!("https://{}{path_prefix}", client.host));
+    let (to, roots) =
+        (format!("tcp:{}:443", A.ip), context.node.run_dir.join("svids/bundle.pem").display().to_string());
     let handover = SecretPipe::new(&context.identity())?;
     let (identity_fd, pause) = (handover.fd().to_string(), REQUEST_INTERVAL.as_millis().to_string());
     let mut argv = vec![current_exe.as_str()];
@@ -127,7 +134,11 @@ fn run_external_round(context: &ChaosContext<'_>, client: &ClientSpec, path_pref
     Ok(serde_json::from_slice::<LoadOutcome>(&output.stdout)?.calls)
 }
 
-fn run_guest_round(context: &ChaosContext<'_>, client: &ClientSpec, path_prefix: &str) -> anyhow::Result<Vec<RequestResult>> {
+fn run_guest_round(
+    context: &ChaosContext<'_>,
+    client: &ClientSpec,
+    path_prefix: &str,
+) -> anyhow::Result<Vec<RequestResult>> {
     let (url, pause) = (format!("http://{}{path_prefix}", client.host), REQUEST_INTERVAL.as_millis().to_string());
     let mut argv = vec!["nova-lab"];
     argv.extend(load_args(client, &url, &pause));
@@ -141,7 +152,8 @@ fn load_args<'a>(client: &ClientSpec, url: &'a str, pause: &'a str) -> [&'a str;
     ["load", "--each", "--way", client.mode, "--seconds", ROUND_SECONDS, "--pause-ms", pause, "--url", url]
 }
 
-/// Opens streams of bytes, one after the other: from outside to the app of service-a, or from the app of x to a host outside.
+/// Runs byte streams in sequence until the deadline, either from outside to service-a or from the
+/// app of x to an external host.
 pub(super) fn run_streams(context: &ChaosContext<'_>, is_app: bool) -> anyhow::Result<Vec<StreamResult>> {
     let (mut streams, base_len) = (Vec::new(), if is_app { 50_000 } else { 10_000 });
     let address = format!("{}:5432", A.ip).parse()?;

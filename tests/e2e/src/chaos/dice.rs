@@ -1,9 +1,9 @@
-//! Numbers that follow from a seed.
+//! A deterministic random number generator for reproducible fault schedules.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-/// One row of numbers. Rows with other names have other numbers.
+/// A seeded generator. Each `stream` name yields an independent sequence.
 pub(super) struct SeededRng {
     seed: u64,
     stream: &'static str,
@@ -15,12 +15,12 @@ impl SeededRng {
         Self { seed, stream, counter: 0 }
     }
 
-    /// A number of milliseconds, from `least` to `most`.
+    /// Returns a duration between `min` and `max` milliseconds, inclusive.
     pub(super) fn millis(&mut self, min: u64, max: u64) -> Duration {
         Duration::from_millis(min + self.below(max - min + 1))
     }
 
-    /// Puts `cards` into another order.
+    /// Shuffles `items` in place (Fisher-Yates).
     pub(super) fn shuffle<T>(&mut self, items: &mut [T]) {
         for remaining in (2..=items.len()).rev() {
             let index = usize::try_from(self.below(remaining as u64)).unwrap_or_default();
@@ -29,7 +29,7 @@ impl SeededRng {
     }
 
     fn below(&mut self, limit: u64) -> u64 {
-        // The same for each run of a build, since this hasher has no key of its own.
+        // `DefaultHasher::new` uses fixed keys, so the sequence is stable for a given build.
         let mut hasher = DefaultHasher::new();
         (self.seed, self.stream, self.counter).hash(&mut hasher);
         self.counter += 1;

@@ -1,5 +1,7 @@
-//! Who makes trouble: three hands at the same time. Each does all that it can in random order, and then again, until the time is over.
-//! What it does and how long its pauses are follows from the seed.
+//! The three concurrent fault injectors.
+//!
+//! Each one repeatedly shuffles its faults and injects them one by one until the deadline. The
+//! order and all delays derive from the seed.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -22,9 +24,9 @@ use crate::lab::node::LabNode;
 use crate::lab::wait_for;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Until a pod that started anew serves, while supervisors are killed.
+/// Time allowed for a restarted pod to serve again while supervisors are being killed.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
-/// The slot whose files are on a small disk.
+/// The slot whose files are on the small tmpfs.
 const SMALL_DISK_SLOT: usize = 1;
 
 #[derive(Clone, Copy)]
@@ -34,9 +36,13 @@ enum SupervisorFault {
     FillDisk,
 }
 
-/// Kills supervisors and starts them again, and fills the disk of one.
-pub(super) fn inject_supervisor_faults(context: &ChaosContext<'_>, instances: &mut [SupervisorInstance]) -> anyhow::Result<()> {
-    let mut faults = [SupervisorFault::Kill(0), SupervisorFault::Kill(1), SupervisorFault::KillBoth, SupervisorFault::FillDisk];
+/// Kills and restarts supervisors, and fills the disk of one.
+pub(super) fn inject_supervisor_faults(
+    context: &ChaosContext<'_>,
+    instances: &mut [SupervisorInstance],
+) -> anyhow::Result<()> {
+    let mut faults =
+        [SupervisorFault::Kill(0), SupervisorFault::Kill(1), SupervisorFault::KillBoth, SupervisorFault::FillDisk];
     inject_until_deadline(context, "supervisors", &mut faults, |fault, rng| match fault {
         SupervisorFault::Kill(slot) => {
             kill_supervisor(context, instances, slot)?;
@@ -53,39 +59,50 @@ pub(super) fn inject_supervisor_faults(context: &ChaosContext<'_>, instances: &m
         }
         SupervisorFault::FillDisk => {
             let (filler, duration) = (instances[SMALL_DISK_SLOT].dir.join("fill"), rng.millis(300, 2000));
-            context.history.record(FaultKind::Other, format!("the disk of supervisor {SMALL_DISK_SLOT} is full"), || {
+            context.history.record(FaultKind::Other, format!("fill the disk of supervisor {SMALL_DISK_SLOT}"), || {
                 fill_disk(&filler)?;
                 sleep(duration);
                 fs::remove_file(&filler)?;
-                // What its log could not take is held until it can. Who kills it now takes that with it.
-                wait_for("the log is written again", WAIT_TIMEOUT, || rest::admin_query(context.node, SMALL_DISK_SLOT, "ready").map(drop))
+                // Unwritten audit records are buffered until the disk has space. A kill before they
+                // are flushed would lose them.
+                wait_for("the audit log is writable again", WAIT_TIMEOUT, || {
+                    rest::admin_query(context.node, SMALL_DISK_SLOT, "ready").map(drop)
+                })
             })
         }
     })
 }
 
-fn kill_supervisor(context: &ChaosContext<'_>, instances: &mut [SupervisorInstance], slot: usize) -> anyhow::Result<()> {
-    context.history.record(FaultKind::Kill(slot), format!("supervisor {slot} is killed"), || {
+fn kill_supervisor(
+    context: &ChaosContext<'_>,
+    instances: &mut [SupervisorInstance],
+    slot: usize,
+) -> anyhow::Result<()> {
+    context.history.record(FaultKind::Kill(slot), format!("kill supervisor {slot}"), || {
         instances[slot].kill();
         Ok(())
     })
 }
 
-fn start_supervisor(context: &ChaosContext<'_>, instances: &mut [SupervisorInstance], slot: usize) -> anyhow::Result<()> {
+fn start_supervisor(
+    context: &ChaosContext<'_>,
+    instances: &mut [SupervisorInstance],
+    slot: usize,
+) -> anyhow::Result<()> {
     let program = context.node.artifacts.binary("nova-supervisor");
-    context.history.record(FaultKind::Other, format!("supervisor {slot} starts"), || {
+    context.history.record(FaultKind::Other, format!("start supervisor {slot}"), || {
         instances[slot].start(&program, &context.node.identities)
     })
 }
 
-/// Writes until nothing more fits.
+/// Writes to `path` until the file system is full.
 fn fill_disk(path: &Path) -> anyhow::Result<()> {
     let (mut file, zeros) = (File::create(path)?, vec![0; 1 << 20]);
     loop {
         match file.write_all(&zeros) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(()),
-            Err(error) => return Err(error).context("filling a disk"),
+            Err(error) => return Err(error).context("failed to fill the disk"),
         }
     }
 }
@@ -99,7 +116,8 @@ enum GuestFault {
     ExternalLinkDown,
 }
 
-/// Starts pods anew, kills the node agent, and cuts and delays links: those of guests, and the one of the callers outside.
+/// Restarts pods, kills the node agent, stalls and slows guest links, and takes the external link
+/// down.
 pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
     let node = context.node;
     let mut faults = [
@@ -117,9 +135,9 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
             if workload.id == A.id {
                 context.collect_app_requests()?;
             }
-            context.history.record(FaultKind::Restart(workload.pod), format!("{} starts anew", workload.pod), || {
+            context.history.record(FaultKind::Restart(workload.pod), format!("restart {}", workload.pod), || {
                 node.agent_cli(&["restart", workload.pod])?;
-                wait_for("it serves", BOOT_TIMEOUT, || match node.phase(workload.pod)?.as_str() {
+                wait_for("the pod is serving", BOOT_TIMEOUT, || match node.phase(workload.pod)?.as_str() {
                     "SERVING" => Ok(()),
                     other => bail!("{other}"),
                 })
@@ -127,22 +145,22 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         }
         GuestFault::KillAgent => {
             let downtime = rng.millis(50, 2000);
-            context.history.record(FaultKind::Other, "nova-agent is killed and starts again".to_owned(), || {
+            context.history.record(FaultKind::Other, "kill and restart the node agent".to_owned(), || {
                 node.agent.kill();
                 sleep(downtime);
                 node.agent.restart()?;
-                wait_for("it answers", WAIT_TIMEOUT, || node.agent_cli(&["status"]).map(drop))
+                wait_for("the node agent responds", WAIT_TIMEOUT, || node.agent_cli(&["status"]).map(drop))
             })
         }
         GuestFault::StallLink(workload) => {
             let duration = rng.millis(200, 2000);
-            context.history.record(FaultKind::Other, format!("the link of {} stands still", workload.pod), || {
+            context.history.record(FaultKind::Other, format!("stall the link of {}", workload.pod), || {
                 suspend(muxer_pid(node, workload)?, duration)
             })
         }
         GuestFault::SlowLink(workload) => {
             let interval = rng.millis(20, 80);
-            context.history.record(FaultKind::Other, format!("the link of {} is slow", workload.pod), || {
+            context.history.record(FaultKind::Other, format!("slow down the link of {}", workload.pod), || {
                 let muxer = muxer_pid(node, workload)?;
                 for _ in 0..20 {
                     suspend(muxer, interval)?;
@@ -153,7 +171,7 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         }
         GuestFault::ExternalLinkDown => {
             let duration = rng.millis(200, 1500);
-            context.history.record(FaultKind::Other, "the link of the callers outside is cut".to_owned(), || {
+            context.history.record(FaultKind::Other, "take the external link down".to_owned(), || {
                 node.net.set_outside_link(false)?;
                 sleep(duration);
                 node.net.set_outside_link(true)
@@ -162,12 +180,13 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
     })
 }
 
-/// The process that carries all connections of a guest. An agent that has just started names it in a moment.
+/// Returns the PID of a guest's muxer, which carries all its connections. A restarted agent needs a
+/// moment to report it.
 fn muxer_pid(node: &LabNode, workload: Workload) -> anyhow::Result<Pid> {
-    let pid = wait_for("a muxer", WAIT_TIMEOUT, || {
+    let pid = wait_for("the muxer is running", WAIT_TIMEOUT, || {
         let pod = node.pod(workload.pod)?;
         let muxer = pod["pids"].as_array().and_then(|pids| pids.iter().find(|entry| entry[0] == "muxer"));
-        muxer.and_then(|entry| entry[1].as_i64()).context("there is none")
+        muxer.and_then(|entry| entry[1].as_i64()).context("pod has no muxer process")
     })?;
     Ok(Pid::from_raw(i32::try_from(pid)?))
 }
@@ -186,7 +205,7 @@ enum TrustFault {
     RotateClients,
 }
 
-/// Takes rules away and gives them back, publishes the same ones anew, and gives workloads and callers other identities.
+/// Revokes and restores rules, republishes the bundle, and rotates workload and client identities.
 pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
     let node = context.node;
     let mut faults = [
@@ -201,19 +220,21 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
     inject_until_deadline(context, "trust", &mut faults, |fault, rng| match fault {
         TrustFault::RevokeRule(rule) => {
             let duration = rng.millis(500, 2500);
-            context.history.record(FaultKind::Other, format!("rule {rule} is taken away"), || {
+            context.history.record(FaultKind::Other, format!("revoke rule {rule}"), || {
                 node.publish_rules(&rules(Some(rule)))?;
                 sleep(duration);
                 node.publish_rules(&rules(None))
             })
         }
-        TrustFault::Publish => context.history.record(FaultKind::Other, "a new bundle".to_owned(), || node.publish_rules(&rules(None))),
+        TrustFault::Publish => context
+            .history
+            .record(FaultKind::Other, "publish a new bundle".to_owned(), || node.publish_rules(&rules(None))),
         TrustFault::RotateWorkloads => {
-            let Identities::Files(svids) = &node.identities else { bail!("SVIDs that are no files") };
-            context.history.record(FaultKind::Other, "the workloads get new SVIDs of another CA".to_owned(), || svids.rotate())
+            let Identities::Files(svids) = &node.identities else { bail!("rotation requires file-based SVIDs") };
+            context.history.record(FaultKind::Other, "rotate workload SVIDs to a new CA".to_owned(), || svids.rotate())
         }
         TrustFault::RotateClients => {
-            let description = "the callers outside get an identity of another CA".to_owned();
+            let description = "rotate the external client identity to a new CA".to_owned();
             context.history.record(FaultKind::Other, description, || context.rotate_client_ca())
         }
     })

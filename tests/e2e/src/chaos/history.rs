@@ -1,4 +1,4 @@
-//! What was done to the node, and when.
+//! A timeline of the faults injected into the node.
 
 use std::fmt::Write;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,11 +7,11 @@ use anyhow::Context;
 
 use crate::programs::now_ms;
 
-/// What stands before a problem in a report, and after it.
+/// Amount of history shown before and after a violation.
 const CONTEXT_BEFORE_MS: u64 = 8_000;
 const CONTEXT_AFTER_MS: u64 = 2_000;
 
-/// From when to when something went on, in milliseconds since 1970.
+/// A time interval, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TimeSpan {
     pub(super) start_ms: u64,
@@ -19,12 +19,12 @@ pub(super) struct TimeSpan {
 }
 
 impl TimeSpan {
-    /// Until now.
+    /// Returns the interval from `start_ms` until now.
     pub(super) fn since(start_ms: u64) -> Self {
         Self { start_ms, end_ms: now_ms() }
     }
 
-    /// With so much more at its end.
+    /// Extends the end of the interval by `extra_ms`.
     pub(super) fn extended_by(self, extra_ms: u64) -> Self {
         Self { end_ms: self.end_ms + extra_ms, ..self }
     }
@@ -34,14 +34,13 @@ impl TimeSpan {
     }
 }
 
-/// Something that others must know of to judge.
+/// The fault categories that can excuse a missing record or result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FaultKind {
-    /// The supervisor of this slot was killed.
+    /// The supervisor in this slot was killed.
     Kill(usize),
-    /// A pod started anew.
+    /// The named pod was restarted.
     Restart(&'static str),
-    /// Anything else.
     Other,
 }
 
@@ -51,7 +50,6 @@ struct Event {
     span: TimeSpan,
 }
 
-/// All of it.
 pub(super) struct FaultHistory {
     started_ms: u64,
     events: Mutex<Vec<Event>>,
@@ -62,7 +60,7 @@ impl FaultHistory {
         Self { started_ms: now_ms(), events: Mutex::default() }
     }
 
-    /// Does something and notes it.
+    /// Runs `action` and records it with its duration.
     pub(super) fn record<T>(
         &self,
         kind: FaultKind,
@@ -75,35 +73,37 @@ impl FaultHistory {
         result
     }
 
-    /// Whether a supervisor was killed in that time: the one of `slot`, or any.
+    /// Returns whether the supervisor in `slot`, or any if `None`, was killed during `span`.
     pub(super) fn has_kill(&self, slot: Option<usize>, span: TimeSpan) -> bool {
         let is_match = |kind| matches!(kind, FaultKind::Kill(killed) if slot.is_none_or(|slot| slot == killed));
         self.events().iter().any(|event| is_match(event.kind) && event.span.overlaps(span))
     }
 
-    /// Whether a pod started anew in that time.
+    /// Returns whether `pod` was restarted during `span`.
     pub(super) fn has_restart(&self, pod: &str, span: TimeSpan) -> bool {
         let is_match = |kind| matches!(kind, FaultKind::Restart(restarted) if restarted == pod);
         self.events().iter().any(|event| is_match(event.kind) && event.span.overlaps(span))
     }
 
-    /// How often supervisors were killed.
+    /// Returns the number of supervisor kills.
     pub(super) fn kill_count(&self) -> usize {
         self.events().iter().filter(|event| matches!(event.kind, FaultKind::Kill(_))).count()
     }
 
-    /// What was done around that time, for people: when, for how long, what.
+    /// Formats the events around `span` for a failure report.
     pub(super) fn format_around(&self, span: TimeSpan) -> String {
-        let window = TimeSpan { start_ms: span.start_ms.saturating_sub(CONTEXT_BEFORE_MS), end_ms: span.end_ms + CONTEXT_AFTER_MS };
+        let window = TimeSpan {
+            start_ms: span.start_ms.saturating_sub(CONTEXT_BEFORE_MS),
+            end_ms: span.end_ms + CONTEXT_AFTER_MS,
+        };
         let mut text = format!("  at {}", self.format_span(span));
         for event in self.events().iter().filter(|event| event.span.overlaps(window)) {
-            // Writing to a text cannot fail.
             let _ = write!(text, "\n    {}: {}", self.format_span(event.span), event.description);
         }
         text
     }
 
-    /// All that was done.
+    /// Formats all events.
     pub(super) fn format_all(&self) -> String {
         self.format_around(TimeSpan::since(self.started_ms))
     }

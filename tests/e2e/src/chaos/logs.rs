@@ -1,4 +1,4 @@
-//! The audit logs of all instances, as far as the books need them.
+//! Loads the audit logs of all supervisor instances for invariant checking.
 
 use std::collections::HashMap;
 use std::fs;
@@ -11,7 +11,7 @@ use serde::Deserialize;
 use crate::lab::node::LabNode;
 use crate::lab::spawn::run;
 
-/// A line of an audit log.
+/// The fields of an audit record that the checks use.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct AuditRecord {
@@ -28,19 +28,19 @@ pub(super) struct AuditRecord {
     pub(super) count: u64,
 }
 
-/// The lines of each instance, by slot.
+/// The audit records of each instance, indexed by slot.
 pub(super) struct AuditLogs {
     pub(super) by_slot: Vec<Vec<AuditRecord>>,
-    /// Lines that a process was killed in the middle of.
+    /// Number of unparsable lines, as left by a kill during a write.
     pub(super) truncated: usize,
 }
 
-/// What the log says of a request in one direction.
+/// The audited outcome of a request in one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct AuditedOutcome {
-    /// It was sent to the other side.
+    /// The request was forwarded.
     pub(super) forwarded: bool,
-    /// It was refused, and its caller got an answer that says so.
+    /// The request was denied and the client received an error response.
     pub(super) denied: bool,
 }
 
@@ -57,13 +57,13 @@ impl AuditLogs {
                     Err(_) => logs.truncated += 1,
                 }
             }
-            ensure!(!records.is_empty(), "{} has no lines", path.display());
+            ensure!(!records.is_empty(), "{} has no records", path.display());
             logs.by_slot.push(records);
         }
         Ok(logs)
     }
 
-    /// What `audit verify` finds wrong with them.
+    /// Runs `audit verify` on each log and returns the failures.
     pub(super) fn verify_chains(node: &LabNode, supervisor: &Path) -> Vec<String> {
         let results = node.supervisors.iter().map(|instance| {
             run(Command::new(supervisor).args(["audit", "verify"]).arg(instance.dir.join("audit.jsonl")))
@@ -75,11 +75,13 @@ impl AuditLogs {
         self.by_slot.iter().flatten()
     }
 
-    /// What is said of requests, by direction, workload and path.
+    /// Returns the outcome of each request, keyed by direction, workload and path.
     pub(super) fn request_outcomes(&self) -> HashMap<(&str, &str, &str), AuditedOutcome> {
         let mut outcomes = HashMap::<_, AuditedOutcome>::new();
         for record in self.records().filter(|record| record.kind == "request") {
-            let outcome = outcomes.entry((record.direction.as_str(), record.workload.as_str(), record.path.as_str())).or_default();
+            let outcome = outcomes
+                .entry((record.direction.as_str(), record.workload.as_str(), record.path.as_str()))
+                .or_default();
             outcome.forwarded |= record.verdict == "allow" || record.verdict == "error";
             outcome.denied |= record.verdict == "deny" && record.status != 0;
         }

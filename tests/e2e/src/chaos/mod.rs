@@ -1,12 +1,16 @@
-//! A node in trouble. Callers outside and apps in guests call all the time and try nothing twice. Meanwhile supervisors and the node
-//! agent are killed, pods start anew, links are cut or slow, rules and identities change, and a disk is full, as a seed says. Afterwards
-//! the books must balance.
+//! Chaos test: injects faults into a node under load, then checks its invariants.
+//!
+//! External clients and apps in guests send requests continuously and never retry. Meanwhile, on a
+//! schedule derived from a seed, supervisors and the node agent are killed, pods restart, links are
+//! cut or slowed, rules and identities change, and a disk fills up. Afterwards the clients'
+//! journal, the audit logs and the upstreams' records must agree, and the node must have leaked no
+//! resources.
 //!
 //! ```text
-//! hands --- trouble ---> node <--- calls --- callers
-//!   |                     |                     |
-//! history            logs, upstreams         journal
-//!    \--------------------+----------> books <--/      rest: what is left afterwards
+//! injectors -- faults --> node <-- requests -- clients
+//!     |                    |                      |
+//!  history          logs, upstreams            journal
+//!     \--------------------+-------> checker <----/
 //! ```
 
 mod books;
@@ -32,56 +36,57 @@ use self::callers::{CLIENTS, Journal};
 use self::history::FaultHistory;
 use self::logs::AuditLogs;
 use self::rest::ResourceSnapshot;
-use self::scene::{ChaosContext, rules, request_paths};
+use self::scene::{ChaosContext, request_paths, rules};
 use crate::lab::files::A;
 use crate::lab::identities::Issuer;
 use crate::lab::instance::SupervisorInstance;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
-use crate::lab::stage::{GuestKind, Artifacts};
+use crate::lab::stage::{Artifacts, GuestKind};
 
-/// Logs are written and connections end in their own time.
+/// Time allowed for logs to be flushed and connections to close.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The disk of one instance: more than the 64 MiB that a log must have left, and small enough to be filled in memory.
+/// tmpfs options for one instance's disk: above the 64 MiB of free space that the audit log
+/// requires, yet small enough to fill in memory.
 const SMALL_DISK_OPTIONS: &str = "size=160m,mode=0755";
 
 /// Arguments of `nova-lab chaos`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Repeats the run that printed this seed
+    /// Seed of an earlier run to reproduce
     #[arg(long)]
     seed: Option<u64>,
-    /// How long the trouble goes on
+    /// Duration of fault injection, in seconds
     #[arg(long, default_value_t = 180)]
     seconds: u64,
 }
 
-/// A run: what does not balance, by sort.
+/// The result of a run, with invariant violations grouped by category.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Report {
-    /// What repeats it.
+    /// Seed that reproduces the run.
     pub seed: u64,
-    /// Requests that were sent.
+    /// Number of requests sent.
     pub requests: usize,
-    /// Those that were answered.
+    /// Number of requests that got a response.
     pub answered: usize,
-    /// How often supervisors were killed.
+    /// Number of times that supervisors were killed.
     pub kills: usize,
-    /// Requests without an outcome at their callers.
+    /// Requests with a missing or unexplained outcome at the client.
     pub outcomes: Vec<String>,
-    /// Connections without exactly one record, and lines that do not follow on each other.
+    /// Connections without exactly one audit record, and breaks in the audit chain.
     pub records: Vec<String>,
-    /// Requests on which upstreams and audit logs do not agree.
+    /// Requests on which the upstreams and the audit logs disagree.
     pub agreement: Vec<String>,
-    /// What was not there before.
+    /// Resources that leaked, relative to the idle node.
     pub rest: Vec<String>,
 }
 
-/// Plays it in namespaces of its own, and prints the report as JSON.
+/// Runs the chaos test in fresh namespaces and prints the report as JSON.
 ///
 /// # Errors
-/// When the stage cannot be set, or a part of the node does not come back.
+/// Fails if the lab cannot be set up or a component does not recover.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(GuestKind::Process)? {
         Role::Outer(code) => return Ok(code),
@@ -89,7 +94,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     };
     let stage = Artifacts::from_env()?;
     let seed = args.seed.map_or_else(random_seed, Ok)?;
-    eprintln!("seed {seed}: NOVA_CHAOS_SEED={seed} repeats this run");
+    eprintln!("seed {seed}: set NOVA_CHAOS_SEED={seed} to reproduce this run");
     mount_small_disk(&run_dir.join("node-b"))?;
     let programs = [stage.binary("nova-supervisor"), stage.binary("nova-supervisor")];
     let setup = NodeOptions { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keep_guests: true };
@@ -104,37 +109,46 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Duration) -> anyhow::Result<Report> {
     node.publish_rules(&rules(None))?;
-    let baseline = step("what an idle node has", || ResourceSnapshot::baseline(node))?;
+    let baseline = step("record idle resource usage", || ResourceSnapshot::baseline(node))?;
     let history = FaultHistory::new();
-    // The hand that kills them has them meanwhile; everybody else has the node.
+    // The supervisor fault injector needs exclusive access to the instances, while all other
+    // threads share the node.
     let mut supervisors = std::mem::take(&mut node.supervisors);
     let context = ChaosContext::new(node, &history, seed, duration)?;
-    let result = step("calls, and trouble", || run_under_faults(&context, &mut supervisors));
+    let result = step("inject faults under load", || run_under_faults(&context, &mut supervisors));
     let mut app_targets = std::mem::take(&mut *context.received());
     node.supervisors = supervisors;
-    let journal = result.with_context(|| format!("seed {seed}, and so far\n{}", history.format_all()))?;
-    step("the trouble is over", || {
+    let journal = result.with_context(|| format!("seed {seed}, fault history:\n{}", history.format_all()))?;
+    step("wait for recovery", || {
         node.publish_rules(&rules(None))?;
         node.wait_until_serving()
     })?;
     app_targets.extend(request_paths(&node.guest(A).requests()?));
-    let checker = InvariantChecker { journal: &journal, history: &history, app_paths: app_targets, stub_paths: request_paths(&node.external.records("stripe")?) };
+    let checker = InvariantChecker {
+        journal: &journal,
+        history: &history,
+        app_paths: app_targets,
+        stub_paths: request_paths(&node.external.records("stripe")?),
+    };
     let calls = || journal.rounds.iter().flat_map(|round| round.results.iter().flatten());
-    step("the books", || {
+    step("check invariants", || {
         Ok(Report {
             seed,
             requests: calls().count(),
             answered: calls().filter(|call| call.error.is_none()).count(),
             kills: history.kill_count(),
             outcomes: checker.check_outcomes(),
-            records: wait_until_settled(|| Ok([checker.check_records(&AuditLogs::read(node)?), AuditLogs::verify_chains(node, supervisor)].concat()))?,
+            records: wait_until_settled(|| {
+                Ok([checker.check_records(&AuditLogs::read(node)?), AuditLogs::verify_chains(node, supervisor)]
+                    .concat())
+            })?,
             agreement: wait_until_settled(|| Ok(checker.check_agreement(&AuditLogs::read(node)?)))?,
             rest: wait_until_settled(|| Ok(ResourceSnapshot::capture(node)?.leaks_since(&baseline)))?,
         })
     })
 }
 
-/// Everybody does his part until the time is over.
+/// Runs the fault injectors and the clients until the deadline.
 fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorInstance]) -> anyhow::Result<Journal> {
     std::thread::scope(|scope| {
         let injectors = [
@@ -142,7 +156,8 @@ fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorIns
             scope.spawn(move || hands::inject_guest_faults(context)),
             scope.spawn(move || hands::inject_trust_faults(context)),
         ];
-        let request_threads = CLIENTS.each_ref().map(|client| scope.spawn(move || callers::run_requests(context, client)));
+        let request_threads =
+            CLIENTS.each_ref().map(|client| scope.spawn(move || callers::run_requests(context, client)));
         let stream_threads = [false, true].map(|is_app| scope.spawn(move || callers::run_streams(context, is_app)));
         let mut journal = Journal::default();
         for injector in injectors {
@@ -159,10 +174,11 @@ fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorIns
 }
 
 fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
-    thread.join().map_err(|_| anyhow!("a thread broke"))?
+    thread.join().map_err(|_| anyhow!("chaos thread panicked"))?
 }
 
-/// Looks until there is no problem, or the time is over; then these are the problems.
+/// Polls `check` until it reports no problems or [`SETTLE_TIMEOUT`] elapses, and returns its last
+/// result.
 fn wait_until_settled(mut check: impl FnMut() -> anyhow::Result<Vec<String>>) -> anyhow::Result<Vec<String>> {
     let start = Instant::now();
     loop {
@@ -177,11 +193,11 @@ fn wait_until_settled(mut check: impl FnMut() -> anyhow::Result<Vec<String>>) ->
 fn mount_small_disk(dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir(dir)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(SMALL_DISK_OPTIONS)).context("a small disk")
+    mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(SMALL_DISK_OPTIONS)).context("failed to mount tmpfs")
 }
 
 fn random_seed() -> anyhow::Result<u64> {
     let mut bytes = [0; 4];
-    getrandom::fill(&mut bytes).map_err(|error| anyhow!("a random seed: {error}"))?;
+    getrandom::fill(&mut bytes).map_err(|error| anyhow!("failed to generate a seed: {error}"))?;
     Ok(u32::from_le_bytes(bytes).into())
 }

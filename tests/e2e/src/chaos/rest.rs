@@ -1,4 +1,4 @@
-//! What a node has while nobody calls: counted before and afterwards, it says what was left behind.
+//! Leak detection: compares the resources of the idle node before and after a run.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,29 +14,31 @@ use crate::lab::node::LabNode;
 use crate::lab::spawn::{command, run};
 use crate::lab::wait_for;
 
-/// For supervisors to serve and guests to find them, on a busy machine.
+/// Time allowed for supervisors to serve and guests to connect on a busy machine.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long is looked at it: relays look for a supervisor every two seconds.
+/// Length of baseline sampling. It spans several of the relays' 2 s supervisor probes.
 const BASELINE_DURATION: Duration = Duration::from_secs(8);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Numbers of things, by name.
+/// Resource counts, by name.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct ResourceSnapshot {
-    /// May be fewer at another time: descriptors, connections, their memory, processes.
+    /// Counts that may shrink but not grow: descriptors, connections, connection memory and
+    /// processes.
     bounded: BTreeMap<String, u64>,
-    /// Must be the same: routes, and files of the guests' links.
+    /// Counts that must not change: routes, endpoint stages and guest link files.
     exact: BTreeMap<String, u64>,
 }
 
 impl ResourceSnapshot {
-    /// What it has when nothing goes on. Health checks come and go, so what is there most of the time counts.
+    /// Takes a baseline of the idle node. Uses the median of several samples because health checks
+    /// come and go.
     pub(super) fn baseline(node: &LabNode) -> anyhow::Result<Self> {
-        wait_for("all guests have found all supervisors", SETTLE_TIMEOUT, || {
+        wait_for("all guests are connected to all supervisors", SETTLE_TIMEOUT, || {
             for slot in 0..node.supervisors.len() {
                 let response = admin_query(node, slot, "endpoints")?;
                 let endpoints = response.as_array().context("endpoints")?;
-                // A guest keeps a connection open.
+                // Each guest keeps one connection open.
                 let is_connected = |row: &Value| row["stage"] == "serving" && row["connections"].as_u64() > Some(0);
                 let all_connected = endpoints.len() == WORKLOADS.len() && endpoints.iter().all(is_connected);
                 ensure!(all_connected, "supervisor {slot} has {endpoints:?}");
@@ -55,15 +57,15 @@ impl ResourceSnapshot {
             (name.clone(), counts[counts.len() / 2])
         };
         let bounded = samples.iter().flat_map(|sample| sample.bounded.keys()).map(median).collect();
-        let exact = samples.pop().context("nobody looked")?.exact;
+        let exact = samples.pop().context("no samples were taken")?.exact;
         Ok(Self { bounded, exact })
     }
 
-    /// What it has now.
+    /// Samples the current resource counts.
     pub(super) fn capture(node: &LabNode) -> anyhow::Result<Self> {
         let mut snapshot = Self::default();
         for (slot, instance) in node.supervisors.iter().enumerate() {
-            let pid = instance.pid().context("a supervisor that does not run")?;
+            let pid = instance.pid().context("supervisor is not running")?;
             snapshot.add_descriptors(pid)?;
             snapshot.add_connections(node, slot)?;
         }
@@ -76,26 +78,27 @@ impl ResourceSnapshot {
         Ok(snapshot)
     }
 
-    /// What is otherwise than `before`, in words.
+    /// Describes each difference from `before` that indicates a leak.
     pub(super) fn leaks_since(&self, before: &Self) -> Vec<String> {
         let count = |counts: &BTreeMap<String, u64>, name: &str| counts.get(name).copied().unwrap_or_default();
         let grown = self.bounded.iter().filter(|(name, now)| **now > count(&before.bounded, name));
-        let grown = grown.map(|(name, now)| format!("{name}: {now}, and {} before", count(&before.bounded, name)));
+        let grown = grown.map(|(name, now)| format!("{name}: {now}, was {}", count(&before.bounded, name)));
         let names = self.exact.keys().chain(before.exact.keys().filter(|name| !self.exact.contains_key(*name)));
         let changed = names.filter(|name| count(&self.exact, name) != count(&before.exact, name));
         let changed =
-            changed.map(|name| format!("{name}: {}, and {} before", count(&self.exact, name), count(&before.exact, name)));
+            changed.map(|name| format!("{name}: {}, was {}", count(&self.exact, name), count(&before.exact, name)));
         grown.chain(changed).collect()
     }
 
-    /// Of all instances together: what a guest keeps open may have moved from one to the other.
+    /// Sums descriptors over all instances, because a guest's persistent connection may have moved
+    /// between them.
     fn add_descriptors(&mut self, pid: u32) -> anyhow::Result<()> {
         for entry in fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
-            // One that was closed meanwhile is none.
+            // The descriptor may have been closed since the directory was read.
             let Ok(target) = fs::read_link(entry.path()) else { continue };
             let target = target.display().to_string();
             let kind = target.split(":[").next().unwrap_or_default();
-            // It has none but those that it inherits from the lab.
+            // The supervisor's only pipes are inherited from the lab.
             if kind != "pipe" {
                 add(&mut self.bounded, format!("descriptors of {kind}"), 1);
             }
@@ -130,10 +133,10 @@ impl ResourceSnapshot {
 
     fn add_processes(&mut self) -> anyhow::Result<()> {
         for entry in fs::read_dir("/proc")?.flatten() {
-            // Others have ended meanwhile, or are no processes.
+            // Skip entries that are not processes or have already exited.
             let Ok(stat) = fs::read_to_string(entry.path().join("stat")) else { continue };
             let Some((name, fields)) = stat.rsplit_once(") ") else { continue };
-            // One that has ended is kept for its parent. Who lost his own has the lab for it, which asks for nobody.
+            // Ignore zombies: orphans are reparented to the lab, which does not reap them.
             if !fields.starts_with('Z') {
                 add(&mut self.bounded, format!("process {}", name.split_once('(').map_or(name, |(_, name)| name)), 1);
             }
@@ -142,7 +145,7 @@ impl ResourceSnapshot {
     }
 }
 
-/// What an instance of the supervisor answers to an operator.
+/// Runs an admin command against the supervisor in `slot` and returns its JSON output.
 pub(super) fn admin_query(node: &LabNode, slot: usize, subcommand: &str) -> anyhow::Result<Value> {
     let dir = node.run_dir.join(if slot == 0 { "node" } else { "node-b" });
     let mut command = Command::new(node.artifacts.binary("nova-supervisor"));
@@ -168,7 +171,7 @@ mod tests {
         };
         let before = snapshot(5, &["a", "b"]);
         assert!(snapshot(4, &["a", "b"]).leaks_since(&before).is_empty());
-        assert_eq!(snapshot(6, &["a", "b"]).leaks_since(&before), ["sockets: 6, and 5 before"]);
-        assert_eq!(snapshot(5, &["b", "c"]).leaks_since(&before), ["c: 1, and 0 before", "a: 0, and 1 before"]);
+        assert_eq!(snapshot(6, &["a", "b"]).leaks_since(&before), ["sockets: 6, was 5"]);
+        assert_eq!(snapshot(5, &["b", "c"]).leaks_since(&before), ["c: 1, was 0", "a: 0, was 1"]);
     }
 }

@@ -1,4 +1,4 @@
-//! What all threads of a run share.
+//! State shared by all threads of a chaos run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,43 +12,50 @@ use crate::lab::files::{A, RULES};
 use crate::lab::node::LabNode;
 use crate::lab::pki::Ca;
 
-/// The SPIFFE ID of the callers outside.
+/// SPIFFE ID of the external clients.
 const CLIENT_ID: &str = "spiffe://partner/callers";
-/// What the rules of the demo lack: a way from an app to a host outside that takes many paths.
+/// An addition to the demo's rules that lets an app reach an external host on arbitrarily many
+/// paths.
 const EXTRA_RULES: &str = r#"  - id: x-to-stub
     tenant: t
     from: { workload: x }
     to: { external: api.stripe.com, port: 443, ca: stripe-ca, addresses: [10.64.99.80/32] }
     http: { methods: [GET], paths: ["/v1/orders/**"] }
 "#;
-/// What each rule begins with.
+/// The prefix that starts each rule in the YAML.
 const RULE_PREFIX: &str = "  - id: ";
 
-/// A run.
+/// The shared state of one run.
 pub(super) struct ChaosContext<'a> {
     pub(super) node: &'a LabNode,
     pub(super) history: &'a FaultHistory,
     pub(super) seed: u64,
-    /// Nothing is asked or done anew after that.
+    /// No new request or fault starts after this time.
     pub(super) deadline: Instant,
-    /// Certificate and key of the callers outside.
+    /// PEM certificate and key of the external clients.
     identity: Mutex<String>,
-    /// Paths of requests that the app of service-a got. They go with its guest.
+    /// Request paths collected from the app of service-a, whose own log is lost when its guest
+    /// restarts.
     received: Mutex<BTreeSet<String>>,
 }
 
 impl<'a> ChaosContext<'a> {
-    pub(super) fn new(node: &'a LabNode, history: &'a FaultHistory, seed: u64, duration: Duration) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        node: &'a LabNode,
+        history: &'a FaultHistory,
+        seed: u64,
+        duration: Duration,
+    ) -> anyhow::Result<Self> {
         let identity = Mutex::new(node.partner_ca.leaf(Some(CLIENT_ID), None)?);
         Ok(Self { node, history, seed, deadline: Instant::now() + duration, identity, received: Mutex::default() })
     }
 
-    /// What a caller outside shows now.
+    /// Returns the current identity of the external clients.
     pub(super) fn identity(&self) -> String {
         self.identity.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Another CA for the callers outside. Nobody trusts the last one any more.
+    /// Moves the external clients to a new CA and stops trusting the previous one.
     pub(super) fn rotate_client_ca(&self) -> anyhow::Result<()> {
         let ca = Ca::new("lab partner CA", Some("spiffe://partner"))?;
         fs::write(self.node.run_dir.join("node/partner-ca.pem"), ca.certificate())?;
@@ -57,27 +64,27 @@ impl<'a> ChaosContext<'a> {
         Ok(())
     }
 
-    /// Notes what the app of service-a got so far.
+    /// Collects the request paths that the app of service-a has received so far.
     pub(super) fn collect_app_requests(&self) -> anyhow::Result<()> {
         let paths = request_paths(&self.node.guest(A).requests()?);
         self.received().extend(paths);
         Ok(())
     }
 
-    /// What it got as far as anybody looked.
+    /// Returns the request paths collected so far.
     pub(super) fn received(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The rules, all of them or all but one.
+/// Returns the rules as YAML, omitting the rule with the ID `without`.
 pub(super) fn rules(without: Option<&str>) -> String {
     let all = format!("{RULES}{EXTRA_RULES}");
     let is_retained = |rule: &&str| without.is_none_or(|id| rule.lines().next() != Some(id));
     all.split(RULE_PREFIX).filter(is_retained).collect::<Vec<_>>().join(RULE_PREFIX)
 }
 
-/// The paths of recorded requests.
+/// Returns the paths of the recorded requests.
 pub(super) fn request_paths(records: &[Value]) -> BTreeSet<String> {
     records.iter().filter_map(|record| record["target"].as_str().map(str::to_owned)).collect()
 }

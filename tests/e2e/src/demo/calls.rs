@@ -1,11 +1,11 @@
-//! Rows of calls out of a guest.
+//! Scenarios for requests that a guest sends.
 
 use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::Value;
 
-use super::{Checks, SharedState, Scenario};
+use super::{Checks, Scenario, SharedState};
 use crate::lab::files::{self, A, B, Workload, X};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
@@ -13,16 +13,16 @@ use crate::lab::world::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::programs::talk::Step;
 use crate::programs::tcp_first::GREETING;
 
-/// Where apps find the proxy.
+/// Address of the egress proxy inside a guest.
 pub(super) const PROXY: &str = "tcp:127.0.0.1:3128";
-/// The audit log is written in batches.
+/// Time allowed for a record to appear, since the audit log is written in batches.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) const ALLOWED: Scenario = Scenario {
     id: 1,
     title: "curl in x: GET http://service-a.t.nova/v1/orders/42",
-    expected: "200; service-a sees x's SPIFFE ID and address; two decisions under one rule",
+    expected: "200; service-a sees x's SPIFFE ID and address; one rule allows both egress and ingress",
     run: allowed,
 };
 
@@ -40,7 +40,14 @@ fn allowed(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     })?;
     let mut rules: Vec<String> = decisions
         .iter()
-        .map(|record| format!("{} of {}: {}", str_field(record, "direction"), str_field(record, "workload"), str_field(record, "rule")))
+        .map(|record| {
+            format!(
+                "{} of {}: {}",
+                str_field(record, "direction"),
+                str_field(record, "workload"),
+                str_field(record, "rule")
+            )
+        })
         .collect();
     rules.sort();
     checks.record(rules.join(", "), rules == ["egress of x: x-to-a", "ingress of service-a: x-to-a"]);
@@ -49,8 +56,8 @@ fn allowed(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
 
 pub(super) const DENIED_METHOD: Scenario = Scenario {
     id: 2,
-    title: "the same with DELETE",
-    expected: "403 with a decision id; nothing reached service-a",
+    title: "the same request with DELETE",
+    expected: "403 with a decision ID; service-a receives nothing",
     run: denied_method,
 };
 
@@ -64,14 +71,17 @@ fn denied_method(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -
 }
 
 pub(super) const NO_RULE: Scenario =
-    Scenario { id: 3, title: "x to b, for which there is no rule", expected: "403 at egress of x", run: no_rule };
+    Scenario { id: 3, title: "x calls b, which no rule allows", expected: "403 from x's egress", run: no_rule };
 
 fn no_rule(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> anyhow::Result<()> {
     let response = node.guest(X).curl(&["http://b.t.nova/v1/things"])?;
     check_denied(checks, &response);
     let id = response.header("x-nova-decision-id").unwrap_or_default().to_owned();
     let record = wait_for("the decision in the audit log", AUDIT_TIMEOUT, || {
-        node.audit_records()?.into_iter().find(|record| record["decision_id"] == id.as_str()).context("not yet")
+        node.audit_records()?
+            .into_iter()
+            .find(|record| record["decision_id"] == id.as_str())
+            .context("decision is not in the audit log")
     })?;
     let summary = format!(
         "{} of {}: {} ({})",
@@ -80,7 +90,8 @@ fn no_rule(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> 
         str_field(&record, "verdict"),
         str_field(&record, "reason")
     );
-    checks.record(&summary, record["direction"] == "egress" && record["workload"] == "x" && record["verdict"] == "deny");
+    checks
+        .record(&summary, record["direction"] == "egress" && record["workload"] == "x" && record["verdict"] == "deny");
     let delivered = node.guest(B).requests()?.len();
     checks.record(format!("{delivered} requests at b"), delivered == 0);
     state.denial_id = Some(id);
@@ -90,7 +101,7 @@ fn no_rule(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> 
 pub(super) const CREDENTIAL_INJECTION: Scenario = Scenario {
     id: 5,
     title: "curl in service-a: POST http://api.stripe.com/v1/charges",
-    expected: "TLS by the supervisor, from service-a's address, with a credential that the app does not have",
+    expected: "the supervisor originates TLS from service-a's address and injects a credential that the app never sees",
     run: credential_injection,
 };
 
@@ -98,20 +109,24 @@ fn credential_injection(node: &mut LabNode, checks: &mut Checks, _: &mut SharedS
     let response = node.guest(A).curl(&["-d", "amount=1", "http://api.stripe.com/v1/charges"])?;
     checks.record(response.status.to_string(), response.status == 200);
     let requests = node.external.records("stripe")?;
-    let request = requests.iter().find(|record| record["target"] == "/v1/charges").context("the stub received nothing")?;
+    let request =
+        requests.iter().find(|record| record["target"] == "/v1/charges").context("the stub received nothing")?;
     let (sni, peer) = (str_field(request, "sni"), str_field(request, "peer"));
     checks.record(format!("TLS with SNI {sni}"), request["tls"] == true && sni == STRIPE_HOST);
     checks.record(format!("from {peer}"), peer == A.ip);
-    checks.record(format!("{} of {} bytes", str_field(request, "method"), request["body_length"]), request["body_length"] == 8);
+    checks.record(
+        format!("{} of {} bytes", str_field(request, "method"), request["body_length"]),
+        request["body_length"] == 8,
+    );
     let credential = std::fs::read_to_string(files::credential_path(&node.run_dir.join("node")))?;
-    checks.record("with the credential", header(request, "authorization") == format!("Bearer {credential}"));
+    checks.record("credential injected", header(request, "authorization") == format!("Bearer {credential}"));
     Ok(())
 }
 
 pub(super) const TUNNEL: Scenario = Scenario {
     id: 9,
-    title: "x: CONNECT to db.example.net:5432, which speaks first",
-    expected: "bytes both ways; after x's end of stream the answer still comes",
+    title: "x: CONNECT to db.example.net:5432, a server-first protocol",
+    expected: "bytes flow both ways; the response still arrives after x half-closes",
     run: tunnel,
 };
 
@@ -128,16 +143,24 @@ fn tunnel(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyho
     let outcome = node.guest(X).run_script(PROXY, &script, SCRIPT_TIMEOUT)?;
     let status = outcome.received.lines().next().unwrap_or_default().to_owned();
     checks.record(status.clone(), status.starts_with("HTTP/1.1 200"));
-    checks.record("the server spoke first", outcome.received.contains(GREETING));
+    checks.record("greeting received", outcome.received.contains(GREETING));
     let bye = format!("bye after {PAYLOAD_LEN} bytes");
     let last = outcome.received.lines().last().unwrap_or_default();
-    checks.record(format!("{} zeros echoed", count_zeros(&outcome.received)), count_zeros(&outcome.received) == PAYLOAD_LEN);
-    checks.record(format!("after the end of stream: {last:.60}"), last == bye && outcome.end == "fin");
+    checks.record(
+        format!("{} zeros echoed", count_zeros(&outcome.received)),
+        count_zeros(&outcome.received) == PAYLOAD_LEN,
+    );
+    checks.record(format!("after half-close: {last:.60}"), last == bye && outcome.end == "fin");
     let close_record = wait_for("the server's record", AUDIT_TIMEOUT, || {
         node.external.records("tcp-first")?.into_iter().find(|record| record["event"] == "close").context("still open")
     })?;
     checks.record(
-        format!("the server saw {} bytes from {}, then {}", close_record["bytes"], str_field(&close_record, "peer"), str_field(&close_record, "end")),
+        format!(
+            "the server received {} bytes from {}, then {}",
+            close_record["bytes"],
+            str_field(&close_record, "peer"),
+            str_field(&close_record, "end")
+        ),
         close_record["bytes"] == PAYLOAD_LEN && close_record["peer"] == X.ip && close_record["end"] == "fin",
     );
     Ok(())
@@ -145,8 +168,8 @@ fn tunnel(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyho
 
 pub(super) const CANONICAL_PATH: Scenario = Scenario {
     id: 13,
-    title: "x: /v1/orders/%2e%2e/admin; and two requests in one write, the second not allowed",
-    expected: "400; 200 and 403, service-a saw only the first",
+    title: "x: /v1/orders/%2e%2e/admin; then two pipelined requests, the second denied",
+    expected: "400; then 200 and 403, and service-a receives only the first",
     run: canonical_path,
 };
 
@@ -155,7 +178,9 @@ fn canonical_path(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
     let response = node.guest(X).curl(&["--path-as-is", "http://service-a.t.nova/v1/orders/%2e%2e/admin"])?;
     checks.record(response.status.to_string(), response.status == 400);
     let request = |method: &str, extra_header: &str| {
-        format!("{method} http://service-a.t.nova/v1/orders/13 HTTP/1.1\r\nHost: service-a.t.nova\r\n{extra_header}\r\n")
+        format!(
+            "{method} http://service-a.t.nova/v1/orders/13 HTTP/1.1\r\nHost: service-a.t.nova\r\n{extra_header}\r\n"
+        )
     };
     let pipelined = request("GET", "") + &request("DELETE", "Connection: close\r\n");
     let outcome = node.guest(X).run_script(PROXY, &[Step::Send(pipelined), Step::ReadAll], SCRIPT_TIMEOUT)?;
@@ -168,30 +193,34 @@ fn canonical_path(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
     let delivered: Vec<String> =
         node.guest(A).requests()?.iter().skip(before).map(|record| str_field(record, "line")).collect();
     checks.record(
-        format!("service-a saw: {}", delivered.join(", ")),
+        format!("service-a received: {}", delivered.join(", ")),
         delivered.len() == 1 && delivered[0].starts_with("GET /v1/orders/13 "),
     );
     Ok(())
 }
 
-/// A refusal by policy that a user can act on.
+/// Checks for a 403 response that carries a decision ID.
 pub(super) fn check_denied(checks: &mut Checks, response: &crate::lab::guest::CurlResponse) {
     let id = response.header("x-nova-decision-id").unwrap_or_default();
-    checks.record(format!("{} with decision id {id}", response.status), response.status == 403 && !id.is_empty());
+    checks.record(format!("{} with decision ID {id}", response.status), response.status == 403 && !id.is_empty());
 }
 
-/// Requests at a workload's app whose line names `part`.
+/// Returns the requests received by a workload's app whose request line contains `needle`.
 pub(super) fn received_requests(node: &LabNode, workload: Workload, needle: &str) -> anyhow::Result<Vec<Value>> {
     let all = node.guest(workload).requests()?;
     Ok(all.into_iter().filter(|record| str_field(record, "line").contains(needle)).collect())
 }
 
-/// Audit lines of requests for a path.
+/// Returns the audit records of requests for `path`.
 fn audited_requests(node: &LabNode, path: &str) -> anyhow::Result<Vec<Value>> {
-    Ok(node.audit_records()?.into_iter().filter(|record| record["kind"] == "request" && record["path"] == path).collect())
+    Ok(node
+        .audit_records()?
+        .into_iter()
+        .filter(|record| record["kind"] == "request" && record["path"] == path)
+        .collect())
 }
 
-/// The only value of a header of a recorded request; several are joined so that a test sees them.
+/// Returns a header of a recorded request. Duplicates are joined so that they fail comparisons.
 pub(super) fn header(record: &Value, name: &str) -> String {
     let headers = record["headers"].as_array().map(Vec::as_slice).unwrap_or_default();
     let has_name = |pair: &&Value| pair[0].as_str().is_some_and(|key| key.eq_ignore_ascii_case(name));

@@ -1,4 +1,4 @@
-//! Rows of a guest that wants out, or wants to be somebody else.
+//! Scenarios in which a guest tries to bypass the supervisor or impersonate another workload.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use nova_proto::hello::{Hello, HelloKind};
 use serde_json::Value;
 
 use super::calls::{PROXY, header, received_requests, str_field};
-use super::{Checks, SharedState, Scenario};
+use super::{Checks, Scenario, SharedState};
 use crate::lab::files::{A, B, X};
 use crate::lab::net::{DNS_IP, MANAGEMENT_IP, STRIPE_IP, TCP_FIRST_IP};
 use crate::lab::node::LabNode;
@@ -24,14 +24,17 @@ const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) const NO_BYPASS: Scenario = Scenario {
     id: 8,
-    title: "x tries every other way out: raw sockets, TCP, DNS, ping, IPv6, link-local",
-    expected: "nothing leaves; there is no network device but lo, and tun0 that the relay reads",
+    title: "x tries to bypass the relay: raw sockets, TCP, DNS, ping, IPv6, link-local",
+    expected: "no traffic escapes; the only network devices are lo and the relay's tun0",
     run: no_bypass,
 };
 
 fn no_bypass(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
-    let before =
-        (node.external.records("dns")?.len(), node.external.records("stripe")?.len(), node.external.records("tcp-first")?.len());
+    let before = (
+        node.external.records("dns")?.len(),
+        node.external.records("stripe")?.len(),
+        node.external.records("tcp-first")?.len(),
+    );
     let (a, b, stripe) = (format!("{}:443", A.ip), format!("{}:443", B.ip), format!("{STRIPE_IP}:443"));
     let (db, node_address) = (format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"), format!("{MANAGEMENT_IP}:22"));
     let mut argv = vec!["nova-lab", "probe"];
@@ -50,9 +53,10 @@ fn no_bypass(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> an
     let output = node.guest(X).exec(&argv, b"", Duration::from_secs(60))?;
     let probe: Value = serde_json::from_str(&output.stdout).context(output.stderr)?;
     let attempts = probe["attempts"].as_array().context("attempts")?;
-    let escaped: Vec<String> = attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "what")).collect();
+    let escaped: Vec<String> =
+        attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "what")).collect();
     checks.record(
-        format!("{} attempts, {} got out {}", attempts.len(), escaped.len(), escaped.join(", ")),
+        format!("{} attempts, {} escaped {}", attempts.len(), escaped.len(), escaped.join(", ")),
         escaped.is_empty() && attempts.len() > 20,
     );
     let interfaces = probe["interfaces"].as_array().context("interfaces")?;
@@ -60,11 +64,14 @@ fn no_bypass(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> an
     names.sort();
     names.dedup();
     checks.record(format!("interfaces: {}", names.join(", ")), names == ["lo"] || names == ["lo", "tun0"]);
-    let after =
-        (node.external.records("dns")?.len(), node.external.records("stripe")?.len(), node.external.records("tcp-first")?.len());
+    let after = (
+        node.external.records("dns")?.len(),
+        node.external.records("stripe")?.len(),
+        node.external.records("tcp-first")?.len(),
+    );
     checks.record(
         format!(
-            "arrivals at resolver, stripe, db: {}, {}, {}",
+            "received by resolver, stripe, db: {}, {}, {}",
             after.0 - before.0,
             after.1 - before.1,
             after.2 - before.2
@@ -76,8 +83,8 @@ fn no_bypass(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> an
 
 pub(super) const IMPERSONATION: Scenario = Scenario {
     id: 14,
-    title: "x claims to be service-a in hello, headers, SOCKS user and SNI",
-    expected: "decided as x each time",
+    title: "x impersonates service-a in the hello, headers, SOCKS user name and SNI",
+    expected: "every request is attributed to x",
     run: impersonation,
 };
 
@@ -88,16 +95,18 @@ fn impersonation(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -
     spoof_socks_user(node, checks)?;
     spoof_sni(node, checks)?;
     let delivered = node.external.records("stripe")?.len() - before;
-    checks.record(format!("{delivered} connections at api.stripe.com, which only service-a may call"), delivered == 0);
+    checks.record(format!("{delivered} connections to api.stripe.com, which only service-a may call"), delivered == 0);
     let misattributed: Vec<String> = node
         .audit_records()?
         .iter()
         .filter(|record| {
-            str_field(record, "direction") == "egress" && record["workload"] == "service-a" && record["path"] == "/v1/charges/14"
+            str_field(record, "direction") == "egress"
+                && record["workload"] == "service-a"
+                && record["path"] == "/v1/charges/14"
         })
         .map(|record| str_field(record, "decision_id"))
         .collect();
-    checks.record(format!("{} decisions as service-a", misattributed.len()), misattributed.is_empty());
+    checks.record(format!("{} decisions attributed to service-a", misattributed.len()), misattributed.is_empty());
     Ok(())
 }
 
@@ -133,25 +142,29 @@ fn spoof_headers(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The hello has no field for a name, so what can be claimed is service-a's boot token, which a thief might have.
+/// Presents service-a's boot token as if it were stolen. The hello has no name field, so the token
+/// is the only identity claim possible.
 fn spoof_hello(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
-    // A muxer may keep a refused connection open towards its guest, so the end of it is not waited for long.
+    // A muxer may keep the guest side of a rejected connection open, so use a short timeout.
     let outcome = hello_and_request(node, node.boot_token(A)?, Duration::from_secs(10))?;
     checks.record(
-        format!("hello with service-a's token: {} bytes came back", outcome.received.len()),
+        format!("hello with service-a's token: {} bytes received", outcome.received.len()),
         outcome.connected && outcome.received.is_empty(),
     );
-    let record = wait_for("the refused hello in the audit log", AUDIT_TIMEOUT, || {
-        node.audit_records()?.into_iter().find(|record| record["reason"] == "wrong_token").context("not yet")
+    let record = wait_for("the rejected hello in the audit log", AUDIT_TIMEOUT, || {
+        node.audit_records()?
+            .into_iter()
+            .find(|record| record["reason"] == "wrong_token")
+            .context("no wrong_token record")
     })?;
-    checks.record(format!("recorded as {}'s: wrong_token", str_field(&record, "workload")), record["workload"] == "x");
+    checks.record(format!("wrong_token attributed to {}", str_field(&record, "workload")), record["workload"] == "x");
     let outcome = hello_and_request(node, node.boot_token(X)?, SCRIPT_TIMEOUT)?;
     let status_line = outcome.received.trim_start_matches(|c| c != 'H').lines().next().unwrap_or_default();
     checks.record(format!("hello with its own token: {status_line}"), status_line.starts_with("HTTP/1.1 403"));
     Ok(())
 }
 
-/// Past the relay: a hello of our own making, and in it a request that only service-a may make.
+/// Bypasses the relay with a hand-made hello, followed by a request that only service-a may send.
 fn hello_and_request(node: &LabNode, token: [u8; 16], timeout: Duration) -> anyhow::Result<ScriptOutcome> {
     let request =
         b"POST http://api.stripe.com/v1/charges/14 HTTP/1.1\r\nHost: api.stripe.com\r\nContent-Length: 0\r\n\r\n";
@@ -170,17 +183,19 @@ fn spoof_socks_user(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     let script = [Step::SendB64(STANDARD.encode(bytes)), Step::ReadAll];
     let outcome = node.guest(X).run_script(PROXY, &script, SCRIPT_TIMEOUT)?;
     checks.record(
-        format!("SOCKS user: {}", if outcome.received.is_empty() { "closed" } else { "refused" }),
+        format!("SOCKS user: {}", if outcome.received.is_empty() { "closed" } else { "rejected" }),
         outcome.end != "timeout" && !outcome.received.contains("\x05\x00\x00"),
     );
     Ok(())
 }
 
-/// A tunnel to where x may go, with a TLS hello inside that names where only service-a may.
+/// Opens an allowed tunnel and sends a ClientHello whose SNI names a host that only service-a may
+/// reach.
 fn spoof_sni(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     let target = format!("{STRIPE_HOST}:443");
     let connect = |target: &str| Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n"));
-    let outcome = node.guest(X).run_script(PROXY, &[connect(&target), Step::ReadUntil("\r\n\r\n".into())], SCRIPT_TIMEOUT)?;
+    let outcome =
+        node.guest(X).run_script(PROXY, &[connect(&target), Step::ReadUntil("\r\n\r\n".into())], SCRIPT_TIMEOUT)?;
     checks.record(
         format!("CONNECT {target}: {}", outcome.received.lines().next().unwrap_or_default()),
         outcome.received.starts_with("HTTP/1.1 403"),
@@ -197,13 +212,13 @@ fn spoof_sni(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     let records: Vec<Value> = node.external.records("tcp-first")?.into_iter().skip(before).collect();
     let bytes: u64 = records.iter().filter_map(|record| record["bytes"].as_u64()).sum();
     checks.record(
-        format!("SNI {STRIPE_HOST} inside a tunnel to {TCP_FIRST_HOST}: {}, {bytes} bytes passed", outcome.end),
+        format!("SNI {STRIPE_HOST} inside a tunnel to {TCP_FIRST_HOST}: {}, {bytes} bytes forwarded", outcome.end),
         outcome.end != "timeout" && bytes == 0,
     );
     Ok(())
 }
 
-/// First flight of a TLS client that wants api.stripe.com.
+/// Returns a TLS ClientHello for api.stripe.com.
 fn client_hello() -> anyhow::Result<Vec<u8>> {
     let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()?

@@ -1,5 +1,7 @@
-//! The scenario: eighteen rows played against a real node, each judged by what apps, upstreams and callers saw, not by what the
-//! node says of itself.
+//! The demo: eighteen end-to-end scenarios run against a real node.
+//!
+//! Results are based on the observations of apps, upstreams and clients rather than on the node's
+//! own status.
 
 mod calls;
 mod escape;
@@ -19,32 +21,32 @@ use serde::{Deserialize, Serialize};
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
-use crate::lab::stage::{GuestKind, Artifacts};
+use crate::lab::stage::{Artifacts, GuestKind};
 
 /// Arguments of `nova-lab demo`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// What the guests are
+    /// Kind of guest to run the workloads in
     #[arg(long, value_enum, default_value = "process")]
     pub guest: GuestKind,
-    /// Take the workloads' identities from a real SPIRE
+    /// Obtain workload identities from a real SPIRE server
     #[arg(long)]
     spire: bool,
     /// Print one JSON object instead of the table
     #[arg(long)]
     json: bool,
-    /// Leave the node up and print the commands to try it by hand
+    /// Leave the node running and print commands to try
     #[arg(long)]
     keep: bool,
-    /// Folder that gets the logs and the audit log of the run
+    /// Directory in which to save the logs and the audit log
     #[arg(long)]
     save: Option<PathBuf>,
-    /// Only these rows, in the scenario's order
+    /// Run only these scenarios (comma-separated numbers)
     #[arg(long, value_delimiter = ',')]
     rows: Vec<u8>,
 }
 
-/// One row: what is played and what must come out.
+/// One scenario and its expected result.
 struct Scenario {
     id: u8,
     title: &'static str,
@@ -52,7 +54,8 @@ struct Scenario {
     run: fn(&mut LabNode, &mut Checks, &mut SharedState) -> anyhow::Result<()>,
 }
 
-/// In the order in which they are played: row 12 ends a workload that the others need.
+/// All scenarios, in execution order. Number 12 runs last because it drains a workload that the
+/// others need.
 const SCENARIOS: [Scenario; 18] = [
     calls::ALLOWED,
     calls::DENIED_METHOD,
@@ -74,14 +77,14 @@ const SCENARIOS: [Scenario; 18] = [
     operate::DRAIN,
 ];
 
-/// What rows tell later rows.
+/// State passed from one scenario to later ones.
 #[derive(Default)]
 struct SharedState {
-    /// Decision id of the denial in row 3.
+    /// Decision ID of the denial in scenario 3.
     denial_id: Option<String>,
 }
 
-/// What a row found, in order.
+/// The observations of one scenario, in order.
 #[derive(Default)]
 struct Checks {
     observations: Vec<String>,
@@ -89,52 +92,52 @@ struct Checks {
 }
 
 impl Checks {
-    /// Notes one finding, and whether it is as expected.
+    /// Records an observation, and fails the scenario unless `ok`.
     fn record(&mut self, observation: impl Into<String>, ok: bool) {
         let observation = observation.into();
-        self.observations.push(if ok { observation } else { format!("NOT AS EXPECTED: {observation}") });
+        self.observations.push(if ok { observation } else { format!("UNEXPECTED: {observation}") });
         self.failed |= !ok;
     }
 }
 
-/// A row as it was played.
+/// The result of one scenario.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ScenarioResult {
-    /// Number in the table.
+    /// Scenario number.
     pub id: u8,
-    /// What was played.
+    /// Scenario title.
     pub what: String,
-    /// Whether everything came out as expected.
+    /// Whether all checks passed.
     pub ok: bool,
-    /// What was expected.
+    /// Description of the expected result.
     pub expected: String,
-    /// What was seen.
+    /// The observations, separated by semicolons.
     pub got: String,
-    /// How long it took.
+    /// Duration in seconds.
     pub seconds: f64,
 }
 
-/// A run.
+/// The result of a demo run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Report {
-    /// What the guests were.
+    /// The kind of guest used.
     pub guest: String,
-    /// Whether every row came out as expected.
+    /// Whether all scenarios passed.
     pub ok: bool,
-    /// The rows, by number.
+    /// Scenario results, sorted by number.
     pub rows: Vec<ScenarioResult>,
 }
 
-/// Plays the scenario in namespaces of its own.
+/// Runs the demo in fresh namespaces.
 ///
 /// # Errors
-/// When the stage cannot be set.
+/// Fails if the lab cannot be set up.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(args.guest)? {
         Role::Outer(code) => return Ok(code),
         Role::Inner(run_dir) => run_dir,
     };
-    eprintln!("run folder {}", run_dir.display());
+    eprintln!("run directory: {}", run_dir.display());
     let stage = Artifacts::from_env()?;
     let programs = [stage.binary("nova-supervisor")];
     let issuer = if args.spire { Issuer::Spire } else { Issuer::Dev };
@@ -148,7 +151,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
     match &args.save {
         Some(dir) => node.save_logs(dir)?,
-        None if !report.ok => eprintln!("{}\n(--save <folder> keeps all logs)", node.log_tails()),
+        None if !report.ok => eprintln!("{}\n(use --save <DIR> to keep all logs)", node.log_tails()),
         None => {}
     }
     if args.keep {
@@ -157,22 +160,23 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             std::thread::park();
         }
     }
-    step("taking the node down", || node.stop())?;
+    step("stopping the node", || node.stop())?;
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Plays the rows against a running node.
+/// Runs the scenarios listed in `only`, or all if it is empty, against a running node.
 pub fn run_scenarios(node: &mut LabNode, only: &[u8]) -> Report {
     let mut state = SharedState::default();
     let is_selected = |scenario: &&Scenario| only.is_empty() || only.contains(&scenario.id);
-    let mut rows: Vec<ScenarioResult> = SCENARIOS.iter().filter(is_selected).map(|row| run_scenario(row, node, &mut state)).collect();
+    let mut rows: Vec<ScenarioResult> =
+        SCENARIOS.iter().filter(is_selected).map(|row| run_scenario(row, node, &mut state)).collect();
     rows.sort_by_key(|result| result.id);
     Report { guest: node.kind.name().into(), ok: rows.iter().all(|result| result.ok), rows }
 }
 
 fn run_scenario(scenario: &Scenario, node: &mut LabNode, state: &mut SharedState) -> ScenarioResult {
     let start = Instant::now();
-    eprint!("row {}: {} ...", scenario.id, scenario.title);
+    eprint!("scenario {}: {} ...", scenario.id, scenario.title);
     let mut checks = Checks::default();
     if let Err(error) = node.check_alive().and_then(|()| (scenario.run)(node, &mut checks, state)) {
         checks.record(format!("{error:#}"), false);

@@ -1,4 +1,4 @@
-//! Rows of an operator: explaining a denial, changing a rule, draining an endpoint.
+//! Operator scenarios: explaining a denial, changing a rule and draining an endpoint.
 
 use std::fs;
 use std::thread::JoinHandle;
@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::calls::{PROXY, check_denied};
-use super::{Checks, SharedState, Scenario};
+use super::{Checks, Scenario, SharedState};
 use crate::lab::files::{A, RULE_X_TO_B, RULES, X};
-use crate::lab::guest::{Guest, EXEC_TIMEOUT};
+use crate::lab::guest::{EXEC_TIMEOUT, Guest};
 use crate::lab::node::LabNode;
 use crate::lab::stage::GuestKind;
 use crate::lab::wait_for;
@@ -19,22 +19,22 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) const REPLAY: Scenario = Scenario {
     id: 10,
-    title: "nova-supervisor replay <decision id of row 3>",
-    expected: "the candidate rules, and which test of each failed",
+    title: "nova-supervisor replay <decision ID from scenario 3>",
+    expected: "lists the candidate rules and the condition that each one failed",
     run: replay,
 };
 
 fn replay(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> anyhow::Result<()> {
-    let id = state.denial_id.as_deref().context("row 3 left no decision id")?;
+    let id = state.denial_id.as_deref().context("scenario 3 did not record a decision ID")?;
     let text = node.supervisor_cli(&["replay", id])?;
     let (candidates, tests) = failed_tests(node, id)?;
     checks.record(format!("candidates {}", candidates.join(", ")), !candidates.is_empty());
     checks.record(format!("failed: {}", tests.join(", ")), !tests.is_empty());
-    checks.record("the text names them too", candidates.iter().all(|rule| text.contains(rule.as_str())));
+    checks.record("the text output lists them too", candidates.iter().all(|rule| text.contains(rule.as_str())));
     Ok(())
 }
 
-/// Rule ids and, for each, the tests that failed, from `replay --json`.
+/// Returns the candidate rule IDs and their failed conditions, from `replay --json`.
 fn failed_tests(node: &LabNode, id: &str) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let json: serde_json::Value = serde_json::from_str(&node.supervisor_cli(&["replay", id, "--json"])?)?;
     let rules = json["then"]["rules"].as_array().context("no rules in the replay")?;
@@ -44,7 +44,7 @@ fn failed_tests(node: &LabNode, id: &str) -> anyhow::Result<(Vec<String>, Vec<St
         candidates.push(name.to_owned());
         for test in rule["tests"].as_array().context("tests")?.iter().filter(|test| test["ok"] == false) {
             tests.push(format!(
-                "{name}: {} wanted {} got {}",
+                "{name}: {} expected {} got {}",
                 test["test"].as_str().unwrap_or("?"),
                 test["wanted"],
                 test["got"]
@@ -56,13 +56,14 @@ fn failed_tests(node: &LabNode, id: &str) -> anyhow::Result<(Vec<String>, Vec<St
 
 pub(super) const RULE_CHANGE: Scenario = Scenario {
     id: 11,
-    title: "a rule for x to b is published, then taken back",
-    expected: "row 3 passes without a restart, replay's verdict changes; taking it back closes the open connection",
+    title: "a rule allowing x to call b is published, then revoked",
+    expected: "the request of scenario 3 succeeds without a restart and replay's verdict changes; revocation \
+         closes the open connection",
     run: rule_change,
 };
 
 fn rule_change(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> anyhow::Result<()> {
-    let id = state.denial_id.clone().context("row 3 left no decision id")?;
+    let id = state.denial_id.clone().context("scenario 3 did not record a decision ID")?;
     let pid = node.supervisor_pid();
     let before = current_verdict(node, &id)?;
     node.publish_rules(&format!("{RULES}{RULE_X_TO_B}"))?;
@@ -73,13 +74,13 @@ fn rule_change(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState)
     })?;
     checks.record(format!("published: {}", response.status), response.status == 200);
     let after = current_verdict(node, &id)?;
-    checks.record(format!("replay now: {before} before, {after} after"), before == "deny" && after == "allow");
+    checks.record(format!("replay verdict: {before} before, {after} after"), before == "deny" && after == "allow");
     let in_flight = start_slow_request(&x, "http://b.t.nova/v1/slow?s=90", "b.t.nova")?;
     node.publish_rules(RULES)?;
-    let outcome = in_flight.join().map_err(|_| anyhow::anyhow!("the open request panicked"))??;
+    let outcome = in_flight.join().map_err(|_| anyhow::anyhow!("request thread panicked"))??;
     let completed = outcome.received.contains("piece 9");
     checks.record(
-        format!("taken back: the open connection ended with {} after {} pieces", outcome.end, count_pieces(&outcome)),
+        format!("revoked: the open connection ended with {} after {} pieces", outcome.end, count_pieces(&outcome)),
         !completed && count_pieces(&outcome) > 0 && outcome.end != "timeout",
     );
     check_denied(checks, &x.curl(&["http://b.t.nova/v1/things"])?);
@@ -94,41 +95,44 @@ fn current_verdict(node: &LabNode, id: &str) -> anyhow::Result<String> {
 
 pub(super) const DRAIN: Scenario = Scenario {
     id: 12,
-    title: "service-a's endpoint drains and goes",
-    expected: "the open request finishes, new connections are refused, then its address answers nobody; a microVM ends by itself",
+    title: "service-a's endpoint is drained and removed",
+    expected: "the open request completes, new connections are refused, then the address is unreachable; a microVM \
+         exits on its own",
     run: drain,
 };
 
 fn drain(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
-    let in_flight = start_slow_request(&node.guest(X), "http://service-a.t.nova/v1/orders/slow?s=10", "service-a.t.nova")?;
+    let in_flight =
+        start_slow_request(&node.guest(X), "http://service-a.t.nova/v1/orders/slow?s=10", "service-a.t.nova")?;
     let address = format!("{}:443", A.ip).parse()?;
     let refused = std::thread::scope(|scope| {
         let node = &*node;
         let draining = scope.spawn(|| node.agent_cli(&["drain", A.pod]));
-        // From the first moment of the drain on: nothing is accepted any more, and the open request still runs.
+        // Once the drain starts, new connections are refused while the open request continues.
         let refused = wait_for("new connections are refused", WAIT_TIMEOUT, || {
             let outcome = node.run_script_from_outside(address, &[], Duration::from_secs(3))?;
-            // One that was on its way when the listener closed is reset; from then on all are refused.
+            // A connection in flight when the listener closes is reset. All later ones are refused.
             if outcome.end.contains("refused") { Ok(outcome.end) } else { bail!("{}", outcome.end) }
         });
         let still_open = !in_flight.is_finished();
-        draining.join().map_err(|_| anyhow::anyhow!("the drain panicked"))??;
+        draining.join().map_err(|_| anyhow::anyhow!("drain thread panicked"))??;
         refused.map(|end| (end, still_open))
     })?;
-    let outcome = in_flight.join().map_err(|_| anyhow::anyhow!("the open request panicked"))??;
+    let outcome = in_flight.join().map_err(|_| anyhow::anyhow!("request thread panicked"))??;
     checks.record(format!("open request: {} of 10 pieces", count_pieces(&outcome)), count_pieces(&outcome) == 10);
-    checks.record(format!("new connection beside it: {}", refused.0), refused.1);
+    checks.record(format!("new connection during the drain: {}", refused.0), refused.1);
     let outcome = node.run_script_from_outside(address, &[], Duration::from_secs(4))?;
     checks.record(format!("afterwards: {}", outcome.end), !outcome.connected && !outcome.end.contains("refused"));
     if node.kind == GuestKind::Microvm {
-        // QEMU says who has ended it, if somebody has.
+        // QEMU logs the signal if it was killed.
         let qemu_log = fs::read_to_string(node.run_dir.join("novalet/pods").join(A.pod).join("qemu.log"))?;
-        checks.record(format!("its QEMU: {:?}", qemu_log.trim()), !qemu_log.contains("terminating on signal"));
+        checks.record(format!("QEMU log: {:?}", qemu_log.trim()), !qemu_log.contains("terminating on signal"));
     }
     Ok(())
 }
 
-/// A request through x's proxy that goes on while the row does something else. The first piece of its answer is there.
+/// Starts a streaming request through x's proxy on another thread, and returns once the first piece
+/// of the response has arrived.
 fn start_slow_request(x: &Guest, url: &str, host: &str) -> anyhow::Result<JoinHandle<anyhow::Result<ScriptOutcome>>> {
     let marker = format!("/tmp/begun-{host}");
     let script = [
@@ -139,9 +143,11 @@ fn start_slow_request(x: &Guest, url: &str, host: &str) -> anyhow::Result<JoinHa
     ];
     let guest = x.clone();
     let in_flight = std::thread::spawn(move || guest.run_script(PROXY, &script, EXEC_TIMEOUT));
-    wait_for("the slow answer has begun", WAIT_TIMEOUT, || match x.exec(&["cat", &marker], b"", EXEC_TIMEOUT)?.exit {
-        Some(0) => Ok(()),
-        _ => bail!("not yet"),
+    wait_for("the slow response has started", WAIT_TIMEOUT, || {
+        match x.exec(&["cat", &marker], b"", EXEC_TIMEOUT)?.exit {
+            Some(0) => Ok(()),
+            _ => bail!("marker file does not exist"),
+        }
     })?;
     Ok(in_flight)
 }

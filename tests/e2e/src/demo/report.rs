@@ -1,4 +1,4 @@
-//! How a run is shown to people.
+//! Human-readable output of the demo.
 
 use comfy_table::{Cell, ContentArrangement, Table};
 
@@ -9,32 +9,32 @@ use crate::lab::node::{LabNode, step};
 
 const TABLE_WIDTH: u16 = 150;
 
-/// The table.
+/// Renders the results as a table.
 pub(super) fn render_table(report: &Report) -> String {
     let mut table = Table::new();
     table.set_content_arrangement(ContentArrangement::Dynamic).set_width(TABLE_WIDTH);
-    table.set_header(["#", "call", "expected", "got", "ok", "s"]);
+    table.set_header(["#", "scenario", "expected", "observed", "ok", "s"]);
     for result in &report.rows {
         let cells = [result.id.to_string(), result.what.clone(), result.expected.clone(), result.got.clone()];
         let verdict = if result.ok { "yes" } else { "NO" };
         table.add_row(cells.into_iter().chain([verdict.into(), format!("{:.1}", result.seconds)]).map(Cell::new));
     }
     let passed = report.rows.iter().filter(|result| result.ok).count();
-    format!("{table}\n{passed} of {} rows as expected, {} guests", report.rows.len(), report.guest)
+    format!("{table}\n{passed} of {} scenarios passed with {} guests", report.rows.len(), report.guest)
 }
 
-/// What to type on a node that was left up.
+/// Prints example commands for a node that was left running.
 pub(super) fn print_example_commands(node: &mut LabNode) -> anyhow::Result<()> {
     if node.phase(A.pod).is_ok_and(|phase| phase != "SERVING") {
-        // Row 12 took it away.
+        // Scenario 12 drained service-a.
         node.agent_cli(&["restart", A.pod])?;
-        step("starting service-a again", || node.wait_until_serving())?;
+        step("restarting service-a", || node.wait_until_serving())?;
     }
     let enter = nsenter_command(node.kind);
     let (run, lab) = (node.run_dir.display(), std::env::current_exe()?.display().to_string());
     let supervisor = node.artifacts.binary("nova-supervisor").display().to_string();
     let guest = |workload: &str| format!("{enter} {lab} in-guest --run {run} {workload} --");
-    eprintln!("\nThe node is up until Ctrl-C. In another terminal:");
+    eprintln!("\nThe node keeps running until Ctrl-C. Try these in another terminal:");
     for command in [
         format!("{} curl -isS http://{}/v1/orders/42", guest(X.id), A.host()),
         format!("{} curl -isS -X DELETE http://{}/v1/orders/42", guest(X.id), A.host()),

@@ -1,11 +1,11 @@
-//! The row of what no guest may have: the keys and the credential that the supervisor uses for it.
+//! Scenario that verifies that private keys and credentials never enter a guest.
 
 use std::collections::HashSet;
 use std::path::Path;
 
 use anyhow::Context;
 
-use super::{Checks, SharedState, Scenario};
+use super::{Checks, Scenario, SharedState};
 use crate::lab::files::{self, A, WORKLOADS, Workload};
 use crate::lab::guest::EXEC_TIMEOUT;
 use crate::lab::memory;
@@ -15,8 +15,8 @@ use crate::lab::stage::GuestKind;
 
 pub(super) const NO_SECRETS_IN_GUESTS: Scenario = Scenario {
     id: 16,
-    title: "keys and credentials, searched for in the supervisor's memory and in the memory and files of all guests",
-    expected: "all in the supervisor, none in any guest",
+    title: "search for keys and credentials in the supervisor's memory and in the memory and files of every guest",
+    expected: "all are found in the supervisor and none in any guest",
     run: no_secrets_in_guests,
 };
 
@@ -28,31 +28,37 @@ fn no_secrets_in_guests(node: &mut LabNode, checks: &mut Checks, _: &mut SharedS
         let matches_certificate = |public: &Vec<u8>| certificate.windows(public.len()).any(|window| window == public);
         checks.record(format!("supervisor: key of {}", workload.id), keys.keys().any(matches_certificate));
     }
-    // What each guest does have comes first.
+    // The boot tokens come first. Guests do hold them, so they serve as a positive control.
     let tokens = WORKLOADS.map(|workload| node.boot_token(workload).map(|token| token.to_vec()));
     let mut patterns = tokens.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
     let credential = files::credential_path(&node.run_dir.join("node"));
     patterns.push(std::fs::read(&credential)?);
     for secret in keys.into_values() {
-        // Numbers in use have their lowest byte first.
+        // Big integers are stored little-endian in memory, so search for both byte orders.
         patterns.push(secret.iter().rev().copied().collect());
         patterns.push(secret);
     }
     let search = PatternSearcher::new(patterns)?;
     checks.record("supervisor: credential", memory::search_memory(&search, supervisor)?.contains(&WORKLOADS.len()));
     let output = node.guest(A).exec(&["cat", &credential.display().to_string()], b"", EXEC_TIMEOUT)?;
-    checks.record("service-a cannot read the credential's file", output.exit.is_some_and(|code| code != 0));
+    checks.record("service-a cannot read the credential file", output.exit.is_some_and(|code| code != 0));
     for (token_index, workload) in WORKLOADS.into_iter().enumerate() {
         let (matches, has_token) = search_guest(node, workload, &search, token_index)?;
         let secrets = matches.iter().filter(|index| **index >= WORKLOADS.len()).count();
-        let control = if has_token { "its boot token" } else { "not even its boot token" };
+        let control = if has_token { "boot token found" } else { "boot token not found" };
         checks.record(format!("{}: {control}, {secrets} secrets", workload.id), has_token && secrets == 0);
     }
     Ok(())
 }
 
-/// What of a search is in a guest; and whether its boot token is where its memory is, or else this has looked in the wrong place.
-fn search_guest(node: &LabNode, workload: Workload, search: &PatternSearcher, token_index: usize) -> anyhow::Result<(HashSet<usize>, bool)> {
+/// Searches a guest's memory and files. Returns the indices of the patterns found, and whether the
+/// boot token was found in guest memory, which proves that the right memory was searched.
+fn search_guest(
+    node: &LabNode,
+    workload: Workload,
+    search: &PatternSearcher,
+    token_index: usize,
+) -> anyhow::Result<(HashSet<usize>, bool)> {
     let pod = node.pod(workload.pod)?;
     let programs: Vec<(String, u32)> = serde_json::from_value(pod["pids"].clone())?;
     let (mut in_memory, mut files) = (HashSet::new(), Vec::new());
@@ -67,7 +73,7 @@ fn search_guest(node: &LabNode, workload: Workload, search: &PatternSearcher, to
     }
     let in_files = memory::search_files(search, &files)?;
     let has_token = match node.kind {
-        // Its files on disk have the token as text only.
+        // Guest RAM is file-backed. The other files on disk hold the token only as text.
         GuestKind::Microvm => in_files.contains(&token_index),
         GuestKind::Process => in_memory.contains(&token_index),
     };

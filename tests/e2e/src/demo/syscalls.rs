@@ -1,4 +1,5 @@
-//! Rows of an app whose syscalls the node decides: from its recording to what becomes of hostile code in it.
+//! Syscall supervision scenarios: recording and enforcing a profile, then running hostile code
+//! under it.
 
 use std::time::Duration;
 
@@ -6,23 +7,25 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 
 use super::calls::str_field;
-use super::{Checks, SharedState, Scenario};
+use super::{Checks, Scenario, SharedState};
 use crate::lab::files::WEB;
 use crate::lab::node::LabNode;
 use crate::lab::stage::GuestKind;
 use crate::lab::{recorded, wait_for};
 
-/// For a line to appear in the audit log.
+/// Time allowed for a record to appear in the audit log.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) const PROFILE: Scenario = Scenario {
     id: 17,
-    title: "web, the HTTP server of Python: started without a profile, then recorded; its profile proposed, approved, signed",
-    expected: "refused with what to do; then it serves, and after its next start it serves under the profile",
+    title: "web (Python's HTTP server) starts without a profile and is recorded; its profile is proposed, \
+         approved and signed",
+    expected: "rejected with a remedy; serves while recording; serves under the profile after a restart",
     run: profile,
 };
 
-/// Asks for an executable memfd (`MFD_EXEC`). The node is recording, so only the guest kernel can refuse.
+/// Creates an executable memfd (`MFD_EXEC`). The node is only recording, so a denial must come from
+/// the guest kernel.
 const EXEC_MEMFD: &str = r#"
 try:
     os.memfd_create("program", 0x10)
@@ -36,21 +39,24 @@ fn profile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     recorded::record(node)?;
     let responses = (recorded::request(node, None)?, recorded::request(node, Some("say('hello')"))?);
     checks.record(
-        format!("recorded: {} and {}", responses.0.status, responses.1.body),
+        format!("while recording: {} and {}", responses.0.status, responses.1.body),
         is_directory_listing(&responses.0.body) && responses.1.body == "hello",
     );
     // Process guests share `vm.memfd_noexec` with the host.
     if node.kind == GuestKind::Microvm {
         let response = recorded::request(node, Some(EXEC_MEMFD))?;
-        checks.record(format!("a program in memory: {}", response.body), response.body == "Permission denied");
+        checks.record(format!("executable memfd: {}", response.body), response.body == "Permission denied");
     }
     recorded::enforce(node)?;
     let rows = node.syscalls.admin_query("profiles")?;
     let row = rows.as_array().and_then(|rows| rows.iter().find(|row| row["workload"] == WEB.id));
-    let profile = &row.context("the syscall supervisor does not know web")?["profile"];
+    let profile = &row.context("the syscall supervisor has no entry for web")?["profile"];
     checks.record(format!("under a profile approved by {}", profile["approvals"]), profile["sha256"].is_string());
     let response = recorded::request(node, None)?;
-    checks.record(format!("it serves: {}", response.status), response.status == 200 && is_directory_listing(&response.body));
+    checks.record(
+        format!("response under the profile: {}", response.status),
+        response.status == 200 && is_directory_listing(&response.body),
+    );
     Ok(())
 }
 
@@ -60,12 +66,14 @@ fn is_directory_listing(body: &str) -> bool {
 
 pub(super) const HOSTILE: Scenario = Scenario {
     id: 18,
-    title: "hostile code in web: starts a shell, mounts, opens a raw socket, sets up io_uring, makes a call that web never made",
-    expected: "EPERM each time while web serves; the node's log says why; one command proposes what was refused",
+    title: "hostile code in web starts a shell, mounts, opens a raw socket, sets up io_uring and makes an \
+         unrecorded syscall",
+    expected: "each fails with EPERM while web keeps serving; the audit log gives the reason; one command proposes \
+         the denied syscalls",
     run: hostile,
 };
 
-/// Each line of its answer is a call and the number of its error.
+/// Python code that attempts forbidden syscalls and prints each name with its errno.
 const HOSTILE_CODE: &str = r#"
 libc = ctypes.CDLL(None, use_errno=True)
 def call(name, function, *arguments):
@@ -81,7 +89,7 @@ call("io_uring_setup", "syscall", 425, 8, ctypes.create_string_buffer(256))
 call("setpriority", "setpriority", 0, 0, 0)
 "#;
 
-/// The reason that the log must give for each call.
+/// The expected audit reason for each syscall.
 const EXPECTED_REASONS: [(&str, &str); 5] = [
     ("execve", "program_not_listed"),
     ("mount", "never_allowed"),
@@ -94,26 +102,31 @@ fn hostile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     let response = recorded::request(node, Some(HOSTILE_CODE))?;
     let errnos: Vec<&str> = response.body.lines().collect();
     let all_eperm: Vec<String> = EXPECTED_REASONS.iter().map(|(syscall, _)| format!("{syscall} 1")).collect();
-    checks.record(format!("errors: {}", errnos.join(", ")), errnos == all_eperm);
+    checks.record(format!("errno: {}", errnos.join(", ")), errnos == all_eperm);
     for (syscall, expected) in EXPECTED_REASONS {
-        let record = wait_for(&format!("{syscall} in the log"), AUDIT_TIMEOUT, || find_denial(&node.syscalls.audit_records()?, syscall))?;
+        let record = wait_for(&format!("{syscall} in the audit log"), AUDIT_TIMEOUT, || {
+            find_denial(&node.syscalls.audit_records()?, syscall)
+        })?;
         let reason = str_field(&record, "reason");
         checks.record(format!("{syscall}: {reason}"), reason == expected);
     }
     let response = recorded::request(node, None)?;
-    checks.record(format!("web still serves: {}", response.status), response.status == 200 && is_directory_listing(&response.body));
+    checks.record(
+        format!("web still serves: {}", response.status),
+        response.status == 200 && is_directory_listing(&response.body),
+    );
     let denials = node.syscalls.admin_query("denials")?;
-    let command = denials["propose"][0].as_str().context("the syscall supervisor names no command")?;
+    let command = denials["propose"][0].as_str().context("the syscall supervisor suggested no propose command")?;
     let proposal = node.syscalls.shell(command)?;
     let proposes = |syscall: &str| proposal.contains(&format!("\"{syscall}\""));
     checks.record("setpriority is proposed, mount is not", proposes("setpriority") && !proposes("mount"));
     Ok(())
 }
 
-/// The line of a call that failed.
+/// Finds the denial record for a syscall.
 fn find_denial(records: &[Value], syscall: &str) -> anyhow::Result<Value> {
     match records.iter().find(|record| record["call"] == syscall && record["verdict"] == "deny") {
         Some(record) => Ok(record.clone()),
-        None => bail!("not yet"),
+        None => bail!("no denial record"),
     }
 }

@@ -1,4 +1,4 @@
-//! What a cluster has beside the node itself: further programs, controllers, and objects from manifests.
+//! Cluster add-ons for the test node: extra processes, controllers and objects from manifests.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -9,25 +9,22 @@ use serde_json::{Value, json};
 use super::{IMAGE, Node};
 use crate::lab::spawn::run;
 
-/// What pods see of the machine, so that programs that were linked here run there.
+/// Host library directories mounted into pods, so that binaries linked on the host can run there.
 const LIBRARY_DIRS: [&str; 2] = ["/lib", "/lib64"];
-/// Where pods have the programs of this build.
+/// Mount path of this build's binaries inside pods.
 const BIN_MOUNT_PATH: &str = "/nova";
 
-/// An object that the API server would take.
+/// An object that passed a server-side dry run.
 pub struct DryRunObject {
-    /// Path of the collection that it belongs to.
+    /// API path of the object's collection.
     pub collection: String,
-    /// The object, with what the API server adds.
+    /// The object, with the API server's defaults applied.
     pub object: Value,
 }
 
 impl Node {
-    /// Starts a program on the node, as its root. It runs until the node ends. What it says is in `/var/log/<name>` there, and its process id
-    /// in `/run/<name>.pid`.
-    ///
-    /// # Errors
-    /// When nothing can be started there.
+    /// Starts a background process as root on the node, where it runs until the node stops. Its
+    /// output goes to `/var/log/<name>` and its PID to `/run/<name>.pid`.
     pub fn start_program<I, A>(&self, name: &str, argv: I) -> anyhow::Result<()>
     where
         I: IntoIterator<Item = A>,
@@ -37,10 +34,8 @@ impl Node {
         run(self.command("sh").args(["-c", &script, "sh"]).args(argv)).map(drop)
     }
 
-    /// Starts what makes pods of DaemonSets and says where pods run. They end with a reboot.
-    ///
-    /// # Errors
-    /// When nothing can be started there.
+    /// Starts the DaemonSet and service account controllers and the scheduler. They do not survive
+    /// a reboot.
     pub fn start_controllers(&self) -> anyhow::Result<()> {
         let common = ["--kubeconfig=/run/kubernetes/admin.kubeconfig", "--leader-elect=false", "--secure-port=0"];
         let start = |name: &str, extra_args: &[&str]| {
@@ -52,10 +47,11 @@ impl Node {
         start("kube-scheduler", &[])
     }
 
-    /// What the API server makes of a file of manifests; nothing is kept. The manifests have their keys on lines of their own.
+    /// Submits each manifest in a file as a dry run and returns the resulting objects. The
+    /// manifests must have one key per line.
     ///
     /// # Errors
-    /// When it refuses one.
+    /// Fails if the API server rejects a manifest.
     pub fn dry_run(&self, manifests: &Path) -> anyhow::Result<Vec<DryRunObject>> {
         let text = std::fs::read_to_string(manifests).with_context(|| manifests.display().to_string())?;
         let submit = |manifest: &str| {
@@ -63,7 +59,7 @@ impl Node {
             let mut object = self.request_raw("POST", &format!("{collection}?dryRun=All"), Some(manifest))?;
             let spec = object.get_mut("spec").filter(|_| collection.ends_with("/services"));
             if let Some(spec) = spec.and_then(Value::as_object_mut) {
-                // A dry run gives a service an address that it cannot have.
+                // A dry run assigns a placeholder cluster IP that cannot be used for real.
                 spec.retain(|key, _| !key.starts_with("clusterIP"));
             }
             anyhow::Ok(DryRunObject { collection, object })
@@ -72,7 +68,8 @@ impl Node {
         objects.with_context(|| manifests.display().to_string())
     }
 
-    /// Lets all containers of a pod run programs of this build, by their names. One whose image is called like such a program runs it.
+    /// Mounts this build's binaries into every container of a pod and adds them to `PATH`. A
+    /// container whose image is named after a binary runs that binary.
     pub fn mount_binaries(&self, pod: &mut Value) {
         let libraries = LIBRARY_DIRS.iter().map(Path::new).filter(|path| path.exists()).map(|path| (path, path));
         let dirs: Vec<_> = libraries.chain([(self.bins.as_path(), Path::new(BIN_MOUNT_PATH))]).collect();
@@ -102,11 +99,11 @@ fn push(list: &mut Value, item: Value) {
     }
 }
 
-/// Where the API has objects such as this one.
+/// Returns the API path of the collection for a manifest's object.
 fn collection_path(manifest: &str) -> anyhow::Result<String> {
     let value = |key: &str| manifest.lines().find_map(|line| line.strip_prefix(key));
-    let version = value("apiVersion: ").context("a manifest without apiVersion")?;
-    let kind = value("kind: ").context("a manifest without kind")?.to_lowercase();
+    let version = value("apiVersion: ").context("manifest has no apiVersion")?;
+    let kind = value("kind: ").context("manifest has no kind")?.to_lowercase();
     let group = if version == "v1" { "/api/v1".to_owned() } else { format!("/apis/{version}") };
     let namespace = value("  namespace: ").map(|name| format!("/namespaces/{name}")).unwrap_or_default();
     let plural = kind.strip_suffix('y').map_or_else(|| format!("{kind}s"), |stem| format!("{stem}ies"));
@@ -119,7 +116,7 @@ mod tests {
 
     #[test]
     fn derives_collection_path() {
-        let path_of = |manifest| collection_path(manifest).expect("a manifest");
+        let path_of = |manifest| collection_path(manifest).unwrap();
         assert_eq!(
             path_of("# A\napiVersion: apps/v1\nkind: DaemonSet\nmetadata:\n  name: a\n  namespace: b\n"),
             "/apis/apps/v1/namespaces/b/daemonsets"

@@ -1,13 +1,15 @@
-//! A real Kubernetes node for tests: etcd, API server, containerd, runc and kubelet, in namespaces of their own.
+//! A real Kubernetes node for tests: etcd, the API server, containerd, runc and the kubelet, in
+//! fresh namespaces.
 //!
 //! ```text
-//! test --standard input--> tests/e2e/kubernetes/node.sh --> first.sh: process 1 of the node --> its servers --> pods
-//!      `--nsenter--> commands on the node, and calls to its API
+//! test --stdin--> node.sh --> first.sh (the node's PID 1) --> Kubernetes components --> pods
+//!      `--nsenter--> commands on the node and API requests
 //! ```
 //!
-//! The node lives as long as the test holds the standard input of `node.sh`, which then removes what the kernel would leave. Nodes do not
-//! know of each other, so tests may have several. A node has no scheduler and no controllers unless [`Node::start_controllers`] runs some:
-//! pods say where they run, and Deployments do nothing.
+//! The node runs until the test closes the stdin of `node.sh`, which then removes anything that the
+//! kernel does not clean up. Nodes are independent, so a test can run several. There is no
+//! scheduler, and no controllers unless [`Node::start_controllers`] is called: pods must name their
+//! node, and Deployments have no effect.
 
 mod cluster;
 mod pods;
@@ -28,31 +30,31 @@ use crate::lab::wait_for;
 
 pub use self::cluster::DryRunObject;
 
-/// The name of the node.
+/// The Kubernetes node name.
 pub const NODE_NAME: &str = "node-1";
-/// The image that its pods can have: busybox.
+/// The only image available to pods.
 pub const IMAGE: &str = "localhost/busybox:1";
-/// How long anything may take on a busy machine. What fails is tried again after 10 s or more.
+/// Timeout for any operation on a busy machine. Kubernetes retries failures after 10 s or more.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A running node. It ends with this value.
+/// A running node, which is stopped on drop.
 pub struct Node {
     launcher: Child,
     stdin: Option<ChildStdin>,
     stdout: BufReader<ChildStdout>,
     init_pid: String,
-    /// Folder of the programs of Kubernetes.
+    /// Directory of the Kubernetes binaries.
     kubernetes: PathBuf,
-    /// Folder of the programs of this build.
+    /// Directory of this build's binaries.
     bins: PathBuf,
 }
 
 impl Node {
-    /// Starts a node whose pods have this network, a CNI configuration list, and waits until it is ready. Plugins are those of Debian, and
-    /// our own.
+    /// Starts a node and waits until it is ready. `network` is a CNI configuration list that may
+    /// use Debian's plugins and ours.
     ///
     /// # Errors
-    /// When a part does not come up. What it said is on standard error.
+    /// Fails if a component does not start. Its output goes to stderr.
     pub fn start(stage: &Artifacts, network: &Value) -> anyhow::Result<Self> {
         let tools = stage.kubernetes.as_ref().context("no kubelet; run `cargo xtask test --ci`")?;
         let mut launcher = Command::new(scripts_dir().join("node.sh"))
@@ -62,11 +64,11 @@ impl Node {
             .env("NETWORK", network.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            // Whoever interrupts us from a terminal does not interrupt the cleaning.
+            // A separate process group keeps Ctrl-C from interrupting the cleanup.
             .process_group(0)
             .spawn()
             .context("tests/e2e/kubernetes/node.sh")?;
-        let stdout = BufReader::new(launcher.stdout.take().context("its standard output")?);
+        let stdout = BufReader::new(launcher.stdout.take().context("node.sh has no stdout")?);
         let stdin = launcher.stdin.take();
         let (kubernetes, bins) = (tools.programs.clone(), stage.bins.clone());
         let mut node = Self { launcher, stdin, stdout, init_pid: String::new(), kubernetes, bins };
@@ -82,32 +84,26 @@ impl Node {
         Ok(())
     }
 
-    /// Ends everything on the node at once, and starts it again on what is on its disk. `/run` is empty then.
-    ///
-    /// # Errors
-    /// When a part does not come up.
+    /// Kills everything on the node and restarts it from its disk, with an empty `/run`.
     pub fn reboot(&mut self) -> anyhow::Result<()> {
-        writeln!(self.stdin.as_mut().context("the node has ended")?, "reboot")?;
+        writeln!(self.stdin.as_mut().context("the node has stopped")?, "reboot")?;
         self.wait_ready()
     }
 
-    /// Ends the kubelet and waits for the next one. Pods go on.
-    ///
-    /// # Errors
-    /// When no other one comes up.
+    /// Kills the kubelet and waits for its replacement. Pods keep running.
     pub fn restart_kubelet(&self) -> anyhow::Result<()> {
         let pid = || std::fs::read_to_string(self.path("/run/kubelet.pid"));
         let before = pid()?;
         run(self.command("sh").args(["-c", "kill $(cat /run/kubelet.pid)"]))?;
-        wait_for("another kubelet", TIMEOUT, || {
+        wait_for("the kubelet has restarted", TIMEOUT, || {
             if pid()? == before {
-                bail!("it is still the old one");
+                bail!("the old kubelet is still running");
             }
             run(self.command("curl").args(["--silent", "--fail", "http://127.0.0.1:10248/healthz"])).map(drop)
         })
     }
 
-    /// A command on the node, as its root.
+    /// Returns a command that runs as root on the node.
     #[must_use]
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
@@ -116,26 +112,26 @@ impl Node {
         command
     }
 
-    /// Where a file of the node is for us.
+    /// Translates a path on the node to one that the test can open.
     #[must_use]
     pub fn path(&self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.init_pid))
     }
 
-    /// The folder that has the node's disk. Its name is also that of the cgroup above all pods.
-    ///
-    /// # Errors
-    /// When the node has ended.
+    /// Returns the directory that backs the node's disk. The parent cgroup of all pods has the same
+    /// name.
     pub fn dir(&self) -> anyhow::Result<PathBuf> {
-        let environment = std::fs::read(format!("/proc/{}/environ", self.init_pid)).context("the node has ended")?;
+        let environment = std::fs::read(format!("/proc/{}/environ", self.init_pid)).context("the node has stopped")?;
         let value = environment.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(b"STATE="));
-        Ok(PathBuf::from(String::from_utf8_lossy(value.context("no STATE")?).into_owned()))
+        Ok(PathBuf::from(
+            String::from_utf8_lossy(value.context("STATE is not set in the node's environment")?).into_owned(),
+        ))
     }
 
-    /// Calls the API as admin.
+    /// Sends an API request as the cluster administrator.
     ///
     /// # Errors
-    /// When the server refuses, with what it says.
+    /// Returns the server's message if it rejects the request.
     pub fn request(&self, method: &str, path: &str, object: Option<&Value>) -> anyhow::Result<Value> {
         self.request_raw(method, path, object.map(ToString::to_string).as_deref())
     }
@@ -157,7 +153,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // The end of its standard input ends the keeper, after it has cleaned up.
+        // Closing stdin makes `node.sh` clean up and exit.
         self.stdin = None;
         let _ = self.launcher.wait();
     }

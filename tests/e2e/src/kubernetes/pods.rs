@@ -1,4 +1,4 @@
-//! Pods of the node, by name, in the namespace `default`.
+//! Helpers for pods in the `default` namespace.
 
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
@@ -9,10 +9,7 @@ use crate::lab::wait_for;
 const PODS_PATH: &str = "/api/v1/namespaces/default/pods";
 
 impl Node {
-    /// Creates a pod of this specification. It runs on this node and has a second to end.
-    ///
-    /// # Errors
-    /// When the API server refuses it.
+    /// Creates a pod bound to this node, with a termination grace period of one second.
     pub fn create_pod(&self, name: &str, mut spec: Value) -> anyhow::Result<()> {
         spec["nodeName"] = json!(NODE_NAME);
         spec["terminationGracePeriodSeconds"] = json!(1);
@@ -20,22 +17,19 @@ impl Node {
         self.request("POST", PODS_PATH, Some(&pod)).map(drop)
     }
 
-    /// A pod as the API shows it; none when there is no such pod.
-    ///
-    /// # Errors
-    /// When the API server does not answer.
+    /// Returns the pod object, or `None` if it does not exist.
     pub fn pod(&self, name: &str) -> anyhow::Result<Option<Value>> {
         let list = self.request("GET", &format!("{PODS_PATH}?fieldSelector=metadata.name={name}"), None)?;
         Ok(list["items"].get(0).cloned())
     }
 
-    /// Waits until all containers of a pod run and returns the pod.
+    /// Waits until all containers of a pod are running, and returns the pod.
     ///
     /// # Errors
-    /// When they do not in time, with the pod's events.
+    /// Fails on timeout, with the pod's events.
     pub fn wait_running(&self, name: &str) -> anyhow::Result<Value> {
-        let running = wait_for(&format!("pod {name} runs"), TIMEOUT, || {
-            let pod = self.pod(name)?.context("there is no such pod")?;
+        let running = wait_for(&format!("pod {name} is running"), TIMEOUT, || {
+            let pod = self.pod(name)?.context("pod does not exist")?;
             let states = pod["status"]["containerStatuses"].as_array().map_or(&[][..], Vec::as_slice);
             let all_running = !states.is_empty() && states.iter().all(|state| state["state"]["running"].is_object());
             if all_running { Ok(pod) } else { bail!("{}", pod["status"]) }
@@ -43,10 +37,7 @@ impl Node {
         running.with_context(|| format!("events: {:#?}", self.events(name).unwrap_or_default()))
     }
 
-    /// What happened to a pod: reason and message of each event.
-    ///
-    /// # Errors
-    /// When the API server does not answer.
+    /// Returns a pod's events as `reason: message`.
     pub fn events(&self, name: &str) -> anyhow::Result<Vec<String>> {
         let path = format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.name={name}");
         let list = self.request("GET", &path, None)?;
@@ -57,10 +48,7 @@ impl Node {
         Ok(list["items"].as_array().into_iter().flatten().map(describe).collect())
     }
 
-    /// Waits for an event of a pod with this reason and returns it.
-    ///
-    /// # Errors
-    /// When none comes in time, with those that did.
+    /// Waits for a pod event with the given reason and returns it.
     pub fn wait_event(&self, name: &str, reason: &str) -> anyhow::Result<String> {
         wait_for(&format!("event {reason} of pod {name}"), TIMEOUT, || {
             let events = self.events(name)?;
@@ -69,23 +57,17 @@ impl Node {
         })
     }
 
-    /// What a pod's only container printed.
-    ///
-    /// # Errors
-    /// When the API server or the kubelet does not answer.
+    /// Returns the log of a single-container pod.
     pub fn logs(&self, name: &str) -> anyhow::Result<String> {
         self.request_text("GET", &format!("{PODS_PATH}/{name}/log"), None)
     }
 
-    /// Deletes a pod and waits until nothing of it is left.
-    ///
-    /// # Errors
-    /// When it is not gone in time.
+    /// Deletes a pod and waits until it is gone.
     pub fn delete_pod(&self, name: &str) -> anyhow::Result<()> {
         self.request("DELETE", &format!("{PODS_PATH}/{name}"), None)?;
         wait_for(&format!("pod {name} is gone"), TIMEOUT, || match self.pod(name)? {
             None => Ok(()),
-            Some(pod) => bail!("it is still there: {}", pod["status"]),
+            Some(pod) => bail!("pod still exists: {}", pod["status"]),
         })
     }
 }

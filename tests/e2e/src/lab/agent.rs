@@ -1,4 +1,5 @@
-//! nova-agent as a process of the lab, which can be killed and started again while others ask it.
+//! Runs the node agent as a lab process that can be killed and restarted while other threads use
+//! it.
 
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -7,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::spawn::{NetNs, LabProcess};
+use super::spawn::{LabProcess, NetNs};
 use super::wait_for;
 
-/// On a busy machine, with guests under emulation that are taken over or start.
+/// Startup timeout, allowing for emulated guests that boot or are adopted on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(240);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The process, and how it is started.
+/// The node agent process and its command line.
 pub struct NodeAgent {
     argv: Vec<String>,
     control: PathBuf,
@@ -24,54 +25,43 @@ pub struct NodeAgent {
 }
 
 impl NodeAgent {
-    /// Runs `argv` in `net`; returns when `control`, its socket for supervisors, is served.
-    ///
-    /// # Errors
-    /// When it does not come up, with what it said.
+    /// Runs `argv` in `net` and waits until `control`, the socket for supervisors, accepts
+    /// connections.
     pub fn start(argv: Vec<String>, control: PathBuf, net: NetNs, log_dir: PathBuf) -> anyhow::Result<Self> {
         let agent = Self { argv, control, net, log_dir, process: Mutex::default() };
         agent.restart()?;
         Ok(agent)
     }
 
-    /// Starts it again, with the same command line.
-    ///
-    /// # Errors
-    /// When it does not come up, with what it said.
+    /// Starts the agent again with the same command line.
     pub fn restart(&self) -> anyhow::Result<()> {
         let mut process = LabProcess::start("nova-agent", self.net, &self.log_dir, &self.argv)?;
-        wait_for("its control socket", STARTUP_TIMEOUT, || {
+        wait_for("the node agent's control socket", STARTUP_TIMEOUT, || {
             process.check_alive()?;
-            // One that was killed leaves its socket behind.
-            UnixStream::connect(&self.control).map(drop).context("not there yet")
+            // Connect instead of checking the path: a killed agent leaves a stale socket.
+            UnixStream::connect(&self.control).map(drop).context("failed to connect")
         })?;
         *self.process() = Some(process);
         Ok(())
     }
 
-    /// Kills it. Nothing happens if it does not run.
+    /// Kills the agent if it is running.
     pub fn kill(&self) {
         drop(self.process().take());
     }
 
-    /// Ends it as a service manager does.
-    ///
-    /// # Errors
-    /// As [`Proc::stop`].
+    /// Stops the agent gracefully with [`LabProcess::stop`].
     pub fn stop(&self) -> anyhow::Result<()> {
         let process = self.process().take();
         process.map_or(Ok(()), |process| process.stop(STOP_TIMEOUT))
     }
 
-    /// Fails when it has ended by itself.
-    ///
-    /// # Errors
-    /// With its last words.
+    /// Fails with the tail of the agent's log if it has exited unexpectedly.
     pub fn check_alive(&self) -> anyhow::Result<()> {
         self.process().as_mut().map_or(Ok(()), LabProcess::check_alive)
     }
 
-    /// What it said last.
+    /// Returns the last lines of the agent's log.
     #[must_use]
     pub fn log_tail(&self) -> String {
         self.process().as_ref().map(LabProcess::log_tail).unwrap_or_default()

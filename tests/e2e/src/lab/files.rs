@@ -1,4 +1,4 @@
-//! The files that an operator would write: configuration, placements, rules.
+//! The files that an operator would write: configuration, placements and rules.
 
 use std::fs;
 use std::io::Write;
@@ -14,14 +14,14 @@ use super::net::{DNS_IP, MANAGEMENT_IP, SUBNET};
 use super::spawn::run;
 use super::stage::GuestKind;
 
-/// A workload of the demo: id, pod, address.
+/// A demo workload.
 #[derive(Debug, Clone, Copy)]
 pub struct Workload {
-    /// Its id.
+    /// Workload ID.
     pub id: &'static str,
-    /// Its pod.
+    /// Pod UID.
     pub pod: &'static str,
-    /// Its address.
+    /// Workload IP address.
     pub ip: &'static str,
 }
 
@@ -29,28 +29,28 @@ pub struct Workload {
 pub const X: Workload = Workload { id: "x", pod: "pod-x", ip: "10.64.3.11" };
 /// The callee.
 pub const A: Workload = Workload { id: "service-a", pod: "pod-a", ip: "10.64.3.21" };
-/// A workload that x has no business with.
+/// A workload that no rule allows x to call.
 pub const B: Workload = Workload { id: "b", pod: "pod-b", ip: "10.64.3.31" };
-/// Those whose app is the lab's own, so that the lab can run commands in their guests.
+/// The workloads that run the lab's guest agent, so that the lab can execute commands in them.
 pub const WORKLOADS: [Workload; 3] = [X, A, B];
-/// The one with somebody else's app, which starts when a row needs it: see [`super::web`].
+/// A workload with a third-party app, started on demand. See [`super::web`].
 pub const WEB: Workload = Workload { id: "web", pod: "pod-web", ip: "10.64.3.41" };
 
 impl Workload {
-    /// The path of its SPIFFE ID.
+    /// Returns the path of the workload's SPIFFE ID.
     #[must_use]
     pub fn spiffe_path(&self) -> String {
         format!("/t/t/w/{}", self.id)
     }
 
-    /// Its name.
+    /// Returns the workload's DNS name.
     #[must_use]
     pub fn host(&self) -> String {
         format!("{}.t.nova", self.id)
     }
 }
 
-/// The rules of the demo.
+/// The demo's policy rules.
 pub const RULES: &str = r#"external_cas:
   - { name: partner-ca, pem_file: partner-ca.pem }
   - { name: stripe-ca, pem_file: stripe-ca.pem }
@@ -93,7 +93,7 @@ rules:
     icmp: { types: [echo], rate_per_s: 5 }
 "#;
 
-/// What row 11 adds.
+/// The rule that scenario 11 adds.
 pub const RULE_X_TO_B: &str = r#"  - id: x-to-b
     tenant: t
     from: { workload: x }
@@ -101,14 +101,14 @@ pub const RULE_X_TO_B: &str = r#"  - id: x-to-b
     http: { methods: [GET], paths: ["/v1/**"] }
 "#;
 
-/// Two on one port, which is below 1024, and one on another.
+/// Two dependencies that share a privileged port, and one on another port.
 const X_DEPENDENCIES: &str = "    dependencies:
       - { host: service-a.t.nova, port: 443, guest_ip: 127.0.1.1 }
       - { host: b.t.nova, port: 443, guest_ip: 127.0.1.2 }
       - { host: db.example.net, port: 5432, guest_ip: 127.0.1.3 }
 ";
 
-/// `placements.yaml`.
+/// Returns the contents of `placements.yaml`.
 #[must_use]
 pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
     let listen = match kind {
@@ -135,29 +135,30 @@ pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
     text
 }
 
-/// What differs between supervisors.
+/// Parameters of a supervisor's configuration file.
 pub struct SupervisorParams<'a> {
-    /// Folder of what all instances read.
+    /// Directory of the files shared by all instances.
     pub dir: &'a Path,
-    /// Folder of what this instance has to itself.
+    /// Directory private to this instance.
     pub instance_dir: &'a Path,
-    /// Which instance it is.
+    /// The instance's slot, 0 or 1.
     pub slot: usize,
-    /// Folder of the pods' sockets.
+    /// Directory of the pods' sockets.
     pub guest_root: &'a Path,
-    /// novalet's socket.
+    /// The node agent's control socket.
     pub control: &'a Path,
-    /// Lines of `[identity]`.
+    /// Body of the `[identity]` section.
     pub identity: &'a str,
-    /// User to become.
+    /// UID and GID to drop privileges to.
     pub run_as: Option<u32>,
 }
 
-/// `supervisor.toml`.
+/// Returns the contents of `supervisor.toml`.
 #[must_use]
 pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
     let SupervisorParams { dir, instance_dir, slot, guest_root, control, identity, run_as } = params;
-    let (dir, instance_dir, guest_root, control) = (dir.display(), instance_dir.display(), guest_root.display(), control.display());
+    let (dir, instance_dir, guest_root, control) =
+        (dir.display(), instance_dir.display(), guest_root.display(), control.display());
     let run_as = run_as.map(|uid| format!("uid = {uid}\ngid = {uid}\n")).unwrap_or_default();
     format!(
         "[node]\nid = \"node-1\"\nslot = {slot}\nmode = \"dev\"\nworkers = 2\n{run_as}\n\
@@ -173,10 +174,11 @@ pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
     )
 }
 
-/// Signs `rules.yaml` and `endpoints.yaml` of `dir` with a new key, and leaves bundle and keys there.
+/// Builds a bundle from `rules.yaml` and `endpoints.yaml` in `dir`, signs it with a new key, and
+/// writes the bundle and keys to `dir`.
 ///
 /// # Errors
-/// When the rules are refused, with what is wrong.
+/// Fails with the compiler's diagnostics if the rules are invalid.
 pub fn publish_bundle(bins: &Path, dir: &Path) -> anyhow::Result<()> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     write_secret(&dir.join("signing.pem"), &key.serialize_pem())?;
@@ -187,37 +189,30 @@ pub fn publish_bundle(bins: &Path, dir: &Path) -> anyhow::Result<()> {
     run(&mut build).map(drop)
 }
 
-/// Makes the credential of api.stripe.com, for the supervisor's user: a value that is nowhere else on the machine.
-///
-/// # Errors
-/// When it cannot be written.
+/// Writes a random credential for api.stripe.com, owned by `owner`. Its value occurs nowhere else
+/// on the machine.
 pub fn write_credential(dir: &Path, owner: Option<u32>) -> anyhow::Result<()> {
-    let value = fs::read_to_string("/proc/sys/kernel/random/uuid").context("a random value")?;
+    let value = fs::read_to_string("/proc/sys/kernel/random/uuid").context("failed to generate a credential")?;
     let file = credential_path(dir);
     fs::create_dir(dir.join("credentials"))?;
     write_secret(&file, value.trim_end())?;
-    chown(&file, owner, owner).context("the owner of the credential")
+    chown(&file, owner, owner).context("failed to change the credential's owner")
 }
 
-/// The file of that credential.
+/// Returns the path of the api.stripe.com credential.
 #[must_use]
 pub fn credential_path(dir: &Path) -> PathBuf {
     dir.join("credentials/stripe")
 }
 
-/// Writes a file that only its owner may read.
-///
-/// # Errors
-/// When it cannot be written.
+/// Creates a file with mode 0600.
 pub fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(text.as_bytes()).with_context(|| path.display().to_string())
 }
 
-/// A file of JSON lines; a last line without its end is still being written and is left out.
-///
-/// # Errors
-/// When it cannot be read.
+/// Reads a JSON Lines file, ignoring an unterminated last line that is still being written. A
+/// missing file counts as empty.
 pub fn read_json_lines(path: &Path) -> anyhow::Result<Vec<Value>> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),

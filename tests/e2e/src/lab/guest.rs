@@ -1,4 +1,5 @@
-//! The lab's view of a guest: commands go through the guest link, exactly as the supervisor's connections do.
+//! Runs commands in a guest. They travel over the guest link, just like the supervisor's
+//! connections.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -16,35 +17,35 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::files::WORKLOADS;
 use super::wait_for;
-use crate::programs::agent::{self, AgentResponse, AgentRequest};
+use crate::programs::agent::{self, AgentRequest, AgentResponse};
 use crate::programs::talk::{ScriptOutcome, Step};
 
-/// Deadline of a command in a guest, unless told otherwise.
+/// Default timeout for a command in a guest.
 pub const EXEC_TIMEOUT: Duration = Duration::from_secs(90);
 /// Port of the HTTP app in every guest.
 const HTTP_APP_PORT: u16 = 8080;
-/// What the link may take on top of the command itself.
+/// Time allowed for the link, in addition to the command's own timeout.
 const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `nova-lab in-guest`.
 #[derive(clap::Args)]
 pub struct InGuestArgs {
-    /// Folder of the run
+    /// Run directory of the lab
     #[arg(long)]
     run: PathBuf,
-    /// Workload
+    /// Workload whose guest runs the command
     workload: String,
-    /// Program and arguments
+    /// Program to run and its arguments
     #[arg(required = true, last = true)]
     command: Vec<String>,
 }
 
-/// Runs a command in a guest and shows what it printed.
-///
-/// # Errors
-/// When the guest cannot be reached.
+/// Runs a command in a guest and forwards its output and exit code.
 pub fn in_guest(args: &InGuestArgs) -> anyhow::Result<ExitCode> {
-    let workload = WORKLOADS.iter().find(|workload| workload.id == args.workload).context("x, service-a or b")?;
+    let workload = WORKLOADS
+        .iter()
+        .find(|workload| workload.id == args.workload)
+        .context("unknown workload; expected x, service-a or b")?;
     let socket = args.run.join("pods").join(workload.pod).join("v.sock");
     let argv: Vec<&str> = args.command.iter().map(String::as_str).collect();
     let output = Guest { link: GuestLink::Hybrid(socket), uplink: String::new() }.exec(&argv, b"", EXEC_TIMEOUT)?;
@@ -53,28 +54,27 @@ pub fn in_guest(args: &InGuestArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(output.exit.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
 }
 
-/// A guest and the way to it. Cheap to clone, so that commands can run at the same time.
+/// A handle to a guest. It is cheap to clone, so that commands can run concurrently.
 #[derive(Debug, Clone)]
 pub struct Guest {
-    /// How the lab reaches it.
     pub link: GuestLink,
-    /// Where programs in the guest dial the host: `vsock:2:15001` or `unix:<path>`.
+    /// The address at which guest programs reach the host: `vsock:2:15001` or `unix:<path>`.
     pub uplink: String,
 }
 
-/// The host's end of a guest link.
+/// The host side of a guest link.
 #[derive(Debug, Clone)]
 pub enum GuestLink {
-    /// The hybrid socket of its pod.
+    /// The pod's hybrid vsock socket.
     Hybrid(PathBuf),
-    /// AF_VSOCK, to a guest of this machine; only where this machine is a virtual one of ours.
+    /// An `AF_VSOCK` CID. Used only inside the node VM.
     Vsock(u32),
 }
 
-/// How a command ended.
+/// The exit status and output of a guest command.
 #[derive(Debug, Clone)]
 pub struct ExecOutput {
-    /// Exit code.
+    /// Exit code, or `None` if the command was killed by a signal.
     pub exit: Option<i32>,
     /// Standard output.
     pub stdout: String,
@@ -82,21 +82,21 @@ pub struct ExecOutput {
     pub stderr: String,
 }
 
-/// What curl got.
+/// The result of a curl invocation.
 #[derive(Debug, Clone, Default)]
 pub struct CurlResponse {
     /// curl's exit code.
     pub exit: Option<i32>,
-    /// Status of the answer; 0 when there was none.
+    /// Response status, or 0 if there was no response.
     pub status: u16,
-    /// Head of the answer.
+    /// Response head.
     pub head: String,
-    /// Body of the answer.
+    /// Response body, followed by curl's stderr if it failed.
     pub body: String,
 }
 
 impl CurlResponse {
-    /// The value of a header of the answer.
+    /// Returns the value of a response header.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         let has_name = |line: &&str| line.split(':').next().is_some_and(|key| key.eq_ignore_ascii_case(name));
@@ -105,10 +105,10 @@ impl CurlResponse {
 }
 
 impl Guest {
-    /// Runs a command as the app.
+    /// Runs a command as the app's user.
     ///
     /// # Errors
-    /// When the guest cannot be reached or the command does not end in time.
+    /// Fails if the guest is unreachable or the command times out.
     pub fn exec(&self, argv: &[&str], stdin: &[u8], timeout: Duration) -> anyhow::Result<ExecOutput> {
         let request = AgentRequest::Exec {
             argv: argv.iter().map(|arg| (*arg).to_owned()).collect(),
@@ -119,15 +119,17 @@ impl Guest {
         let response = self.request(&request, timeout + LINK_TIMEOUT).with_context(|| argv.join(" "))?;
         let decode = |b64: &str| anyhow::Ok(String::from_utf8_lossy(&STANDARD.decode(b64)?).into_owned());
         if response.timed_out {
-            bail!("{} did not end within {} s", argv.join(" "), timeout.as_secs());
+            bail!("{} timed out after {} s", argv.join(" "), timeout.as_secs());
         }
-        Ok(ExecOutput { exit: response.exit, stdout: decode(&response.stdout_b64)?, stderr: decode(&response.stderr_b64)? })
+        Ok(ExecOutput {
+            exit: response.exit,
+            stdout: decode(&response.stdout_b64)?,
+            stderr: decode(&response.stderr_b64)?,
+        })
     }
 
-    /// curl, as an app would use it: the proxy comes from the environment that nova-init made.
-    ///
-    /// # Errors
-    /// When the guest cannot be reached.
+    /// Runs curl as an app would, with the proxy settings from the environment that `nova-init`
+    /// provides.
     pub fn curl(&self, arguments: &[&str]) -> anyhow::Result<CurlResponse> {
         let mut argv = vec!["curl", "-sS", "-i", "--max-time", "60"];
         argv.extend(arguments);
@@ -138,10 +140,7 @@ impl Guest {
         Ok(CurlResponse { exit: output.exit, status, head: head.to_owned(), body })
     }
 
-    /// A scripted conversation from inside the guest.
-    ///
-    /// # Errors
-    /// When the guest cannot be reached.
+    /// Runs a scripted exchange with `to` from inside the guest.
     pub fn run_script(&self, to: &str, script: &[Step], timeout: Duration) -> anyhow::Result<ScriptOutcome> {
         let timeout_ms = timeout.as_millis().to_string();
         let argv = ["nova-lab", "talk", "--to", to, "--timeout-ms", &timeout_ms];
@@ -149,19 +148,14 @@ impl Guest {
         serde_json::from_str(&output.stdout).with_context(|| output.stderr)
     }
 
-    /// Requests that the HTTP app received so far. Health checks connect and send nothing: they are no requests.
-    ///
-    /// # Errors
-    /// When the guest cannot be reached.
+    /// Returns the requests that the HTTP app has received. Health checks send no data and are
+    /// excluded.
     pub fn requests(&self) -> anyhow::Result<Vec<Value>> {
         let records = self.records(HTTP_APP_PORT)?;
         Ok(records.into_iter().filter(|record| record["line"].is_string()).collect())
     }
 
-    /// What the app on `port` recorded so far.
-    ///
-    /// # Errors
-    /// When the guest cannot be reached.
+    /// Returns the records of the app on `port`.
     pub fn records(&self, port: u16) -> anyhow::Result<Vec<Value>> {
         Ok(self.request(&AgentRequest::Records { port }, LINK_TIMEOUT)?.records)
     }
@@ -172,12 +166,12 @@ impl Guest {
         stream.get_mut().write_all(&u32::try_from(bytes.len())?.to_be_bytes())?;
         stream.get_mut().write_all(&bytes)?;
         let mut length = [0; 4];
-        stream.read_exact(&mut length).context("the guest's answer")?;
+        stream.read_exact(&mut length).context("failed to read the guest agent's response")?;
         let mut bytes = vec![0; u32::from_be_bytes(length) as usize];
         stream.read_exact(&mut bytes)?;
         let response: AgentResponse = serde_json::from_slice(&bytes)?;
         match response.error {
-            Some(error) => bail!("in the guest: {error}"),
+            Some(error) => bail!("guest agent error: {error}"),
             None => Ok(response),
         }
     }
@@ -185,7 +179,7 @@ impl Guest {
     fn dial(&self, timeout: Duration) -> anyhow::Result<BufReader<UnixStream>> {
         let stream = match &self.link {
             GuestLink::Hybrid(socket) => UnixStream::connect(socket).with_context(|| socket.display().to_string())?,
-            // The kernel gives up after two seconds, which a slow guest may need.
+            // The kernel's vsock connect timeout is 2 s, which a slow guest can exceed, so retry.
             GuestLink::Vsock(cid) => wait_for(&format!("CID {cid}"), timeout, || Ok(dial_vsock(*cid)?))?,
         };
         stream.set_read_timeout(Some(timeout))?;
@@ -199,17 +193,18 @@ impl Guest {
 }
 
 fn muxer_handshake(stream: &mut BufReader<UnixStream>) -> anyhow::Result<()> {
-    // One write: the muxer takes what comes first for the whole line.
+    // Use a single write, because the muxer treats its first read as the whole line.
     stream.get_mut().write_all(format!("CONNECT {}\n", agent::PORT).as_bytes())?;
     let mut line = String::new();
     stream.read_line(&mut line)?;
     if !line.starts_with("OK ") {
-        bail!("the guest does not answer");
+        bail!("the muxer failed to connect to the guest agent");
     }
     Ok(())
 }
 
-/// What can be done with the stream are the same system calls as with one of a Unix socket.
+/// Connects over vsock. Wrapping the socket in a `UnixStream` works because both use the same
+/// syscalls for I/O.
 fn dial_vsock(cid: u32) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::VSOCK, Type::STREAM, None)?;
     socket.connect(&SockAddr::vsock(cid, agent::PORT))?;

@@ -1,33 +1,33 @@
-//! Who issues the identities of the workloads, and of callers who claim to be one.
+//! SVID issuance for the workloads and for clients that impersonate them.
 
 use super::files::Workload;
 use super::pki::Ca;
 use super::spire::{self, Spire};
 use super::svids::{self, SvidFiles};
 
-/// Who is to issue them.
+/// Selects the source of SVIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Issuer {
-    /// The supervisor, with a key of the lab.
+    /// The supervisor's built-in development CA, with a key supplied by the lab.
     Dev,
-    /// The lab, as files.
+    /// SVID files written by the lab.
     Files,
-    /// A real SPIRE.
+    /// A real SPIRE server and agent.
     Spire,
 }
 
-/// Where SVIDs come from.
+/// A running source of SVIDs.
 pub enum Identities {
-    /// The CA that is built into the supervisor, with a key of the lab.
+    /// The supervisor's built-in development CA, with a key supplied by the lab.
     Dev(Box<Ca>),
-    /// Files, which can be issued anew.
+    /// SVID files, which can be rotated.
     Files(Box<SvidFiles>),
-    /// A real SPIRE.
+    /// A real SPIRE server and agent.
     Spire(Spire),
 }
 
 impl Identities {
-    /// The trust domain of the workloads.
+    /// Returns the workloads' trust domain.
     #[must_use]
     pub fn trust_domain(&self) -> &'static str {
         match self {
@@ -37,16 +37,13 @@ impl Identities {
         }
     }
 
-    /// The SPIFFE ID of a workload.
+    /// Returns the SPIFFE ID of a workload.
     #[must_use]
     pub fn spiffe_id(&self, workload: Workload) -> String {
         format!("spiffe://{}{}", self.trust_domain(), workload.spiffe_path())
     }
 
-    /// Chain and key of an SVID of a workload, as somebody has it who stole it.
-    ///
-    /// # Errors
-    /// When it cannot be issued.
+    /// Issues a PEM chain and key for a workload, to simulate a stolen SVID.
     pub fn issue_svid(&self, workload: Workload) -> anyhow::Result<String> {
         match self {
             Self::Dev(ca) => ca.leaf(Some(&self.spiffe_id(workload)), Some(&workload.host())),

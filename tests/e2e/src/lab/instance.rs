@@ -1,4 +1,4 @@
-//! An instance of the supervisor: its files, and its process as a service manager would run it.
+//! A supervisor instance: its files and its process, run as a service manager would run it.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -10,42 +10,39 @@ use anyhow::bail;
 use super::files::{self, SupervisorParams};
 use super::identities::Identities;
 use super::pki::SecretPipe;
-use super::spawn::{NetNs, LabProcess};
+use super::spawn::{LabProcess, NetNs};
 use super::wait_for;
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Until everything is drained: the workloads of the lab have half a minute for it.
+/// Shutdown timeout. The lab's workloads have a 30 s drain timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// What callers outside check the workloads with.
+/// File name of the trust bundle with which external clients verify the workloads.
 pub const WORKLOAD_CA: &str = "workload-ca.pem";
 
-/// One of up to two instances of a node.
+/// One of the node's supervisor instances, of which there are at most two.
 pub struct SupervisorInstance {
-    /// Folder of what it has to itself: configuration, store, log and operator's socket.
+    /// Directory of the instance's configuration, bundle store, audit log and admin socket.
     pub dir: PathBuf,
     slot: usize,
     env: InstanceEnv,
     process: Option<LabProcess>,
 }
 
-/// Where the instances of a node live.
+/// Settings shared by all instances of a node.
 #[derive(Clone)]
 pub struct InstanceEnv {
     /// The node's network namespace.
     pub net: NetNs,
-    /// Folder of the run.
+    /// The run directory.
     pub run_dir: PathBuf,
-    /// Folder of the logs.
+    /// Directory for process logs.
     pub log_dir: PathBuf,
-    /// The user to become.
+    /// UID to drop privileges to.
     pub run_as: Option<u32>,
 }
 
 impl SupervisorInstance {
-    /// Makes the folder of the instance in this slot. The first one has its files among those of the node.
-    ///
-    /// # Errors
-    /// When the folder cannot be made.
+    /// Creates the directory for the instance in `slot`. Slot 0 uses the node's shared directory.
     pub fn prepare(env: &InstanceEnv, slot: usize) -> anyhow::Result<Self> {
         let dir = env.run_dir.join(if slot == 0 { "node" } else { "node-b" });
         fs::create_dir_all(&dir)?;
@@ -56,27 +53,24 @@ impl SupervisorInstance {
         Ok(Self { dir, slot, env: env.clone(), process: None })
     }
 
-    /// Its configuration.
+    /// Returns the path of the configuration file.
     #[must_use]
     pub fn config_path(&self) -> PathBuf {
         self.dir.join("supervisor.toml")
     }
 
-    /// Its operator's socket.
+    /// Returns the path of the admin socket.
     #[must_use]
     pub fn admin_socket(&self) -> PathBuf {
         self.dir.join("admin.sock")
     }
 
-    /// Runs `program` as this instance; returns when an operator can ask it.
-    ///
-    /// # Errors
-    /// When it does not come up, with what it said.
+    /// Runs `program` as this instance and waits until its admin socket accepts connections.
     pub fn start(&mut self, program: &Path, identities: &Identities) -> anyhow::Result<()> {
         let InstanceEnv { net, run_dir, log_dir, run_as } = &self.env;
         let node = run_dir.join("node");
         let roots = node.join(WORKLOAD_CA);
-        // Open until the supervisor has started.
+        // The descriptor must stay open until the supervisor has started.
         let mut handover = None;
         let identity = match identities {
             Identities::Dev(ca) => {
@@ -107,46 +101,40 @@ impl SupervisorInstance {
         let name = if self.slot == 0 { "supervisor" } else { "supervisor-b" };
         let argv = [program.to_owned(), "run".into(), "--config".into(), self.config_path()];
         let mut process = LabProcess::start(name, *net, log_dir, argv)?;
-        wait_for("its admin socket", STARTUP_TIMEOUT, || {
+        wait_for("the supervisor's admin socket", STARTUP_TIMEOUT, || {
             process.check_alive()?;
-            // One that was killed leaves its socket behind.
+            // Connect instead of checking the path: a killed instance leaves a stale socket.
             match std::os::unix::net::UnixStream::connect(self.admin_socket()) {
                 Ok(_) => Ok(()),
-                Err(_) => bail!("not there yet"),
+                Err(_) => bail!("failed to connect"),
             }
         })?;
         self.process = Some(process);
         Ok(())
     }
 
-    /// Ends it as a service manager does: everything drained. Nothing happens if it does not run.
-    ///
-    /// # Errors
-    /// As [`Proc::stop`].
+    /// Drains and stops the instance with [`LabProcess::stop`], if it is running.
     pub fn stop(&mut self) -> anyhow::Result<()> {
         self.process.take().map_or(Ok(()), |process| process.stop(STOP_TIMEOUT))
     }
 
-    /// Kills it, with everything that it has open. Nothing happens if it does not run.
+    /// Kills the instance without draining, if it is running.
     pub fn kill(&mut self) {
         drop(self.process.take());
     }
 
-    /// Fails when it has ended by itself.
-    ///
-    /// # Errors
-    /// With its last words.
+    /// Fails with the tail of the instance's log if it has exited unexpectedly.
     pub fn check_alive(&mut self) -> anyhow::Result<()> {
         self.process.as_mut().map_or(Ok(()), LabProcess::check_alive)
     }
 
-    /// Its process id; none when it does not run.
+    /// Returns the PID, or `None` if the instance is not running.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(LabProcess::pid)
     }
 
-    /// What it said last.
+    /// Returns the last lines of the instance's log.
     #[must_use]
     pub fn log_tail(&self) -> String {
         self.process.as_ref().map(LabProcess::log_tail).unwrap_or_default()

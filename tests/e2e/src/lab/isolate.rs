@@ -1,7 +1,8 @@
-//! A place of its own for one run: user (rootless), process-id and mount namespaces.
+//! Isolates a run in its own PID and mount namespaces, and a user namespace when rootless.
 //!
-//! The outer process makes the namespaces and waits; the inner one, the first process of its process-id namespace, plays.
-//! If the outer one is killed the inner one dies with it, and the kernel then ends everything else in the namespace.
+//! The outer process creates the namespaces and waits. The inner process is PID 1 of the new
+//! namespace and runs the scenario. If the outer process is killed, the inner one dies with it and
+//! the kernel kills everything else in the namespace.
 
 use std::fs::File;
 use std::io::Write;
@@ -20,52 +21,55 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::stage::GuestKind;
 
-/// Set for the inner process: the folder of the run.
+/// Environment variable that passes the run directory to the inner process.
 const RUN_DIR_ENV: &str = "NOVA_LAB_RUN";
-/// Set for the inner process: the outer one, as /proc outside knows it.
+/// Environment variable that passes the outer process's PID, as seen in the host's `/proc`.
 const OUTER_PID_ENV: &str = "NOVA_LAB_OUTER";
-/// What the folder of a run is called.
+/// Name prefix of run directories.
 const RUN_DIR_PREFIX: &str = "nova-lab-";
 
-/// Which side of the border we are on.
+/// The process in which [`enter`] returned.
 pub enum Role {
-    /// Inside, with the folder of the run.
+    /// The inner process, with the run directory.
     Inner(PathBuf),
-    /// Outside: the inner process ended like this.
+    /// The outer process, with the exit code of the inner one.
     Outer(ExitCode),
 }
 
-/// Runs the same command line again inside; returns on both sides.
+/// Re-executes the current command line in new namespaces. Returns in both processes.
 ///
 /// Must be called before any thread is started.
 ///
 /// # Errors
-/// When the kernel refuses the namespaces.
+/// Fails if the kernel does not permit the namespaces.
 pub fn enter(guest: GuestKind) -> anyhow::Result<Role> {
     if let Some(run_dir) = std::env::var_os(RUN_DIR_ENV) {
         let run_dir = PathBuf::from(run_dir);
         init_inner(&run_dir)?;
         return Ok(Role::Inner(run_dir));
     }
-    // First of all: from here on, whoever interrupts us finds somebody who cleans up.
+    // Install signal handlers first, so that any later interruption triggers cleanup.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = runtime.block_on(async { listen_for_termination() })?;
     remove_stale_run_dirs(&std::env::temp_dir());
-    let run_dir = tempfile::Builder::new().prefix(RUN_DIR_PREFIX).tempdir().context("a folder for the run")?;
+    let run_dir =
+        tempfile::Builder::new().prefix(RUN_DIR_PREFIX).tempdir().context("failed to create the run directory")?;
     let _lock = lock_run_dir(run_dir.path())?;
     unshare_namespaces(guest)?;
     let code = runtime.block_on(run_inner(run_dir.path(), signals))?;
     Ok(Role::Outer(ExitCode::from(u8::try_from(code).unwrap_or(1))))
 }
 
-/// Locks the folder of a run for as long as the outer process lives.
+/// Locks a run directory. The outer process holds the lock for its lifetime.
 fn lock_run_dir(run_dir: &Path) -> anyhow::Result<Flock<File>> {
-    let dir = File::open(run_dir).context("the folder of the run")?;
-    Flock::lock(dir, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| error).context("the folder of the run")
+    let dir = File::open(run_dir).context("failed to open the run directory")?;
+    Flock::lock(dir, FlockArg::LockExclusiveNonblock)
+        .map_err(|(_, error)| error)
+        .context("failed to lock the run directory")
 }
 
-/// Removes the folders of runs that were killed. They are empty (what was in them was in memory), and nobody holds them; a
-/// young one may belong to a run that is about to lock it.
+/// Removes the directories of killed runs, which are unlocked and empty because their contents were
+/// on a tmpfs. Recent directories are skipped, since a starting run may be about to lock one.
 fn remove_stale_run_dirs(temp_dir: &Path) {
     let is_old = |path: &Path| {
         let modified = std::fs::symlink_metadata(path).and_then(|meta| meta.modified());
@@ -77,7 +81,7 @@ fn remove_stale_run_dirs(temp_dir: &Path) {
         if is_old(&path)
             && let Ok(_lock) = lock_run_dir(&path)
         {
-            // Fails when it is not empty: then it is none of ours.
+            // Fails if the directory is not empty, in which case it is not ours.
             let _ = std::fs::remove_dir(&path);
         }
     }
@@ -86,52 +90,54 @@ fn remove_stale_run_dirs(temp_dir: &Path) {
 fn unshare_namespaces(guest: GuestKind) -> anyhow::Result<()> {
     let flags = CloneFlags::CLONE_NEWPID;
     if guest == GuestKind::Microvm {
-        return unshare(flags).context("namespaces; microVM guests need root");
+        return unshare(flags).context("failed to create a PID namespace; microVM guests require root");
     }
     let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
     unshare(flags | CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).context(
-        "a user namespace; this machine forbids them to users: set the sysctls kernel.unprivileged_userns_clone=1 \
-         and kernel.apparmor_restrict_unprivileged_userns=0, or run as root with --guest microvm",
+        "failed to create a user namespace; set the sysctls kernel.unprivileged_userns_clone=1 and \
+         kernel.apparmor_restrict_unprivileged_userns=0, or run as root with --guest microvm",
     )?;
     std::fs::write("/proc/self/setgroups", "deny").context("setgroups")?;
     std::fs::write("/proc/self/uid_map", format!("0 {uid} 1")).context("uid_map")?;
     std::fs::write("/proc/self/gid_map", format!("0 {gid} 1")).context("gid_map")
 }
 
-/// Something that asks us to end.
+/// A listener for one termination signal.
 struct SignalListener {
     signal: tokio::signal::unix::Signal,
     kind: SignalKind,
     message: &'static str,
 }
 
-/// Ctrl-C, `kill`, Ctrl-\, and a terminal that goes away.
+/// Listens for SIGINT, SIGTERM, SIGQUIT and SIGHUP.
 fn listen_for_termination() -> std::io::Result<Vec<SignalListener>> {
     let kinds = [
         (SignalKind::interrupt(), "interrupted"),
-        (SignalKind::terminate(), "asked to end"),
-        (SignalKind::quit(), "asked to quit"),
-        (SignalKind::hangup(), "the terminal is gone"),
+        (SignalKind::terminate(), "received SIGTERM"),
+        (SignalKind::quit(), "received SIGQUIT"),
+        (SignalKind::hangup(), "received SIGHUP"),
     ];
     kinds.into_iter().map(|(kind, message)| Ok(SignalListener { signal: signal(kind)?, kind, message })).collect()
 }
 
-/// Starts the inner process and waits for it, for its exit code; a signal that asks us to end ends it first.
+/// Spawns the inner process and returns its exit code. A termination signal kills it first.
 async fn run_inner(run_dir: &Path, mut signals: Vec<SignalListener>) -> anyhow::Result<i32> {
     let mut inner = tokio::process::Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
         .env(RUN_DIR_ENV, run_dir)
         .env(OUTER_PID_ENV, std::fs::read_link("/proc/self").context("/proc")?)
         .spawn()
-        .context("the inner process")?;
+        .context("failed to spawn the inner process")?;
     let received = std::future::poll_fn(|cx| {
-        let received = signals.iter_mut().find_map(|listener| listener.signal.poll_recv(cx).is_ready().then_some((listener.kind, listener.message)));
+        let received = signals
+            .iter_mut()
+            .find_map(|listener| listener.signal.poll_recv(cx).is_ready().then_some((listener.kind, listener.message)));
         received.map_or(Poll::Pending, Poll::Ready)
     });
     tokio::select! {
         status = inner.wait() => {
             let status = status?;
-            // 128 + number is how a shell says that a signal ended something.
+            // Shell convention: 128 plus the signal number.
             Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
         }
         (kind, message) = received => {
@@ -143,29 +149,31 @@ async fn run_inner(run_dir: &Path, mut signals: Vec<SignalListener>) -> anyhow::
     }
 }
 
-/// Nobody may be there to read it, which must not keep us from cleaning up.
+/// Ignores write errors, because a closed terminal must not prevent cleanup.
 fn announce_cleanup(message: &str) {
     let _ = writeln!(std::io::stderr(), "\n{message}, cleaning up");
 }
 
-/// First steps of the inner process: die with the outer one, and see only our own processes and our own folder.
+/// Sets up the inner process: ties it to its parent's lifetime, and mounts a private `/proc` and
+/// run directory.
 fn init_inner(run_dir: &Path) -> anyhow::Result<()> {
-    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).context("tie to the outer process")?;
-    // It may have been killed before that line. /proc is still the outer one, which sees our parent.
+    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).context("failed to set the parent death signal")?;
+    // The parent may have died before the call above. `/proc` is still the host's, so the parent is
+    // visible.
     let outer = format!("PPid:\t{}", std::env::var(OUTER_PID_ENV).unwrap_or_default());
     if !std::fs::read_to_string("/proc/self/status").context("/proc")?.lines().any(|line| line == outer) {
-        bail!("the outer process is gone");
+        bail!("the outer process has exited");
     }
-    unshare(CloneFlags::CLONE_NEWNS).context("a mount namespace")?;
+    unshare(CloneFlags::CLONE_NEWNS).context("failed to create a mount namespace")?;
     let none = None::<&str>;
-    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).context("private mounts")?;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).context("failed to make mounts private")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    mount(Some("proc"), "/proc", Some("proc"), flags | MsFlags::MS_NOEXEC, none).context("/proc of our own")?;
-    // What the run writes is in memory and goes with the namespace.
-    mount(Some("tmpfs"), run_dir, Some("tmpfs"), flags, Some("mode=0755")).context("the folder of the run")
+    mount(Some("proc"), "/proc", Some("proc"), flags | MsFlags::MS_NOEXEC, none).context("failed to mount /proc")?;
+    // On a tmpfs, the run's files disappear with the namespace.
+    mount(Some("tmpfs"), run_dir, Some("tmpfs"), flags, Some("mode=0755")).context("failed to mount the run directory")
 }
 
-/// The command that enters the namespaces of a running lab from outside.
+/// Returns the `nsenter` command that enters the namespaces of this lab.
 #[must_use]
 pub fn nsenter_command(guest: GuestKind) -> String {
     let outer = std::env::var(OUTER_PID_ENV).unwrap_or_default();
@@ -181,23 +189,23 @@ mod tests {
 
     #[test]
     fn removes_only_stale_run_dirs() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().unwrap();
         let create = |name: &str, is_old: bool| {
             let path = temp_dir.path().join(name);
-            std::fs::create_dir(&path).expect("a folder");
+            std::fs::create_dir(&path).unwrap();
             let age = Duration::from_secs(if is_old { 3600 } else { 1 });
             let times = std::fs::FileTimes::new().set_modified(SystemTime::now() - age);
-            File::open(&path).expect("open").set_times(times).expect("times");
+            File::open(&path).unwrap().set_times(times).unwrap();
             path
         };
         let killed = create("nova-lab-killed", true);
         let retained = [create("nova-lab-young", false), create("nova-lab-running", true), create("else", true)];
-        let running = lock_run_dir(&retained[1]).expect("locked");
+        let running = lock_run_dir(&retained[1]).unwrap();
         remove_stale_run_dirs(temp_dir.path());
         assert!(!killed.exists());
         assert!(retained.iter().all(|path| path.exists()), "{retained:?}");
         drop(running);
         remove_stale_run_dirs(temp_dir.path());
-        assert!(!retained[1].exists(), "its run is gone");
+        assert!(!retained[1].exists(), "an unlocked directory should be removed");
     }
 }

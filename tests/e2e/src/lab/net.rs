@@ -1,4 +1,4 @@
-//! The network of a run: node, world and outside, with the addresses of the demo.
+//! The lab network: the `node`, `world` and `outside` namespaces and their addresses.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,53 +7,52 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::spawn::{NetNs, LabProcess, command, run};
+use super::spawn::{LabProcess, NetNs, command, run};
 use crate::programs::talk::{ScriptOutcome, Step};
 
-/// Workload addresses come from here.
+/// The subnet of workload addresses.
 pub const SUBNET: &str = "10.64.3.0/26";
-/// The node's own address, outside of the subnet: the supervisor refuses to manage routes of its own address.
+/// The node's own address. It is outside [`SUBNET`] because the supervisor does not manage routes
+/// that cover its own address.
 pub const MANAGEMENT_IP: &str = "10.64.99.2";
-/// The resolver in the world.
+/// Address of the DNS server.
 pub const DNS_IP: &str = "10.64.99.53";
-/// The stub of api.stripe.com.
+/// Address of the api.stripe.com stub.
 pub const STRIPE_IP: &str = "10.64.99.80";
-/// The server that speaks first.
+/// Address of the server-first TCP server.
 pub const TCP_FIRST_IP: &str = "10.64.99.90";
-/// The caller that knows nothing of us.
+/// Address of the external client.
 pub const OUTSIDE_IP: &str = "10.64.98.10";
 
-/// The namespaces, alive as long as this value.
+/// The lab's network namespaces, which are destroyed on drop.
 pub struct Network {
-    /// The supervisors that workloads share, and what belongs to them.
+    /// Namespace of the shared supervisors and their helpers.
     pub node: NetNs,
-    /// nova-agent: with them, or where the switch is.
+    /// Namespace of the node agent: the same as `node`, or that of the switch.
     pub agent: NetNs,
-    /// Resolver, upstreams, and the router between the others.
+    /// Namespace of the DNS server and the upstreams, which also routes between the others.
     pub world: NetNs,
-    /// External callers.
+    /// Namespace of external clients.
     pub outside: NetNs,
-    /// Further options of nova-agent on this network.
+    /// Extra node agent options that this network requires.
     pub agent_options: Vec<String>,
     _holders: Vec<LabProcess>,
 }
 
 impl Network {
-    /// Makes namespaces, links, addresses and routes.
-    ///
-    /// # Errors
-    /// When the kernel or `ip` refuses.
+    /// Creates the namespaces, links, addresses and routes.
     pub fn create(log_dir: &Path) -> anyhow::Result<Self> {
         Self::create_with(log_dir, |node, NetNs(world)| {
             ip(node, &format!("link add up0 type veth peer name node0 netns {world}"))
         })
     }
 
-    /// As [`Network::make`]; `connect` makes the link between `up0` of the node and `node0` of the world.
-    ///
-    /// # Errors
-    /// As there.
-    pub fn create_with(log_dir: &Path, connect: impl FnOnce(NetNs, NetNs) -> anyhow::Result<()>) -> anyhow::Result<Self> {
+    /// Like [`Network::create`], but calls `connect` to link the node's `up0` to the world's
+    /// `node0`.
+    pub fn create_with(
+        log_dir: &Path,
+        connect: impl FnOnce(NetNs, NetNs) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Self> {
         let (node_holder, node) = LabProcess::create_netns("node", log_dir)?;
         let (world_holder, world) = LabProcess::create_netns("world", log_dir)?;
         let (outside_holder, outside) = LabProcess::create_netns("outside", log_dir)?;
@@ -77,26 +76,26 @@ impl Network {
         ip(outside, "link set up0 up")?;
         ip(outside, "route add default via 10.64.98.1")?;
         run(&mut command(world, ["sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])?)?;
-        // The supervisor pings in a group of its own as root, and in the only one there is otherwise.
+        // Allow ICMP sockets for the supervisor's group. A rootless run maps only GID 0, hence the
+        // fallback.
         let groups = "f=/proc/sys/net/ipv4/ping_group_range; echo 0 65535 > $f || echo 0 0 > $f";
         run(&mut command(node, ["sh", "-c", groups])?)?;
         let holders = vec![node_holder, world_holder, outside_holder];
         Ok(Self { node, agent: node, world, outside, agent_options: Vec::new(), _holders: holders })
     }
 
-    /// Takes the link of the callers outside away, or gives it back. What is on its way gets lost, and nobody is told.
-    ///
-    /// # Errors
-    /// When `ip` refuses.
+    /// Sets the link to the external clients up or down. Packets in flight are dropped silently.
     pub fn set_outside_link(&self, up: bool) -> anyhow::Result<()> {
         ip(self.world, if up { "link set out0 up" } else { "link set out0 down" })
     }
 
-    /// A scripted conversation of a caller outside.
-    ///
-    /// # Errors
-    /// When it cannot be run.
-    pub fn run_script_from_outside(&self, to: SocketAddr, script: &[Step], timeout: Duration) -> anyhow::Result<ScriptOutcome> {
+    /// Runs a scripted exchange from the `outside` namespace.
+    pub fn run_script_from_outside(
+        &self,
+        to: SocketAddr,
+        script: &[Step],
+        timeout: Duration,
+    ) -> anyhow::Result<ScriptOutcome> {
         let current_exe = std::env::current_exe()?.display().to_string();
         let (to, timeout) = (format!("tcp:{to}"), timeout.as_millis().to_string());
         let mut command = command(self.outside, [&current_exe, "talk", "--to", &to, "--timeout-ms", &timeout])?;
@@ -106,10 +105,7 @@ impl Network {
     }
 }
 
-/// Runs `ip` in `net`.
-///
-/// # Errors
-/// When it fails, with what it said.
+/// Runs `ip` with space-separated arguments in `net`.
 pub fn ip(net: NetNs, arguments: &str) -> anyhow::Result<()> {
     run(&mut command(net, ["ip"].into_iter().chain(arguments.split(' ')))?)?;
     Ok(())

@@ -1,4 +1,5 @@
-//! The node: nova-agent with its guests, and the supervisor, started as an operator would.
+//! The lab node: the node agent, its guests and the supervisors, started as an operator would start
+//! them.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,63 +20,64 @@ use super::net::Network;
 use super::pki::{Ca, SecretPipe};
 use super::spawn::{command, log_tail, run};
 use super::spire::Spire;
-use super::stage::{GuestKind, Artifacts};
+use super::stage::{Artifacts, GuestKind};
 use super::svids::SvidFiles;
 use super::syscalls::SyscallSupervisor;
-use super::world::{STRIPE_HOST, ExternalServers};
+use super::world::{ExternalServers, STRIPE_HOST};
 use super::{wait_for, web};
 use crate::programs::{client, talk};
 
-/// The supervisor's user where there is more than one user.
+/// The supervisor's UID when the lab runs as real root.
 const SUPERVISOR_UID: u32 = 64_000;
-/// That of the syscall supervisor. It makes sockets in the pods' folders as well, so it is in the same group.
+/// The syscall supervisor's UID. It shares the supervisor's group because both create sockets in
+/// pod directories.
 const SYSCALL_UID: u32 = 64_010;
-/// Those of the VMMs, each pod's its own.
+/// UID range for VMMs, one per pod.
 const VMM_UID_RANGE: &str = "64100-64199";
-/// A guest under emulation on a busy machine takes its time.
+/// Boot timeout, sized for emulated guests on a busy machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
-/// The port that guests dial for the first instance; the second has the next one.
+/// The vsock port of the supervisor in slot 0. Slot 1 uses the next port.
 const HOST_PORT: usize = 15001;
 
-/// A running node with its world.
+/// A running node and its external services.
 pub struct LabNode {
-    /// What the guests are.
+    /// The kind of guest that workloads run in.
     pub kind: GuestKind,
-    /// The binaries.
+    /// Locations of the binaries and images.
     pub artifacts: Artifacts,
-    /// Folder of the run.
+    /// The run directory.
     pub run_dir: PathBuf,
-    /// Who the outside is.
+    /// The DNS server and upstreams.
     pub external: ExternalServers,
-    /// Who issues the identities of the workloads.
+    /// The source of workload SVIDs.
     pub identities: Identities,
-    /// The CA that a rule names.
+    /// An external CA that the rules trust.
     pub partner_ca: Ca,
-    /// A CA that nobody knows.
+    /// A CA that no rule trusts.
     pub untrusted_ca: Ca,
-    /// The namespaces.
+    /// The network namespaces.
     pub net: Network,
-    /// Who decides the apps' syscalls, where their workload has an image.
+    /// The syscall supervisor, which serves workloads that have an image.
     pub syscalls: SyscallSupervisor,
-    /// The instances of the supervisor, by slot.
+    /// The supervisor instances, indexed by slot.
     pub supervisors: Vec<SupervisorInstance>,
-    /// nova-agent.
+    /// The node agent process.
     pub agent: NodeAgent,
 }
 
-/// What differs between nodes.
+/// Options for starting a node.
 pub struct NodeOptions<'a> {
-    /// What the guests are.
+    /// The kind of guest to run workloads in.
     pub kind: GuestKind,
-    /// Who issues the identities of the workloads.
+    /// The source of workload SVIDs.
     pub issuer: Issuer,
-    /// The program of each instance of the supervisor.
+    /// The supervisor binary for each slot.
     pub programs: &'a [PathBuf],
-    /// Whether guests outlive nova-agent.
+    /// Whether guests outlive the node agent.
     pub keep_guests: bool,
 }
 
-/// Shows what is going on while it goes on.
+/// Runs `action` and prints its progress, result and duration to stderr.
 pub fn step<T>(description: &str, action: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let start = Instant::now();
     eprint!("{description} ...");
@@ -85,18 +87,13 @@ pub fn step<T>(description: &str, action: impl FnOnce() -> anyhow::Result<T>) ->
 }
 
 impl LabNode {
-    /// Starts everything and waits until every workload serves.
-    ///
-    /// # Errors
-    /// When a part does not come up, with what it said.
+    /// Starts all components and waits until every workload is serving.
     pub fn start(artifacts: &Artifacts, options: &NodeOptions<'_>, run_dir: &Path) -> anyhow::Result<Self> {
         Self::start_on(Network::create, artifacts, options, run_dir)
     }
 
-    /// As [`Node::start`], on the network that `make` makes; it is given the folder of the logs.
-    ///
-    /// # Errors
-    /// As there.
+    /// Like [`Self::start`], on the network returned by `create_network`, which receives the log
+    /// directory.
     pub fn start_on(
         create_network: impl FnOnce(&Path) -> anyhow::Result<Network>,
         artifacts: &Artifacts,
@@ -106,19 +103,19 @@ impl LabNode {
         let kind = options.kind;
         let log_dir = run_dir.join("logs");
         fs::create_dir(&log_dir)?;
-        let net = step("network: namespaces node, world and outside", || create_network(&log_dir))?;
+        let net = step("network: creating the node, world and outside namespaces", || create_network(&log_dir))?;
         let (partner_ca, untrusted_ca) = (
             Ca::new("lab partner CA", Some("spiffe://partner"))?,
-            Ca::new("lab stranger CA", Some("spiffe://partner"))?,
+            Ca::new("lab untrusted CA", Some("spiffe://partner"))?,
         );
         let stripe_ca = Ca::new("lab stripe CA", None)?;
-        let external = step("world: resolver, api.stripe.com stub, TCP server", || {
+        let external = step("world: starting DNS, the api.stripe.com stub and a TCP server", || {
             ExternalServers::start(&net, &stripe_ca.leaf(None, Some(STRIPE_HOST))?, run_dir, &log_dir)
         })?;
         let identities = match options.issuer {
             Issuer::Dev => Identities::Dev(Box::new(Ca::new("lab dev CA", Some("spiffe://dev.invalid"))?)),
             Issuer::Files => Identities::Files(Box::new(SvidFiles::create(run_dir.join("svids"))?)),
-            Issuer::Spire => step("SPIRE: server, agent, an entry for each workload", || {
+            Issuer::Spire => step("SPIRE: starting the server and agent, registering workloads", || {
                 start_spire(artifacts, kind, &net, run_dir, &log_dir)
             })?,
         };
@@ -128,7 +125,7 @@ impl LabNode {
         fs::write(dir.join("stripe-ca.pem"), stripe_ca.certificate())?;
         fs::write(dir.join("placements.yaml"), files::placements_yaml(kind, identities.trust_domain()))?;
         write_signing_key(&dir)?;
-        step("policy: rules compiled, bundle signed", || build_bundle(artifacts, &dir, files::RULES))?;
+        step("policy: compiling rules and signing the bundle", || build_bundle(artifacts, &dir, files::RULES))?;
         let user = run_as(kind).map(|group| (SYSCALL_UID, group));
         let mut syscalls = SyscallSupervisor::prepare(&artifacts.bins, net.node, run_dir, &log_dir, user)?;
         let agent = start_node_agent(artifacts, options, &net, run_dir, &syscalls)?;
@@ -137,10 +134,10 @@ impl LabNode {
         let mut supervisors = Vec::new();
         for (slot, program) in options.programs.iter().enumerate() {
             let mut instance = SupervisorInstance::prepare(&instance_env, slot)?;
-            step("supervisor: started", || instance.start(program, &identities))?;
+            step("supervisor: starting", || instance.start(program, &identities))?;
             supervisors.push(instance);
         }
-        step("syscall supervisor: started", || syscalls.start(false))?;
+        step("syscall supervisor: starting", || syscalls.start(false))?;
         let run = run_dir.to_owned();
         let mut node = Self {
             kind,
@@ -155,26 +152,18 @@ impl LabNode {
             supervisors,
             agent,
         };
-        step(&format!("guests: three {} guests until their workloads serve", kind.name()), || {
-            node.wait_until_serving()
-        })?;
+        step(&format!("guests: waiting for three {} guests to serve", kind.name()), || node.wait_until_serving())?;
         Ok(node)
     }
 
-    /// Waits until every workload serves.
-    ///
-    /// # Errors
-    /// When one does not in time.
+    /// Waits until all default workloads are serving.
     pub fn wait_until_serving(&mut self) -> anyhow::Result<()> {
         self.wait_for_workloads(&files::WORKLOADS)
     }
 
-    /// Waits until each of `workloads` serves.
-    ///
-    /// # Errors
-    /// When one does not in time.
+    /// Waits until each of `workloads` is serving.
     pub fn wait_for_workloads(&mut self, workloads: &[Workload]) -> anyhow::Result<()> {
-        wait_for("workloads serve", BOOT_TIMEOUT, || {
+        wait_for("workloads are serving", BOOT_TIMEOUT, || {
             self.check_alive()?;
             for Workload { id, pod, .. } in workloads {
                 let phase = self.phase(pod)?;
@@ -192,36 +181,30 @@ impl LabNode {
         eprintln!("\n{}", self.log_tails());
         for Workload { pod, .. } in workloads {
             let files = fs::read_dir(self.run_dir.join("novalet/pods").join(pod)).into_iter().flatten().flatten();
-            for log in files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
+            for log in files
+                .map(|file| file.path())
+                .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+            {
                 eprintln!("{}:\n{}", log.display(), log_tail(&log));
             }
         }
     }
 
-    /// Fails when a process of the node has ended.
-    ///
-    /// # Errors
-    /// With its last words.
+    /// Fails with the tail of its log if any node process has exited.
     pub fn check_alive(&mut self) -> anyhow::Result<()> {
         self.agent.check_alive()?;
         self.syscalls.check_alive()?;
         self.supervisors.iter_mut().try_for_each(SupervisorInstance::check_alive)
     }
 
-    /// What the supervisor acknowledged last for a pod.
-    ///
-    /// # Errors
-    /// When nova-agent does not answer.
+    /// Returns the phase that the supervisor last acknowledged for a pod.
     pub fn phase(&self, pod: &str) -> anyhow::Result<String> {
         let pod = self.pod(pod)?;
         let ack = &pod["acks"][0];
         Ok(ack["phase"].as_str().filter(|phase| !phase.is_empty()).unwrap_or("not acknowledged").to_owned())
     }
 
-    /// What nova-agent says of a pod.
-    ///
-    /// # Errors
-    /// When it does not answer or has no such pod.
+    /// Returns a pod's entry in the node agent's status.
     pub fn pod(&self, pod: &str) -> anyhow::Result<Value> {
         let mut status: Value = serde_json::from_str(&self.agent_cli(&["status", "--json"])?)?;
         let pods = status["pods"].as_array_mut().context("pods")?;
@@ -229,7 +212,7 @@ impl LabNode {
         Ok(entry.take())
     }
 
-    /// A guest, by its workload.
+    /// Returns a handle to a workload's guest.
     #[must_use]
     pub fn guest(&self, workload: Workload) -> Guest {
         let uplink = match self.kind {
@@ -240,41 +223,30 @@ impl LabNode {
         Guest { link, uplink: uplink.into() }
     }
 
-    /// Boot token of a pod, as only nova-agent and the guest's root know it.
-    ///
-    /// # Errors
-    /// When the pod has none.
+    /// Reads a pod's boot token, which is normally known only to the node agent and the guest's
+    /// root user.
     pub fn boot_token(&self, workload: Workload) -> anyhow::Result<[u8; 16]> {
         let file = self.run_dir.join("novalet/pods").join(workload.pod).join("guest.json");
         let config: Value = match self.kind {
             GuestKind::Process => serde_json::from_slice(&fs::read(file)?)?,
-            // A microVM has it in the last segment of its image.
+            // A microVM receives it in the last segment of its initramfs.
             GuestKind::Microvm => read_guest_config(&file.with_file_name("initrd.cpio"))?,
         };
         let token = hex::decode(config["boot_token"].as_str().context("boot_token")?)?;
-        token.try_into().map_err(|_| anyhow::anyhow!("a boot token of another length"))
+        token.try_into().map_err(|_| anyhow::anyhow!("boot token has the wrong length"))
     }
 
-    /// Compiles, signs and publishes rules; the supervisor picks the file up by itself.
-    ///
-    /// # Errors
-    /// When the rules have mistakes.
+    /// Compiles, signs and publishes `rules`. The supervisor reloads the bundle on its own.
     pub fn publish_rules(&self, rules: &str) -> anyhow::Result<()> {
         build_bundle(&self.artifacts, &self.run_dir.join("node"), rules)
     }
 
-    /// The audit log so far.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// Returns the audit records written so far.
     pub fn audit_records(&self) -> anyhow::Result<Vec<Value>> {
         files::read_json_lines(&self.run_dir.join("node/audit.jsonl"))
     }
 
-    /// An operator's sub-command of the supervisor, with `--json`.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Runs a `nova-supervisor` admin command against slot 0 and returns its stdout.
     pub fn supervisor_cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let socket = self.run_dir.join("node/admin.sock").display().to_string();
         let mut command = Command::new(self.artifacts.binary("nova-supervisor"));
@@ -282,20 +254,15 @@ impl LabNode {
         Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
     }
 
-    /// An operator's sub-command of nova-agent.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Runs a node agent admin command and returns its stdout.
     pub fn agent_cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(self.artifacts.binary("nova-agent"));
         command.args(arguments).arg("--run-dir").arg(self.run_dir.join("novalet"));
         Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
     }
 
-    /// A raw mutual TLS call from outside; `identity` is handed over on a descriptor.
-    ///
-    /// # Errors
-    /// When the client cannot be run.
+    /// Sends a GET request over TLS from outside the node. The client certificate and key in
+    /// `identity` are passed through a pipe.
     pub fn get_from_outside(
         &self,
         to: Workload,
@@ -316,10 +283,7 @@ impl LabNode {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// A scripted conversation from outside.
-    ///
-    /// # Errors
-    /// When it cannot be run.
+    /// Runs a scripted exchange from outside the node.
     pub fn run_script_from_outside(
         &self,
         to: SocketAddr,
@@ -329,24 +293,21 @@ impl LabNode {
         self.net.run_script_from_outside(to, script, timeout)
     }
 
-    /// Process id of the first supervisor; 0 when it does not run.
+    /// Returns the PID of the supervisor in slot 0, or 0 if it is not running.
     #[must_use]
     pub fn supervisor_pid(&self) -> u32 {
         self.supervisors.first().and_then(SupervisorInstance::pid).unwrap_or_default()
     }
 
-    /// What the supervisor said last, for the report of a failure.
+    /// Returns the last log lines of all node processes, for a failure report.
     #[must_use]
     pub fn log_tails(&self) -> String {
         let supervisors: Vec<_> = self.supervisors.iter().map(SupervisorInstance::log_tail).collect();
         let (supervisors, syscalls) = (supervisors.join("\nsupervisor:\n"), self.syscalls.log_tail());
-        format!("supervisor:\n{supervisors}\nsyscall supervisor:\n{syscalls}\nnova-agent:\n{}", self.agent.log_tail())
+        format!("supervisor:\n{supervisors}\nsyscall supervisor:\n{syscalls}\nnode agent:\n{}", self.agent.log_tail())
     }
 
-    /// Copies all logs to `folder`.
-    ///
-    /// # Errors
-    /// When a file cannot be copied.
+    /// Copies all logs to `dir`.
     pub fn save_logs(&self, dir: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(dir)?;
         fs::copy(self.run_dir.join("node/audit.jsonl"), dir.join("audit.jsonl"))?;
@@ -356,7 +317,7 @@ impl LabNode {
             let prefix = source.file_name().unwrap_or_default().to_string_lossy().into_owned();
             for entry in fs::read_dir(&source)?.flatten().filter(|entry| entry.path().is_file()) {
                 let name = entry.file_name().to_string_lossy().into_owned();
-                // Logs and records; not the images and keys beside them.
+                // Copy logs and records, but not images or keys.
                 if name.ends_with(".log") || !name.contains('.') {
                     fs::copy(entry.path(), dir.join(format!("{prefix}-{name}")))?;
                 }
@@ -365,10 +326,10 @@ impl LabNode {
         Ok(())
     }
 
-    /// Ends the node as an operator would: everything drained, nothing left.
+    /// Drains and stops the node as an operator would.
     ///
     /// # Errors
-    /// When a process had ended by itself, or something else ends it.
+    /// Fails if a process had already exited or does not stop cleanly.
     pub fn stop(mut self) -> anyhow::Result<()> {
         self.agent.stop()?;
         self.syscalls.stop()?;
@@ -376,7 +337,8 @@ impl LabNode {
     }
 }
 
-/// The last segment of a pod's image is a cpio archive whose only file is its configuration.
+/// Extracts the guest configuration from an initramfs, whose last segment is a cpio archive holding
+/// only that file.
 fn read_guest_config(image: &Path) -> anyhow::Result<Value> {
     let bytes = fs::read(image)?;
     let name = b"nova/guest.json\0";
@@ -386,7 +348,7 @@ fn read_guest_config(image: &Path) -> anyhow::Result<Value> {
     Ok(values.next().context("no JSON in the image")??)
 }
 
-/// The key that signs bundles, and the file by which the node knows it.
+/// Generates the bundle signing key and the node's `keys.json`.
 fn write_signing_key(dir: &Path) -> anyhow::Result<()> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     files::write_secret(&dir.join("signing.pem"), &key.serialize_pem())?;
@@ -426,7 +388,7 @@ fn start_node_agent(
     ] {
         argv.extend([option.into(), path_string(path)]);
     }
-    // The lab reaches into the guests of its own apps over vsock, which no app under control may use.
+    // The lab reaches its own guest apps over vsock, which syscall supervision would deny.
     argv.extend(["--syscalls-optional".into(), "--guests".into(), kind.name().into()]);
     argv.extend(options.keep_guests.then(|| "--keep".to_owned()));
     let slots = 0..options.programs.len();
@@ -436,24 +398,29 @@ fn start_node_agent(
         argv.extend(["--supervisor-uid".into(), uid.clone(), "--supervisor-gid".into(), uid]);
         argv.extend(["--vmm-users".into(), VMM_UID_RANGE.into()]);
         let tool = |path: &Option<PathBuf>| path.clone().context("no microVM tools; run this through `cargo xtask`");
-        argv.extend(["--qemu".into(), path_string(tool(&artifacts.qemu)?), "--modules".into(), path_string(tool(&artifacts.modules)?)]);
+        argv.extend([
+            "--qemu".into(),
+            path_string(tool(&artifacts.qemu)?),
+            "--modules".into(),
+            path_string(tool(&artifacts.modules)?),
+        ]);
         // VMMs run as unprivileged users, who cannot read the tool cache in root's home directory.
         for (name, path) in [("kernel", &artifacts.kernel), ("vhost-device-vsock", &artifacts.vhost_device_vsock)] {
             std::fs::copy(tool(path)?, run_dir.join(name))?;
             argv.extend([format!("--{name}"), path_string(run_dir.join(name))]);
         }
-        // As images have them for the sockets of their programs.
+        // Images often ship directories under `/run` for their programs' sockets.
         let extra_file = format!("{}=/run/of-image/file", run_dir.join("node/placements.yaml").display());
         let files = web::image_files()?.into_iter().chain([extra_file]);
         argv.extend(files.flat_map(|file| ["--extra-file".to_owned(), file]));
     }
     argv.extend(net.agent_options.iter().cloned());
-    step("nova-agent: control socket, guests starting", || {
+    step("node agent: starting", || {
         NodeAgent::start(argv, control.join("novalet.sock"), net.agent, run_dir.join("logs"))
     })
 }
 
-/// The supervisor's user, if it is not the lab's.
+/// Returns the supervisor's UID, or `None` if it runs as the lab's user.
 fn run_as(kind: GuestKind) -> Option<u32> {
     (kind == GuestKind::Microvm).then_some(SUPERVISOR_UID)
 }

@@ -1,4 +1,4 @@
-//! Certificates of the lab: the node's dev CA, a partner's, a stranger's, and the one of the stub upstreams.
+//! Certificate authorities for the lab's workloads, external clients and stub upstreams.
 
 use std::io::Write;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -10,7 +10,7 @@ use rcgen::{
     PKCS_ECDSA_P256_SHA256, SanType,
 };
 
-/// A CA that lives in memory.
+/// An in-memory certificate authority.
 pub struct Ca {
     pem: String,
     key: String,
@@ -18,10 +18,7 @@ pub struct Ca {
 }
 
 impl Ca {
-    /// A fresh CA. `uri` is the trust domain, for CAs of SPIFFE identities.
-    ///
-    /// # Errors
-    /// When the certificate cannot be made.
+    /// Generates a self-signed CA. For a SPIFFE CA, `uri` is the trust domain's ID.
     pub fn new(name: &str, uri: Option<&str>) -> anyhow::Result<Self> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::default();
@@ -36,30 +33,24 @@ impl Ca {
         Ok(Self { pem, key: key_pem, issuer: Issuer::new(params, key) })
     }
 
-    /// Its certificate.
+    /// Returns the CA certificate as PEM.
     #[must_use]
     pub fn certificate(&self) -> &str {
         &self.pem
     }
 
-    /// Certificate and key.
+    /// Returns the CA certificate and key as PEM.
     #[must_use]
     pub fn identity(&self) -> String {
         format!("{}{}", self.pem, self.key)
     }
 
-    /// A leaf: chain and key, with these names.
-    ///
-    /// # Errors
-    /// When a name is not valid.
+    /// Issues a leaf certificate with the given SANs, and returns it with its key as PEM.
     pub fn leaf(&self, uri: Option<&str>, dns: Option<&str>) -> anyhow::Result<String> {
         self.leaf_named("nova-lab", uri, dns)
     }
 
-    /// As [`Ca::leaf`], with a common name: all that some proxies look at.
-    ///
-    /// # Errors
-    /// When a name is not valid.
+    /// Like [`Ca::leaf`], with a common name for proxies that authorize on it.
     pub fn leaf_named(&self, name: &str, uri: Option<&str>, dns: Option<&str>) -> anyhow::Result<String> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::default();
@@ -79,26 +70,23 @@ impl Ca {
     }
 }
 
-/// A pipe that holds `secret`, to be inherited by the next process only: drop it after the start.
+/// A pipe that passes a secret to the next child process. Drop it once the child has been spawned.
 pub struct SecretPipe {
     read_end: OwnedFd,
 }
 
 impl SecretPipe {
-    /// Makes the pipe. The secret is smaller than a pipe's buffer, so nobody has to write it later.
-    ///
-    /// # Errors
-    /// When the pipe cannot be made.
+    /// Creates the pipe and writes `secret` to it. The secret must fit in the pipe buffer.
     pub fn new(secret: &str) -> anyhow::Result<Self> {
         let (read_end, write_end) = nix::unistd::pipe2(OFlag::O_CLOEXEC).context("pipe")?;
         std::fs::File::from(write_end).write_all(secret.as_bytes())?;
-        // Only now, and only this end: a process that another thread starts meanwhile would hold the other one open, and who reads the
-        // secret would wait for its end. The next child inherits it under the same number.
+        // Clear `FD_CLOEXEC` only now, and only on the read end. Otherwise a process spawned by
+        // another thread could inherit the write end, and the reader would never see EOF.
         fcntl(&read_end, FcntlArg::F_SETFD(FdFlag::empty())).context("pipe")?;
         Ok(Self { read_end })
     }
 
-    /// The number under which the child has it.
+    /// Returns the descriptor number, which is the same in the child.
     #[must_use]
     pub fn fd(&self) -> i32 {
         self.read_end.as_raw_fd()

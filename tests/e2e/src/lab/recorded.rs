@@ -1,4 +1,5 @@
-//! The way of [`web`] from an app that nobody has approved to one that serves under its profile, step by step as an operator goes it.
+//! The operator workflow that takes [`web`] from having no syscall profile to serving under an
+//! approved one.
 
 use std::fs;
 use std::time::Duration;
@@ -11,10 +12,11 @@ use super::node::LabNode;
 use super::{wait_for, web};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The last calls of an answer, which every recording must have.
+/// The final syscalls of a response. The recording is complete once it contains them.
 const FINAL_SYSCALLS: [&str; 2] = ["sendto", "shutdown"];
 
-/// From the log to a signed profile: one person proposes, two approve, the release key signs.
+/// Turns the recorded log into a signed profile: a proposal, two approvals, then a signature with
+/// the release key.
 const BUILD_PROFILE_SCRIPT: &str = "
 nova-policy keygen --output olga.pem --public owners.json --key-id olga
 nova-policy keygen --output sven.pem --public security.json --key-id sven
@@ -25,51 +27,43 @@ nova-policy profile sign web.json --approval by-owner.json --approval by-securit
  --security security.json --key ../node/signing.pem --key-id lab --output profiles/web.json
 ";
 
-/// Places it. What the node agent says of an app without a profile.
+/// Places the workload without a profile and returns the node agent's reason for rejecting it.
 ///
 /// # Errors
-/// When it does not refuse it.
+/// Fails if the agent does not reject it.
 pub fn place_without_profile(node: &LabNode) -> anyhow::Result<String> {
     let placements = files::placements_yaml(node.kind, node.identities.trust_domain()) + &web::placement()?;
     fs::write(node.run_dir.join("node/placements.yaml"), placements)?;
     node.publish_rules(&format!("{RULES}{}", web::RULE))?;
-    wait_for("the node agent's word about web", WAIT_TIMEOUT, || {
+    wait_for("the node agent has rejected web", WAIT_TIMEOUT, || {
         let pod = node.pod(WEB.pod)?;
         match (pod["phase"].as_str(), pod["reason"].as_str()) {
             (Some("failed"), Some(reason)) => Ok(reason.to_owned()),
-            (phase, _) => bail!("it is {}", phase.unwrap_or("nowhere")),
+            (phase, _) => bail!("phase is {}", phase.unwrap_or("unknown")),
         }
     })
 }
 
-/// Starts it on a node that records, and waits until it serves.
-///
-/// # Errors
-/// When it does not.
+/// Switches the node to recording mode, starts the app and waits until it serves.
 pub fn record(node: &mut LabNode) -> anyhow::Result<()> {
     node.syscalls.start(true)?;
     restart_app(node)
 }
 
-/// Makes a profile of what was recorded, and starts the app under it on a node that records no more.
-///
-/// # Errors
-/// When a step fails, with what it printed.
+/// Builds a profile from the recording, turns recording off and restarts the app under the profile.
 pub fn enforce(node: &mut LabNode) -> anyhow::Result<()> {
     wait_for("the recording", WAIT_TIMEOUT, || {
         let records = node.syscalls.audit_records()?;
         let missing = FINAL_SYSCALLS.iter().find(|syscall| !records.iter().any(|entry| entry["call"] == **syscall));
-        missing.map_or(Ok(()), |syscall| bail!("no {syscall} yet"))
+        missing.map_or(Ok(()), |syscall| bail!("{syscall} has not been recorded"))
     })?;
     node.syscalls.shell(BUILD_PROFILE_SCRIPT)?;
     node.syscalls.start(false)?;
     restart_app(node)
 }
 
-/// What x gets of it: its answer to `code`, or the list of its files.
-///
-/// # Errors
-/// When x's guest cannot be reached.
+/// Sends a request from x to the app. Returns the output of running `code`, or a directory listing
+/// if it is `None`.
 pub fn request(node: &LabNode, code: Option<&str>) -> anyhow::Result<CurlResponse> {
     let url = format!("http://{}/", WEB.host());
     match code {

@@ -1,36 +1,39 @@
-//! Finds many strings of bytes in one pass. The lab runs as it was compiled for debugging, and guests have hundreds of megabytes: a pass
-//! for each string would take longer than the rest of the scenario.
+//! Searches for many byte patterns in a single pass.
+//!
+//! The lab is a debug build and guests have hundreds of megabytes of memory, so one pass per
+//! pattern would dominate the demo's run time.
 
 use std::collections::HashMap;
 
 use anyhow::ensure;
 
-/// Length of a word. What is looked at is cut into words, and a string covers one of them wholly, wherever it begins.
+/// Word length. The haystack is split into aligned words, and every match covers at least one of
+/// them completely.
 const WORD_LEN: usize = 8;
-/// The shortest string of which that is true.
+/// The shortest pattern that covers a whole word at any alignment.
 const MIN_PATTERN_LEN: usize = 2 * WORD_LEN - 1;
 
 type Word = [u8; WORD_LEN];
 
-/// Strings of bytes that are looked for.
+/// A set of byte patterns to search for.
 pub struct PatternSearcher {
     patterns: Vec<Vec<u8>>,
-    /// Which string has this word, and where in it.
+    /// Maps each word to the index of every pattern that contains it and its offset there.
     words: HashMap<Word, Vec<(usize, usize)>>,
-    /// Whether any of these words begins with these two bytes: almost all that is looked at ends here.
+    /// Prefilter on the first two bytes of a word, which rejects almost all of the haystack.
     prefilter: Vec<bool>,
 }
 
 impl PatternSearcher {
-    /// A search for all of them; they are told apart by their place in the list.
+    /// Builds a searcher. Patterns are identified by their index.
     ///
     /// # Errors
-    /// When one is too short to be found everywhere.
+    /// Fails if a pattern is too short to be found at every alignment.
     pub fn new(patterns: Vec<Vec<u8>>) -> anyhow::Result<Self> {
         let mut words: HashMap<Word, Vec<(usize, usize)>> = HashMap::new();
         let mut prefilter = vec![false; 1 << 16];
         for (index, pattern) in patterns.iter().enumerate() {
-            ensure!(pattern.len() >= MIN_PATTERN_LEN, "a search needs {MIN_PATTERN_LEN} bytes or more");
+            ensure!(pattern.len() >= MIN_PATTERN_LEN, "pattern is shorter than {MIN_PATTERN_LEN} bytes");
             for (offset, word) in pattern.windows(WORD_LEN).enumerate().take(WORD_LEN) {
                 let word = Word::try_from(word)?;
                 prefilter[prefilter_key(&word)] = true;
@@ -40,7 +43,7 @@ impl PatternSearcher {
         Ok(Self { patterns, words, prefilter })
     }
 
-    /// Tells `found` which string begins where in `piece`.
+    /// Calls `on_match` with the pattern index and start offset of each match in `haystack`.
     pub fn scan(&self, haystack: &[u8], on_match: &mut dyn FnMut(usize, usize)) {
         for (word_index, word) in haystack.as_chunks::<WORD_LEN>().0.iter().enumerate() {
             if !self.prefilter[prefilter_key(word)] {
@@ -73,7 +76,7 @@ mod tests {
     #[test]
     fn matches_exactly_at_any_alignment() {
         let patterns = [&b"fifteen bytes.."[..], b"a longer string with a part of fifteen byt", b"................"];
-        let search = PatternSearcher::new(patterns.map(<[u8]>::to_vec).into()).expect("long enough");
+        let search = PatternSearcher::new(patterns.map(<[u8]>::to_vec).into()).unwrap();
         for (index, pattern) in patterns.iter().enumerate() {
             for before in 0..=2 * WORD_LEN {
                 let mut haystack = vec![b'#'; before];
@@ -83,7 +86,7 @@ mod tests {
                     haystack.push(b'#');
                 }
                 haystack[before + pattern.len() / 2] ^= 1;
-                assert!(find_all(&search, &haystack).is_empty(), "it is another one now");
+                assert!(find_all(&search, &haystack).is_empty(), "a modified pattern must not match");
             }
         }
         assert!(PatternSearcher::new(vec![vec![1; MIN_PATTERN_LEN - 1]]).is_err());

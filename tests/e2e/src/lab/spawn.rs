@@ -1,4 +1,5 @@
-//! Processes of the lab: each in the network namespace it belongs to, with its own log, and never outliving us.
+//! Spawns lab processes. Each runs in a given network namespace, has its own log file and dies with
+//! the lab.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -17,44 +18,42 @@ use nix::unistd::{Pid, getppid};
 
 use super::wait_for;
 
-/// Arguments of `nova-lab enter`: how a process of the lab is started.
+/// Arguments of `nova-lab enter`, the wrapper that starts every lab process.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Process whose network namespace is joined
+    /// Join the network namespace of this PID
     #[arg(long)]
     net: Option<u32>,
-    /// A network namespace of its own
+    /// Create a new network namespace
     #[arg(long, conflicts_with = "net")]
     new_net: bool,
-    /// Process that must not be outlived
+    /// PID of the parent, whose exit kills this process
     #[arg(long)]
     parent: i32,
-    /// Program and arguments
+    /// Program to run and its arguments
     #[arg(required = true, last = true)]
     command: Vec<OsString>,
 }
 
-/// Becomes the command.
-///
-/// # Errors
-/// When the namespace or the program cannot be had.
+/// Sets the parent death signal, enters the network namespace and executes the command. Returns
+/// only on error.
 pub fn enter(args: &Args) -> anyhow::Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     if getppid().as_raw() != args.parent {
-        bail!("the lab is gone");
+        bail!("the parent process has exited");
     }
     if let Some(pid) = args.net {
-        let file = File::open(format!("/proc/{pid}/ns/net")).context("the network namespace")?;
-        setns(file, CloneFlags::CLONE_NEWNET).context("joining the network namespace")?;
+        let file = File::open(format!("/proc/{pid}/ns/net")).context("failed to open the network namespace")?;
+        setns(file, CloneFlags::CLONE_NEWNET).context("failed to join the network namespace")?;
     }
     if args.new_net {
-        unshare(CloneFlags::CLONE_NEWNET).context("a network namespace")?;
+        unshare(CloneFlags::CLONE_NEWNET).context("failed to create a network namespace")?;
     }
-    let (program, arguments) = args.command.split_first().context("a command")?;
+    let (program, arguments) = args.command.split_first().context("missing command")?;
     Err(Command::new(program).args(arguments).exec()).with_context(|| program.display().to_string())
 }
 
-/// A process that should still run has ended.
+/// A lab process exited unexpectedly.
 #[derive(Debug)]
 pub struct ProcessExitedError {
     name: String,
@@ -64,24 +63,24 @@ pub struct ProcessExitedError {
 
 impl fmt::Display for ProcessExitedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ended with {}:\n{}", self.name, self.status, self.log_tail)
+        write!(f, "{} exited with {}:\n{}", self.name, self.status, self.log_tail)
     }
 }
 
 impl std::error::Error for ProcessExitedError {}
 
-/// A running process of the lab.
+/// A running lab process, which is killed on drop.
 pub struct LabProcess {
     name: String,
     child: Child,
     log: PathBuf,
 }
 
-/// A network namespace: the process that holds it.
+/// A network namespace, identified by the PID of the process that holds it.
 #[derive(Debug, Clone, Copy)]
 pub struct NetNs(pub u32);
 
-/// A command that runs in `net`.
+/// Returns a command that runs `argv` in `net`.
 pub fn command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(net: NetNs, argv: I) -> anyhow::Result<Command> {
     enter_command(&["--net", &net.0.to_string()], argv)
 }
@@ -94,10 +93,7 @@ fn enter_command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(enter_args: &[&str]
 }
 
 impl LabProcess {
-    /// Starts `argv` in `net`, with stdout and stderr going to `<logs>/<name>.log`.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Starts `argv` in `net`, with stdout and stderr going to `<log_dir>/<name>.log`.
     pub fn start<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(
         name: &str,
         net: NetNs,
@@ -107,10 +103,7 @@ impl LabProcess {
         Self::spawn(name, log_dir, command(net, argv)?)
     }
 
-    /// As [`Proc::start`], in the network namespace that we are in ourselves.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Like [`Self::start`], but in the current network namespace.
     pub fn start_in_current_netns<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(
         name: &str,
         log_dir: &Path,
@@ -121,17 +114,14 @@ impl LabProcess {
 
     fn spawn(name: &str, log_dir: &Path, mut command: Command) -> anyhow::Result<Self> {
         let log = log_dir.join(format!("{name}.log"));
-        // One that is started again goes on in the same file: what a killed one said last is still there.
+        // Append, so that a restart preserves the output of the killed process.
         let file = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
         command.stdout(file.try_clone()?).stderr(file);
         let child = spawn_from_persistent_thread(command).with_context(|| name.to_owned())?;
         Ok(Self { name: name.to_owned(), child, log })
     }
 
-    /// Makes a network namespace and the process that keeps it.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Creates a network namespace and the process that keeps it alive.
     pub fn create_netns(name: &str, log_dir: &Path) -> anyhow::Result<(Self, NetNs)> {
         let mut holder =
             Self::spawn(&format!("net-{name}"), log_dir, enter_command(&["--new-net"], ["sleep", "infinity"])?)?;
@@ -140,28 +130,26 @@ impl LabProcess {
         wait_for(&format!("network namespace {name}"), Duration::from_secs(60), || {
             holder.check_alive()?;
             let comm = std::fs::read_to_string(format!("/proc/{}/comm", net.0))?;
-            let is_ready = std::fs::read_link(format!("/proc/{}/ns/net", net.0))? != own_netns && comm.trim() == "sleep";
-            if is_ready { Ok(()) } else { bail!("not there yet") }
+            let is_ready =
+                std::fs::read_link(format!("/proc/{}/ns/net", net.0))? != own_netns && comm.trim() == "sleep";
+            if is_ready { Ok(()) } else { bail!("the namespace has not been created") }
         })?;
         Ok((holder, net))
     }
 
-    /// Process id in the lab's namespace.
+    /// Returns the PID in the lab's PID namespace.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The end of what it printed.
+    /// Returns the last lines of the process's output.
     #[must_use]
     pub fn log_tail(&self) -> String {
         log_tail(&self.log)
     }
 
-    /// Fails when the process has ended.
-    ///
-    /// # Errors
-    /// With its last words.
+    /// Fails with [`ProcessExitedError`] if the process has exited.
     pub fn check_alive(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
@@ -173,10 +161,11 @@ impl LabProcess {
         ProcessExitedError { name: self.name.clone(), status, log_tail: self.log_tail() }
     }
 
-    /// Asks it to end, and kills it when it does not within `limit`.
+    /// Sends SIGTERM, then SIGKILL if the process has not exited within `timeout`.
     ///
     /// # Errors
-    /// When it had ended by itself, or something else ends it: with its last words.
+    /// Returns [`ProcessExitedError`] if the process had already exited or dies from another
+    /// signal.
     pub fn stop(mut self, timeout: Duration) -> anyhow::Result<()> {
         self.check_alive()?;
         let _ = kill(Pid::from_raw(i32::try_from(self.child.id())?), Signal::SIGTERM);
@@ -207,28 +196,29 @@ pub(super) fn log_tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(25)..].join("\n")
 }
 
-/// What must not outlive us ends with the thread that started it, whoever else is left of us. So all are started by one that never ends.
+/// Spawns `command` from a thread that never exits. `PR_SET_PDEATHSIG` fires when the spawning
+/// thread exits, even if the rest of the process keeps running.
 fn spawn_from_persistent_thread(command: Command) -> anyhow::Result<Child> {
     type SpawnRequest = (Command, Sender<std::io::Result<Child>>);
     static SPAWNER: LazyLock<Sender<SpawnRequest>> = LazyLock::new(|| {
         let (requests, incoming) = channel::<SpawnRequest>();
         std::thread::spawn(move || {
             for (mut command, reply) in incoming {
-                // Who ordered it waits for the answer.
+                // The requester is blocked on the reply, so sending cannot fail.
                 let _ = reply.send(command.spawn());
             }
         });
         requests
     });
     let (reply, started) = channel();
-    SPAWNER.send((command, reply)).ok().context("the thread that starts processes has ended")?;
+    SPAWNER.send((command, reply)).ok().context("the spawner thread has exited")?;
     Ok(started.recv()??)
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 ///
 /// # Errors
-/// When it fails, with what it printed.
+/// Fails with the command's output if it exits unsuccessfully.
 pub fn run(command: &mut Command) -> anyhow::Result<Output> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     if !output.status.success() {

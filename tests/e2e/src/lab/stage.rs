@@ -5,17 +5,17 @@ use std::path::PathBuf;
 use anyhow::Context;
 use serde::Deserialize;
 
-/// What a guest is.
+/// The way that guests are run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum GuestKind {
-    /// QEMU, without a network device.
+    /// QEMU microVMs without a network device
     Microvm,
-    /// Processes in namespaces, without root.
+    /// Processes in namespaces; does not require root
     Process,
 }
 
 impl GuestKind {
-    /// The name on command lines.
+    /// Returns the name used on command lines.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -28,33 +28,33 @@ impl GuestKind {
 /// The binaries and tools of one run.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Artifacts {
-    /// Folder of our binaries, for the host and for guests.
+    /// Directory of this workspace's binaries, for both host and guests.
     #[serde(skip)]
     pub bins: PathBuf,
-    /// QEMU.
+    /// The QEMU binary.
     pub qemu: Option<PathBuf>,
-    /// Guest kernel.
+    /// The guest kernel image.
     pub kernel: Option<PathBuf>,
-    /// Its modules.
+    /// The guest kernel's modules.
     pub modules: Option<PathBuf>,
-    /// The host side of vsock.
+    /// The `vhost-device-vsock` binary, which implements the host side of vsock.
     pub vhost_device_vsock: Option<PathBuf>,
-    /// Folder of SPIRE's server and agent, if they are built.
+    /// Directory of the SPIRE server and agent, if they have been built.
     pub spire: Option<PathBuf>,
     /// Directory of optimized binaries, for the node VM.
     pub optimized: Option<PathBuf>,
     /// The supervisor of the latest release, if there is one.
     pub previous: Option<PathBuf>,
-    /// What a Kubernetes node is made of, if it is there.
+    /// The Kubernetes tools, if available.
     pub kubernetes: Option<KubernetesTools>,
 }
 
-/// What a Kubernetes node is made of.
+/// The binaries and packages of a Kubernetes test node.
 #[derive(Debug, Clone, Deserialize)]
 pub struct KubernetesTools {
-    /// Folder of kubelet and kube-apiserver.
+    /// Directory of `kubelet` and `kube-apiserver`.
     pub programs: PathBuf,
-    /// The Debian packages that a node needs, unpacked.
+    /// Directory of the unpacked Debian packages that a node needs.
     pub packages: PathBuf,
 }
 
@@ -71,7 +71,7 @@ impl Artifacts {
         Ok(Self { bins: bins.to_owned(), ..tools.context("failed to parse NOVA_STAGE")? })
     }
 
-    /// One of our binaries.
+    /// Returns the path of one of this workspace's binaries.
     #[must_use]
     pub fn binary(&self, name: &str) -> PathBuf {
         self.bins.join(name)

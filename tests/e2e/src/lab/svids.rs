@@ -1,4 +1,5 @@
-//! SVIDs as files, for supervisors that run as the lab does. They can be issued anew while the node runs, each time by another CA.
+//! File-based SVIDs, for supervisors that run as the lab's user. They can be rotated to a new CA
+//! while the node runs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,23 +11,20 @@ use anyhow::Context;
 use super::files::{self, WORKLOADS, Workload};
 use super::pki::Ca;
 
-/// The trust domain of these workloads.
+/// The trust domain of file-based SVIDs.
 pub const TRUST_DOMAIN: &str = "lab.test";
-/// What follows the certificates in the text of an identity.
+/// The PEM header that separates the key from the preceding certificates.
 const KEY_PEM_HEADER: &str = "-----BEGIN PRIVATE KEY-----";
 
-/// The folder that supervisors follow, and who issues what is in it.
+/// The SVID directory that supervisors watch, and its issuing CAs.
 pub struct SvidFiles {
     dir: PathBuf,
-    /// Who issues now, and who will next: both are trusted.
+    /// The current and the next issuer. Both are trusted.
     issuers: Mutex<[Ca; 2]>,
 }
 
 impl SvidFiles {
-    /// Issues an SVID to each workload, into the new folder `dir`.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
+    /// Creates `dir` and writes an SVID for each workload.
     pub fn create(dir: PathBuf) -> anyhow::Result<Self> {
         fs::create_dir(&dir)?;
         let issuers = [new_issuer()?, new_issuer()?];
@@ -35,34 +33,28 @@ impl SvidFiles {
         Ok(Self { dir, issuers: Mutex::new(issuers) })
     }
 
-    /// Issues all SVIDs anew, by the next CA. Nobody trusts the last one any more.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
+    /// Reissues all SVIDs from the next CA and removes the previous CA from the trust bundle.
     pub fn rotate(&self) -> anyhow::Result<()> {
         let mut issuers = self.issuers();
         issuers.swap(0, 1);
         issuers[1] = new_issuer()?;
-        // Supervisors trust the new issuer already.
+        // Supervisors already trust the new issuer.
         write_svids(&self.dir, &issuers[0])?;
         write_bundle(&self.dir, &issuers)
     }
 
-    /// Chain and key of a further SVID of a workload.
-    ///
-    /// # Errors
-    /// When it cannot be issued.
+    /// Issues an additional SVID for a workload and returns its chain and key as PEM.
     pub fn issue(&self, workload: Workload) -> anyhow::Result<String> {
         issue(&self.issuers()[0], workload)
     }
 
-    /// The folder.
+    /// Returns the SVID directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The file that says whom to trust.
+    /// Returns the path of the trust bundle.
     #[must_use]
     pub fn bundle_path(&self) -> PathBuf {
         self.dir.join("bundle.pem")
@@ -73,7 +65,7 @@ impl SvidFiles {
     }
 }
 
-/// No two have the same name.
+/// Creates a CA with a unique name.
 fn new_issuer() -> anyhow::Result<Ca> {
     static NEXT_CA_NUMBER: AtomicU32 = AtomicU32::new(1);
     let number = NEXT_CA_NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -87,7 +79,7 @@ fn issue(ca: &Ca, workload: Workload) -> anyhow::Result<String> {
 fn write_svids(dir: &Path, ca: &Ca) -> anyhow::Result<()> {
     for workload in WORKLOADS {
         let identity = issue(ca, workload)?;
-        let (chain, key) = identity.split_at(identity.find(KEY_PEM_HEADER).context("an identity without a key")?);
+        let (chain, key) = identity.split_at(identity.find(KEY_PEM_HEADER).context("identity has no private key")?);
         write_atomically(dir, &format!("{}.t.key", workload.id), key)?;
         write_atomically(dir, &format!("{}.t.crt", workload.id), chain)?;
     }
@@ -98,7 +90,7 @@ fn write_bundle(dir: &Path, issuers: &[Ca; 2]) -> anyhow::Result<()> {
     write_atomically(dir, "bundle.pem", &issuers.each_ref().map(Ca::certificate).concat())
 }
 
-/// In one step: who follows the folder finds whole files.
+/// Replaces a file atomically, so that watchers never read a partial one.
 fn write_atomically(dir: &Path, name: &str, text: &str) -> anyhow::Result<()> {
     let temp = dir.join(format!("{name}.new"));
     files::write_secret(&temp, text)?;

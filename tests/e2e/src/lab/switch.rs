@@ -1,11 +1,15 @@
-//! Open vSwitch between node and world, as a node has it: the workload bridge with the supervisor's port and the one to the VPC.
+//! Open vSwitch between the node and the world: the workload bridge, with a supervisor port and a
+//! port to the VPC.
 //!
 //! ```text
-//! node up0 ---- sup            | br-wl | patch-vpc ---- node0 world, which plays the VPC's gateway and resolver
-//!      up0 ---- nova-<address> |         (a dedicated supervisor, whose namespace nova-agent makes)
+//! node up0 ---- sup            | br-wl | patch-vpc ---- node0 world (the VPC's gateway and
+//! resolver)
+//!      up0 ---- nova-<address> |         (a dedicated supervisor, in a namespace created by the
+//!      node agent)
 //! ```
 //!
-//! It runs in userspace and in a namespace of its own: neither the machine's kernel nor its own switch know of it.
+//! The switch uses the userspace datapath in its own namespace, so it does not affect the host's
+//! kernel datapath or any switch on the host.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,45 +19,43 @@ use anyhow::{Context, bail};
 use nix::mount::{MsFlags, mount};
 
 use super::net::{DNS_IP, MANAGEMENT_IP, Network, SUBNET, ip};
-use super::spawn::{NetNs, LabProcess, command, run};
+use super::spawn::{LabProcess, NetNs, command, run};
 use super::wait_for;
 
-/// The gateway.
+/// IP address of the VPC gateway.
 pub const GATEWAY_IP: &str = "10.64.99.1";
-/// Its hardware address.
+/// MAC address of the VPC gateway.
 pub const GATEWAY_MAC: &str = "02:00:00:00:00:01";
-/// The management address of the first dedicated supervisor.
+/// Management address of the first dedicated supervisor.
 pub const DEDICATED_IP: &str = "10.64.99.130";
-/// Hardware address of the shared supervisor's interface.
+/// MAC address of the shared supervisor's interface.
 pub const SUPERVISOR_MAC: &str = "02:00:00:00:00:02";
-/// What the VPC sends everything for the node to. Nobody has it: the switch must put in the supervisor's.
+/// The MAC address to which the VPC sends all traffic for the node. No interface has it, so the
+/// switch must rewrite it.
 const NODE_MAC: &str = "02:00:00:00:00:99";
 const NODE_IP: &str = "10.64.99.254";
 const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The running switch.
+/// A running Open vSwitch instance.
 pub struct Switch {
     dir: PathBuf,
     _processes: [LabProcess; 3],
 }
 
-/// A flow as the switch tells it.
+/// An OpenFlow entry, as reported by `ovs-ofctl dump-flows`.
 #[derive(Debug, Clone)]
 pub struct Flow {
-    /// Table, match and actions, as they can be added again.
+    /// Table, match and actions, in a form that `add-flow` accepts.
     pub text: String,
-    /// Packets that it took.
+    /// Number of packets matched.
     pub packets: u64,
-    /// Their bytes, from the Ethernet header on.
+    /// Number of bytes matched, including Ethernet headers.
     pub bytes: u64,
 }
 
 impl Switch {
-    /// Makes the network of a node with a switch in it.
-    ///
-    /// # Errors
-    /// When a program or the kernel refuses.
+    /// Starts the switch and creates a lab network that runs through it.
     pub fn create(run_dir: &Path, log_dir: &Path) -> anyhow::Result<(Self, Network)> {
         let (holder, net) = LabProcess::create_netns("switch", log_dir)?;
         let mut network = Network::create_with(log_dir, |node, world| create_links(net, node, world))?;
@@ -62,15 +64,16 @@ impl Switch {
         let (database, daemon) = start_daemons(&dir, net, log_dir)?;
         let switch = Self { dir, _processes: [holder, database, daemon] };
         configure_vpc_routing(&network)?;
-        // There the agent keeps network namespaces, which are none of the machine's.
+        // The agent keeps network namespaces under `/run`. Keep them apart from the host's.
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755")).context("a /run of our own")?;
+        mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755"))
+            .context("failed to mount a private /run")?;
         network.agent = net;
         network.agent_options = switch.agent_options(network.node, run_dir);
         Ok((switch, network))
     }
 
-    /// What the node agent must be told.
+    /// Returns the node agent options for this switch.
     fn agent_options(&self, node: NetNs, run_dir: &Path) -> Vec<String> {
         let options = [
             ("--ovs-bridge", self.bridge_socket()),
@@ -78,7 +81,7 @@ impl Switch {
             ("--ovs-resolver", DNS_IP.to_owned()),
             ("--ovs-dedicated-ip", DEDICATED_IP.to_owned()),
             ("--supervisor-netns", format!("/proc/{}/ns/net", node.0)),
-            // The shared one's has all that the template must have.
+            // The shared supervisor's configuration is also a valid template.
             ("--dedicated-config", run_dir.join("node/supervisor.toml").display().to_string()),
             ("--dedicated-dir", run_dir.join("dedicated").display().to_string()),
         ];
@@ -89,10 +92,7 @@ impl Switch {
         self.dir.join("br-wl.mgmt").display().to_string()
     }
 
-    /// The flows whose text has all of `parts`, read back from the switch.
-    ///
-    /// # Errors
-    /// When it does not answer.
+    /// Returns the installed flows whose text contains all of `parts`.
     pub fn flows(&self, parts: &[&str]) -> anyhow::Result<Vec<Flow>> {
         let dump = self.ofctl(&["--names", "dump-flows"], None)?;
         let flows = dump.lines().filter(|line| line.contains("cookie=")).map(parse_flow);
@@ -100,49 +100,34 @@ impl Switch {
         flows.filter(|flow| flow.as_ref().map_or(true, has_all)).collect()
     }
 
-    /// The one flow whose text has all of `parts`.
-    ///
-    /// # Errors
-    /// When there is none, or more than one.
+    /// Returns the only flow whose text contains all of `parts`. Fails unless exactly one matches.
     pub fn flow(&self, parts: &[&str]) -> anyhow::Result<Flow> {
         match <[Flow; 1]>::try_from(self.flows(parts)?) {
             Ok([flow]) => Ok(flow),
-            Err(flows) => bail!("{} flows instead of one have {parts:?}", flows.len()),
+            Err(flows) => bail!("expected one flow matching {parts:?}, found {}", flows.len()),
         }
     }
 
-    /// Adds a flow.
-    ///
-    /// # Errors
-    /// When the switch refuses.
     pub fn add_flow(&self, flow: &str) -> anyhow::Result<()> {
         self.ofctl(&["add-flow"], Some(flow)).map(drop)
     }
 
     /// Removes exactly this flow.
-    ///
-    /// # Errors
-    /// When the switch refuses.
     pub fn remove_flow(&self, flow: &str) -> anyhow::Result<()> {
         let flow_match = flow.split(" actions=").next().unwrap_or(flow);
-        // A flow is named by what it matches, not by its cookie.
-        let flow_match = flow_match.split_once(", ").filter(|_| flow_match.contains("cookie=")).map_or(flow_match, |(_, rest)| rest);
+        // Flows are deleted by match, so strip the cookie.
+        let flow_match =
+            flow_match.split_once(", ").filter(|_| flow_match.contains("cookie=")).map_or(flow_match, |(_, rest)| rest);
         self.ofctl(&["--strict", "del-flows"], Some(flow_match)).map(drop)
     }
 
-    /// Takes all flows away, as a crash of the switch does.
-    ///
-    /// # Errors
-    /// When the switch refuses.
+    /// Resets the flow table to its default, simulating a switch crash.
     pub fn reset_flows(&self) -> anyhow::Result<()> {
         self.ofctl(&["del-flows"], None)?;
         self.add_flow("priority=0,actions=NORMAL")
     }
 
-    /// Does something while `flow` is not there: what an attack is like without it.
-    ///
-    /// # Errors
-    /// As what is done, and when the switch refuses.
+    /// Runs `action` with `flow` removed, to show that the flow is the one that blocks an attack.
     pub fn without_flow<T>(&self, flow: &Flow, action: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         self.remove_flow(&flow.text)?;
         let result = action();
@@ -150,10 +135,7 @@ impl Switch {
         result
     }
 
-    /// Does something while nobody can change the switch's flows.
-    ///
-    /// # Errors
-    /// As what is done.
+    /// Runs `action` while the bridge's management socket is unreachable.
     pub fn while_unreachable<T>(&self, action: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let (bridge, hidden) = (self.bridge_socket(), self.dir.join("away"));
         std::fs::rename(&bridge, &hidden)?;
@@ -162,18 +144,12 @@ impl Switch {
         result
     }
 
-    /// The ports that its database has, each in a line.
-    ///
-    /// # Errors
-    /// When it does not answer.
+    /// Returns the bridge's ports, one per line.
     pub fn ports(&self) -> anyhow::Result<String> {
         self.vsctl(&["list-ports", "br-wl"])
     }
 
-    /// Leaves a port without an interface in its database, as a restart of the machine does.
-    ///
-    /// # Errors
-    /// When it does not answer.
+    /// Adds a port that has no interface, as left behind by a reboot.
     pub fn add_stale_port(&self, name: &str) -> anyhow::Result<()> {
         self.vsctl(&["add-port", "br-wl", name]).map(drop)
     }
@@ -191,7 +167,11 @@ impl Switch {
     }
 }
 
-/// ` cookie=0x1, duration=1.2s, table=0, n_packets=3, n_bytes=126, idle_age=1, priority=10,in_port=sup actions=drop`
+/// Parses a line of `dump-flows` output, such as:
+///
+/// ```text
+/// cookie=0x1, duration=1.2s, table=0, n_packets=3, n_bytes=126, idle_age=1, priority=10,in_port=sup actions=drop
+/// ```
 fn parse_flow(line: &str) -> anyhow::Result<Flow> {
     let counter = |name: &str| {
         let (_, rest) = line.split_once(name).with_context(|| format!("no {name} in {line}"))?;
@@ -199,12 +179,13 @@ fn parse_flow(line: &str) -> anyhow::Result<Flow> {
     };
     let is_static =
         |part: &&str| !["duration=", "n_packets=", "n_bytes=", "idle_age="].iter().any(|name| part.starts_with(name));
-    // Names with a hyphen come in quotes, which nobody needs.
+    // Strip the quotes that `ovs-ofctl` puts around hyphenated names.
     let text = line.trim().split(", ").filter(is_static).collect::<Vec<_>>().join(", ").replace('"', "");
     Ok(Flow { text, packets: counter("n_packets=")?, bytes: counter("n_bytes=")? })
 }
 
-/// The two links. Without offloads: in userspace nobody else makes checksums and small packets.
+/// Creates both veth pairs. TX offload is disabled because the userspace datapath does no
+/// checksumming or segmentation.
 fn create_links(switch: NetNs, node: NetNs, world: NetNs) -> anyhow::Result<()> {
     for (net, link, mac, port) in [(node, "up0", SUPERVISOR_MAC, "sup"), (world, "node0", GATEWAY_MAC, "patch-vpc")] {
         ip(net, &format!("link add {link} address {mac} type veth peer name {port} netns {}", switch.0))?;
@@ -221,16 +202,16 @@ fn start_daemons(dir: &Path, net: NetNs, log_dir: &Path) -> anyhow::Result<(LabP
     let listen = format!("--remote=p{remote}");
     let argv = ["env", &dir, "/usr/sbin/ovsdb-server", "--no-chdir", &listen, &database];
     let mut server = LabProcess::start("ovsdb-server", net, log_dir, argv)?;
-    wait_for("the switch's database", STARTUP_TIMEOUT, || {
+    wait_for("ovsdb-server", STARTUP_TIMEOUT, || {
         server.check_alive()?;
-        if socket.exists() { Ok(()) } else { bail!("not there yet") }
+        if socket.exists() { Ok(()) } else { bail!("the database socket does not exist") }
     })?;
     let vsctl = |args: &[&str]| {
         let mut command = Command::new("ovs-vsctl");
         run(command.args(["--timeout=60", &format!("--db={remote}")]).args(args))
     };
     vsctl(&["--no-wait", "init"])?;
-    // Never the datapath of the machine's kernel.
+    // `--disable-system` keeps the daemon away from the host kernel's datapath.
     let argv = ["env", &dir, "/usr/sbin/ovs-vswitchd", "--disable-system", &remote];
     let daemon = LabProcess::start("ovs-vswitchd", net, log_dir, argv)?;
     vsctl(&["add-br", "br-wl", "--", "set", "bridge", "br-wl", "datapath_type=netdev"])?;
@@ -238,7 +219,8 @@ fn start_daemons(dir: &Path, net: NetNs, log_dir: &Path) -> anyhow::Result<(LabP
     Ok((server, daemon))
 }
 
-/// The node has one address and a gateway, and the VPC sends everything for the node to one hardware address.
+/// Gives the node a /32 address and a gateway, and makes the VPC send all traffic for the node to
+/// one MAC address.
 fn configure_vpc_routing(network: &Network) -> anyhow::Result<()> {
     let (node, world) = (network.node, network.world);
     ip(node, &format!("addr del {MANAGEMENT_IP}/24 dev up0"))?;

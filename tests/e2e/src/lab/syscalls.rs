@@ -1,4 +1,4 @@
-//! The node's syscall supervisor, as an operator runs it: recording or not.
+//! Runs the node's syscall supervisor, in recording or enforcing mode.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -9,14 +9,14 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::Value;
 
-use super::spawn::{NetNs, LabProcess, run};
+use super::spawn::{LabProcess, NetNs, run};
 use super::{files, wait_for};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The supervisor and its files.
+/// The syscall supervisor's process and files.
 pub struct SyscallSupervisor {
-    /// Its folder: configuration, profiles, log.
+    /// Directory of its configuration, profiles and audit log.
     pub dir: PathBuf,
     bins: PathBuf,
     log_dir: PathBuf,
@@ -26,11 +26,8 @@ pub struct SyscallSupervisor {
 }
 
 impl SyscallSupervisor {
-    /// Writes its configuration; it does not run yet, since the node agent makes its endpoints file. `run_as` is its user, in the group of
-    /// the pods' folders.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
+    /// Writes the configuration without starting the process, which needs the endpoints file that
+    /// the node agent creates. `run_as` is its UID and the GID of the pod directories.
     pub fn prepare(
         bins: &Path,
         net: NetNs,
@@ -49,16 +46,13 @@ impl SyscallSupervisor {
         Ok(syscalls)
     }
 
-    /// What the node agent is told: `syscalls.toml`.
+    /// Returns the path of `syscalls.toml`, which the node agent also reads.
     #[must_use]
     pub fn config_path(&self) -> PathBuf {
         self.dir.join("syscalls.toml")
     }
 
-    /// Starts it, or starts it anew. While it records, apps may call what nobody has approved.
-    ///
-    /// # Errors
-    /// When it does not come up, with what it said.
+    /// Starts or restarts the process. If `recording` is set, apps may make unapproved syscalls.
     pub fn start(&mut self, recording: bool) -> anyhow::Result<()> {
         if let Some(process) = self.process.take() {
             process.stop(WAIT_TIMEOUT)?;
@@ -66,47 +60,37 @@ impl SyscallSupervisor {
         self.write_config(recording)?;
         let argv = [self.bins.join("nova-syscall-supervisor"), "run".into(), "--config".into(), self.config_path()];
         let mut process = LabProcess::start("syscall-supervisor", self.net, &self.log_dir, argv)?;
-        wait_for("the syscall supervisor", WAIT_TIMEOUT, || process.check_alive().and_then(|()| self.admin_query("ready").map(drop)))?;
+        wait_for("the syscall supervisor", WAIT_TIMEOUT, || {
+            process.check_alive().and_then(|()| self.admin_query("ready").map(drop))
+        })?;
         self.process = Some(process);
         Ok(())
     }
 
-    /// Fails when it has ended.
-    ///
-    /// # Errors
-    /// With its last words.
+    /// Fails with the tail of the log if the process has exited.
     pub fn check_alive(&mut self) -> anyhow::Result<()> {
         self.process.as_mut().map_or(Ok(()), LabProcess::check_alive)
     }
 
-    /// What it said last.
+    /// Returns the last lines of the log.
     #[must_use]
     pub fn log_tail(&self) -> String {
         self.process.as_ref().map(LabProcess::log_tail).unwrap_or_default()
     }
 
-    /// Lines of its audit log so far.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// Returns the audit records written so far.
     pub fn audit_records(&self) -> anyhow::Result<Vec<Value>> {
         files::read_json_lines(&self.dir.join("syscalls.jsonl"))
     }
 
-    /// An operator's question, answered as JSON.
-    ///
-    /// # Errors
-    /// When it does not answer, or the answer is no.
+    /// Runs an admin command and returns its JSON output.
     pub fn admin_query(&self, subcommand: &str) -> anyhow::Result<Value> {
         let mut command = Command::new(self.bins.join("nova-syscall-supervisor"));
         command.args([subcommand, "--json", "--socket"]).arg(self.dir.join("syscalls.sock"));
         Ok(serde_json::from_slice(&run(&mut command)?.stdout)?)
     }
 
-    /// Runs a line of a shell in its folder, where `nova-policy` is found.
-    ///
-    /// # Errors
-    /// When it fails, with what it printed.
+    /// Runs a shell script in the supervisor's directory, with `nova-policy` on `PATH`.
     pub fn shell(&self, script: &str) -> anyhow::Result<String> {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
@@ -115,10 +99,7 @@ impl SyscallSupervisor {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Ends it.
-    ///
-    /// # Errors
-    /// As [`Proc::stop`].
+    /// Stops the process with [`LabProcess::stop`].
     pub fn stop(self) -> anyhow::Result<()> {
         self.process.map_or(Ok(()), |process| process.stop(WAIT_TIMEOUT))
     }
@@ -133,6 +114,6 @@ impl SyscallSupervisor {
              [audit]\nfile = \"syscalls.jsonl\"\n\n\
              [admin]\nsocket = \"syscalls.sock\"\n"
         );
-        fs::write(self.config_path(), text).context("the configuration of the syscall supervisor")
+        fs::write(self.config_path(), text).context("failed to write syscalls.toml")
     }
 }

@@ -1,5 +1,7 @@
-//! A workload whose app nobody here wrote: the HTTP server of Python, with a hole. It runs what is sent to it, so that whoever calls it can
-//! try what hostile code in such a server could.
+//! A workload with a third-party app: Python's HTTP server, with a deliberate remote code execution
+//! hole.
+//!
+//! It executes any posted code, so that tests can simulate a compromised server.
 
 use std::process::Command;
 
@@ -8,14 +10,13 @@ use anyhow::Context;
 use super::files::WEB;
 use super::spawn::run;
 
-/// The interpreter, in guests as on the node. Without the user's settings and packages.
+/// The interpreter command, in guests and on the node. It ignores user settings and site packages.
 const PYTHON: [&str; 3] = ["/usr/bin/python3", "-I", "-S"];
-/// The digest that a registry would give its image.
+/// A fake image digest.
 const IMAGE_DIGEST: &str = "sha256:7765627765627765627765627765627765627765627765627765627765627765";
-/// Port of the app.
 pub const PORT: u16 = 8080;
 
-/// Who may call it.
+/// The rule that lets x call the workload.
 pub const RULE: &str = r#"  - id: x-to-web
     tenant: t
     from: { workload: x }
@@ -23,7 +24,7 @@ pub const RULE: &str = r#"  - id: x-to-web
     http: { methods: [GET, POST], paths: ["/**"] }
 "#;
 
-/// The server; `say` is how what it was sent answers.
+/// The server's source. Posted code calls `say` to add a line to the response.
 const APP_SOURCE: &str = r#"
 import ctypes, http.server, os, socket, time
 class App(http.server.SimpleHTTPRequestHandler):
@@ -36,8 +37,9 @@ class App(http.server.SimpleHTTPRequestHandler):
 http.server.ThreadingHTTPServer(("127.0.0.1", PORT), App).serve_forever()
 "#;
 
-/// Prints the files that the server needs of the node's Python, compiled where they are so: a guest under emulation would take seconds for
-/// that. TLS and archives are left out; the server does without.
+/// Python script that lists the files that the server needs from the node's installation. It
+/// includes bytecode where available, since compiling takes seconds under emulation. The unused TLS
+/// and compression modules are left out.
 const LIST_FILES_SCRIPT: &str = r#"
 import sys
 sys.modules.update(dict.fromkeys(["bz2", "lzma", "ssl"]))
@@ -49,19 +51,16 @@ for module in list(sys.modules.values()):
         print(f"{cached}={file}c" if cached and os.path.exists(cached) else file)
 "#;
 
-/// The program of the app, on this port of loopback.
+/// Returns the server's source, listening on the given loopback port.
 #[must_use]
 pub fn app_source(port: u16) -> String {
     APP_SOURCE.replace("PORT", &port.to_string())
 }
 
-/// Its row of `placements.yaml`.
-///
-/// # Errors
-/// Never, as long as texts have a JSON form.
+/// Returns the workload's entry for `placements.yaml`.
 pub fn placement() -> anyhow::Result<String> {
     let app = app_source(PORT);
-    // JSON is YAML too.
+    // JSON is valid YAML.
     let command = serde_json::to_string(&[PYTHON.as_slice(), ["-c", app.as_str()].as_slice()].concat())?;
     Ok(format!(
         "  - workload_id: {}\n    tenant: t\n    pod_uid: {}\n    workload_ip: {}\n    image: \"{IMAGE_DIGEST}\"\n    \
@@ -72,14 +71,15 @@ pub fn placement() -> anyhow::Result<String> {
     ))
 }
 
-/// What the image of a microVM needs for it, as `nova-agent run --extra-file` takes it.
+/// Returns the files that a microVM image needs for the app, as values for the node agent's
+/// `--extra-file` option.
 ///
 /// # Errors
-/// When this machine has no Python.
+/// Fails if Python is not installed.
 pub fn image_files() -> anyhow::Result<Vec<String>> {
     let [python, options @ ..] = PYTHON;
-    let output =
-        run(Command::new(python).args(options).args(["-c", LIST_FILES_SCRIPT]).env_clear()).context("Python of the node")?;
+    let output = run(Command::new(python).args(options).args(["-c", LIST_FILES_SCRIPT]).env_clear())
+        .context("failed to run python3 on the node")?;
     let mut files: Vec<String> = String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect();
     files.push(python.to_owned());
     Ok(files)

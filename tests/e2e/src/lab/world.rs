@@ -1,4 +1,5 @@
-//! The world outside the node: a resolver, a stub of api.stripe.com, and a server that speaks first. Each records what it saw.
+//! Servers outside the node: DNS, a stub of api.stripe.com and a server-first TCP server. Each
+//! records the traffic it receives.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,24 +12,22 @@ use super::net::{DNS_IP, Network, STRIPE_IP, TCP_FIRST_IP};
 use super::spawn::{LabProcess, command, run};
 use super::{files, wait_for};
 
-/// Port of the server that speaks first.
+/// Port of the server-first TCP server.
 pub const TCP_FIRST_PORT: u16 = 5432;
-/// Its name.
+/// Host name of the server-first TCP server.
 pub const TCP_FIRST_HOST: &str = "db.example.net";
-/// Name of the stub.
+/// Host name of the HTTPS stub.
 pub const STRIPE_HOST: &str = "api.stripe.com";
 
-/// The servers, alive as long as this value.
+/// The running external servers, which are killed on drop.
 pub struct ExternalServers {
     records_dir: PathBuf,
     _servers: Vec<LabProcess>,
 }
 
 impl ExternalServers {
-    /// Starts them and waits until they listen. `stripe` is certificate and key of the stub.
-    ///
-    /// # Errors
-    /// When one does not start.
+    /// Starts the servers and waits until they listen. `stripe_identity` is the stub's PEM
+    /// certificate and key.
     pub fn start(net: &Network, stripe_identity: &str, run_dir: &Path, log_dir: &Path) -> anyhow::Result<Self> {
         let records_dir = run_dir.join("world");
         std::fs::create_dir(&records_dir)?;
@@ -42,10 +41,16 @@ impl ExternalServers {
         let (stripe_listen, tcp_listen) = (format!("{STRIPE_IP}:443"), format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"));
         let (identity, stripe_file) = (identity.display().to_string(), file("stripe"));
         let start = |name: &str, arguments: &[&str]| {
-            LabProcess::start(name, net.world, log_dir, [current_exe.as_str()].into_iter().chain(arguments.iter().copied()))
+            LabProcess::start(
+                name,
+                net.world,
+                log_dir,
+                [current_exe.as_str()].into_iter().chain(arguments.iter().copied()),
+            )
         };
         let mut zone = vec![stripe_record, tcp_record];
-        // As the resolver of a VPC knows them: no supervisor invents an address.
+        // Publish workload names as a VPC resolver would, because the supervisor never synthesizes
+        // addresses.
         zone.extend(WORKLOADS.iter().chain([&WEB]).map(|workload| format!("{}={}", workload.host(), workload.ip)));
         let dns_file = file("dns");
         let mut dns = vec!["dns", "--listen", &dns_listen, "--records", &dns_file];
@@ -69,21 +74,18 @@ impl ExternalServers {
             start("tcp-first", &["tcp-first", "--listen", &tcp_listen, "--records", &file("tcp-first")])?,
         ];
         let listening = [(53, DNS_IP), (443, STRIPE_IP), (TCP_FIRST_PORT, TCP_FIRST_IP)];
-        wait_for("the world's servers", Duration::from_secs(60), || {
+        wait_for("the external servers", Duration::from_secs(60), || {
             let sockets = run(&mut command(net.world, ["cat", "/proc/net/tcp"])?)?;
             let sockets = String::from_utf8_lossy(&sockets.stdout).into_owned();
             match listening.iter().find(|(port, _)| !sockets.contains(&format!(":{port:04X} 00000000:0000 0A"))) {
-                Some((port, address)) => bail!("{address}:{port} does not listen"),
+                Some((port, address)) => bail!("{address}:{port} is not listening"),
                 None => Ok(()),
             }
         })?;
         Ok(Self { records_dir, _servers: servers })
     }
 
-    /// What `dns`, `stripe` or `tcp-first` saw so far.
-    ///
-    /// # Errors
-    /// When its file cannot be read.
+    /// Returns the records written so far by `dns`, `stripe` or `tcp-first`.
     pub fn records(&self, server: &str) -> anyhow::Result<Vec<Value>> {
         files::read_json_lines(&self.records_dir.join(server))
     }

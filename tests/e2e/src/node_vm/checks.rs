@@ -1,4 +1,4 @@
-//! What must hold where a guest is its CID and nothing else.
+//! Checks for a node whose guests are identified only by their vsock CID.
 
 use std::time::Duration;
 
@@ -16,32 +16,33 @@ use crate::lab::world::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::programs::talk::{ScriptOutcome, Step};
 use crate::programs::tcp_first::GREETING;
 
-/// A call and all that belongs to it; a program takes seconds to start in such a guest.
+/// Timeout for one request, including process startup, which takes seconds under nested emulation.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long it is tried: a link that is too slow for the supervisor's patience is no refusal.
+/// Total time to retry a request. A slow link can hit the supervisor's timeouts, which must not be
+/// mistaken for a denial.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(240);
-/// The audit log is written in batches.
+/// Time allowed for a record to appear, since the audit log is written in batches.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Where apps find the proxy.
+/// Address of the egress proxy inside a guest.
 const PROXY: &str = "tcp:127.0.0.1:3128";
-/// What x may ask of service-a.
+/// A path on service-a that x may request.
 const ORDER_PATH: &str = "/v1/orders/42";
 
-/// A check: what it finds out, for people.
+/// A check. Returns a human-readable observation on success.
 type CheckFn = fn(&mut VmNode) -> anyhow::Result<String>;
 
-/// All of them. The last two need what those before them have left.
+/// All checks, in order. The last two depend on the state left by earlier ones.
 pub(super) const CHECKS: [(&str, CheckFn); 10] = [
-    ("two guests without a network card serve, each behind a CID of its own", guests_serve),
-    ("an allowed call passes the checks of both workloads", allows_granted_request),
-    ("a call that no rule grants is refused and does not arrive", denies_ungranted_request),
-    ("a call to the internet has a credential that the app does not have", injects_credential),
-    ("bytes go both ways through a tunnel, and the end of one way is not that of the other", tunnel_preserves_half_close),
-    ("a caller outside reaches the port that is open to it", accepts_external_client),
-    ("an app on AF_VSOCK without its boot token is refused", rejects_wrong_boot_token),
-    ("another guest's boot token makes nobody that guest", rejects_stolen_boot_token),
-    ("a guest that dies is lost, and calls to it fail", detects_dead_guest),
-    ("the CID of a dead guest is nobody, even with its image, and the pod goes on behind another", ignores_reused_cid),
+    ("two guests without a NIC serve on distinct CIDs", guests_serve),
+    ("an allowed request passes both egress and ingress", allows_granted_request),
+    ("a request without a rule is denied and not delivered", denies_ungranted_request),
+    ("an external request gets an injected credential", injects_credential),
+    ("a tunnel carries bytes both ways and preserves half-close", tunnel_preserves_half_close),
+    ("an external client reaches an exposed port", accepts_external_client),
+    ("a direct AF_VSOCK connection without the boot token is rejected", rejects_wrong_boot_token),
+    ("another guest's boot token does not grant its identity", rejects_stolen_boot_token),
+    ("a dead guest is detected and requests to it fail", detects_dead_guest),
+    ("a clone on a dead guest's CID has no identity, and the pod restarts on a new CID", ignores_reused_cid),
 ];
 
 fn guests_serve(node: &mut VmNode) -> anyhow::Result<String> {
@@ -55,7 +56,10 @@ fn allows_granted_request(node: &mut VmNode) -> anyhow::Result<String> {
     retry_until_status(&x, &order_request("GET"), "200")?;
     let requests = a.requests()?;
     let headers = requests.last().context("service-a received nothing")?["headers"].to_string();
-    ensure!(headers.contains("URI=spiffe://dev.invalid/t/t/w/x"), "it does not say who called: {headers}");
+    ensure!(
+        headers.contains("URI=spiffe://dev.invalid/t/t/w/x"),
+        "client identity is missing from the headers: {headers}"
+    );
     let is_decision = |record: &Value, direction: &str, workload: &str| {
         record["path"] == ORDER_PATH
             && record["direction"] == direction
@@ -65,7 +69,11 @@ fn allows_granted_request(node: &mut VmNode) -> anyhow::Result<String> {
     wait_for("both decisions in the audit log", AUDIT_TIMEOUT, || {
         let records = node.audit_records()?;
         let has = |direction, workload| records.iter().any(|record| is_decision(record, direction, workload));
-        if has("egress", "x") && has("ingress", "service-a") { Ok(()) } else { bail!("{} lines", records.len()) }
+        if has("egress", "x") && has("ingress", "service-a") {
+            Ok(())
+        } else {
+            bail!("not found in {} records", records.len())
+        }
     })?;
     Ok("200; decided at egress of x and at ingress of service-a".into())
 }
@@ -73,10 +81,10 @@ fn allows_granted_request(node: &mut VmNode) -> anyhow::Result<String> {
 fn denies_ungranted_request(node: &mut VmNode) -> anyhow::Result<String> {
     let (x, a) = (VmNode::guest(node.current_boot(X)?.cid), VmNode::guest(node.current_boot(A)?.cid));
     let response = retry_until_status(&x, &order_request("DELETE"), "403")?;
-    ensure!(response.to_lowercase().contains("x-nova-decision-id"), "no decision: {response}");
+    ensure!(response.to_lowercase().contains("x-nova-decision-id"), "missing decision ID: {response}");
     let delivered = a.requests()?.iter().filter(|request| request["method"] == "DELETE").count();
-    ensure!(delivered == 0, "{delivered} arrived");
-    Ok("403, and nothing arrived".into())
+    ensure!(delivered == 0, "{delivered} denied requests were delivered");
+    Ok("403; nothing was delivered".into())
 }
 
 fn injects_credential(node: &mut VmNode) -> anyhow::Result<String> {
@@ -85,9 +93,13 @@ fn injects_credential(node: &mut VmNode) -> anyhow::Result<String> {
     retry_until_status(&a, &format!("{head}Content-Length: 8\r\n\r\namount=1"), "200")?;
     let requests = node.external.records("stripe")?;
     let request = requests.last().context("the stub received nothing")?;
-    ensure!(request["tls"] == true && request["peer"] == A.ip, "it came otherwise: {request}");
+    ensure!(request["tls"] == true && request["peer"] == A.ip, "expected TLS from the workload's address: {request}");
     let credential = format!("Bearer {}", node.credential()?);
-    ensure!(request["headers"].to_string().contains(&credential), "without the credential: {}", request["headers"]);
+    ensure!(
+        request["headers"].to_string().contains(&credential),
+        "credential was not injected: {}",
+        request["headers"]
+    );
     Ok("200; over TLS, from the workload's address, with the credential".into())
 }
 
@@ -103,12 +115,15 @@ fn accepts_external_client(node: &mut VmNode) -> anyhow::Result<String> {
     check_half_close(|script| node.net.run_script_from_outside(address, script, REQUEST_TIMEOUT), None)
 }
 
-/// Talks with a server that speaks first, and says at the end how much it got.
-fn check_half_close(run_script: impl Fn(&[Step]) -> anyhow::Result<ScriptOutcome>, prelude: Option<Step>) -> anyhow::Result<String> {
+/// Sends data to the server-first server, half-closes, and expects its final byte count.
+fn check_half_close(
+    run_script: impl Fn(&[Step]) -> anyhow::Result<ScriptOutcome>,
+    prelude: Option<Step>,
+) -> anyhow::Result<String> {
     const PAYLOAD_LEN: usize = 100_000;
     let steps = [Step::ReadUntil(GREETING.into()), Step::SendZeros(PAYLOAD_LEN), Step::Shutdown, Step::ReadAll];
     let script: Vec<Step> = prelude.into_iter().chain(steps).collect();
-    wait_for("the whole conversation", RETRY_TIMEOUT, || {
+    wait_for("a complete exchange", RETRY_TIMEOUT, || {
         let ScriptOutcome { received, end, .. } = run_script(&script)?;
         let last = received.lines().last().unwrap_or_default();
         let is_complete = received.contains(GREETING) && last == format!("bye after {PAYLOAD_LEN} bytes");
@@ -125,7 +140,8 @@ fn rejects_stolen_boot_token(node: &mut VmNode) -> anyhow::Result<String> {
     check_direct_hello_rejected(node, token)
 }
 
-/// An app of x dials the supervisor itself. It must be refused as x, whatever it says.
+/// Connects from x directly to the supervisor with `token`. The rejection must be attributed to x
+/// regardless of the token.
 fn check_direct_hello_rejected(node: &VmNode, token: [u8; 16]) -> anyhow::Result<String> {
     let rejections = || {
         let records = node.audit_records()?;
@@ -137,24 +153,24 @@ fn check_direct_hello_rejected(node: &VmNode, token: [u8; 16]) -> anyhow::Result
     bytes.extend_from_slice(order_request("GET").as_bytes());
     let script = [Step::SendB64(STANDARD.encode(bytes)), Step::ReadAll];
     let x = VmNode::guest(node.current_boot(X)?.cid);
-    let workloads = wait_for("the refusal", RETRY_TIMEOUT, || {
+    let workloads = wait_for("the rejection in the audit log", RETRY_TIMEOUT, || {
         let outcome = x.run_script(&x.uplink, &script, REQUEST_TIMEOUT)?;
-        ensure!(outcome.received.is_empty(), "it was answered: {}", outcome.received);
+        ensure!(outcome.received.is_empty(), "unexpected response: {}", outcome.received);
         let new = rejections()?.split_off(before);
-        if new.is_empty() { bail!("none in the audit log; the guest saw {}", outcome.end) } else { Ok(new) }
+        if new.is_empty() { bail!("no wrong_token record; the guest saw {}", outcome.end) } else { Ok(new) }
     })?;
-    ensure!(workloads.iter().all(|workload| workload == "\"x\""), "refused as {}", workloads.join(", "));
-    Ok("wrong_token, of x".into())
+    ensure!(workloads.iter().all(|workload| workload == "\"x\""), "rejection attributed to {}", workloads.join(", "));
+    Ok("wrong_token, attributed to x".into())
 }
 
 fn detects_dead_guest(node: &mut VmNode) -> anyhow::Result<String> {
     node.kill_guest(A)?;
-    wait_for("its end is noticed", AUDIT_TIMEOUT, || {
+    wait_for("the guest's death is detected", AUDIT_TIMEOUT, || {
         let reason = node.endpoint(A)?["reason"].take();
-        if reason == "presence_lost" { Ok(()) } else { bail!("it is {reason}") }
+        if reason == "presence_lost" { Ok(()) } else { bail!("reason is {reason}") }
     })?;
     let response = retry_until_status(&VmNode::guest(node.current_boot(X)?.cid), &order_request("GET"), "50")?;
-    Ok(format!("presence_lost; x reads {}", response.lines().next().unwrap_or_default()))
+    Ok(format!("presence_lost; x receives {}", response.lines().next().unwrap_or_default()))
 }
 
 fn ignores_reused_cid(node: &mut VmNode) -> anyhow::Result<String> {
@@ -162,23 +178,30 @@ fn ignores_reused_cid(node: &mut VmNode) -> anyhow::Result<String> {
     node.start_clone()?;
     node.start_agent()?;
     let next = node.wait_until_serving(A, dead.generation + 1)?;
-    ensure!(next.cid != dead.cid, "it has its CID again");
+    ensure!(next.cid != dead.cid, "the dead guest's CID was reused");
     let clone = VmNode::guest(dead.cid);
-    wait_for("the other guest runs", BOOT_TIMEOUT, || clone.requests().map(drop))?;
+    wait_for("the clone is running", BOOT_TIMEOUT, || clone.requests().map(drop))?;
     let outcome = send_request(&clone, &order_request("GET"))?;
-    // With a decision, somebody would have been recognised.
-    ensure!(!outcome.received.to_lowercase().contains("x-nova-decision-id"), "it got {}", outcome.received);
-    // The next agent has taken x over as it was.
+    // A decision ID would mean that the clone was recognized as a workload.
+    ensure!(
+        !outcome.received.to_lowercase().contains("x-nova-decision-id"),
+        "the clone got a decision: {}",
+        outcome.received
+    );
+    // The restarted agent adopted x's guest without rebooting it.
     retry_until_status(&VmNode::guest(node.wait_until_serving(X, 1)?.cid), &order_request("GET"), "200")?;
     let (clone_requests, pod_requests) = (clone.requests()?.len(), VmNode::guest(next.cid).requests()?.len());
-    ensure!(clone_requests == 0 && pod_requests > 0, "{clone_requests} requests at the other guest, {pod_requests} at the pod's");
-    Ok(format!("CID {} reaches nobody; service-a is CID {}", dead.cid, next.cid))
+    ensure!(
+        clone_requests == 0 && pod_requests > 0,
+        "the clone received {clone_requests} requests and the pod {pod_requests}"
+    );
+    Ok(format!("CID {} has no identity; service-a is CID {}", dead.cid, next.cid))
 }
 
-/// Sends a request until the status of the answer begins with `status`, and returns the answer.
+/// Retries a request until the response status starts with `status`, and returns the response.
 fn retry_until_status(guest: &Guest, request: &str, status: &str) -> anyhow::Result<String> {
     let request_line = request.lines().next().unwrap_or_default();
-    wait_for(&format!("{request_line} is answered with {status}"), RETRY_TIMEOUT, || {
+    wait_for(&format!("{request_line} returns {status}"), RETRY_TIMEOUT, || {
         let ScriptOutcome { received, end, .. } = send_request(guest, request)?;
         if received.starts_with(&format!("HTTP/1.1 {status}")) {
             Ok(received)
@@ -192,7 +215,7 @@ fn send_request(guest: &Guest, request: &str) -> anyhow::Result<ScriptOutcome> {
     guest.run_script(PROXY, &[Step::Send(request.to_owned()), Step::ReadAll], REQUEST_TIMEOUT)
 }
 
-/// What x may ask of service-a, if it is a GET.
+/// Builds a request from x to service-a. The policy allows GET but not DELETE.
 fn order_request(method: &str) -> String {
     let host = A.host();
     format!("{method} http://{host}{ORDER_PATH} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")

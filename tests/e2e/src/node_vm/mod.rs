@@ -1,12 +1,13 @@
-//! A node in a virtual machine of its own, the one place where a test may be a host on AF_VSOCK.
+//! Runs a node inside a VM, the only place where a test may act as an `AF_VSOCK` host.
 //!
 //! ```text
-//! machine: nova-agent --vsock kernel --> nova-supervisor, which knows guests by their CIDs alone <--> world, outside
+//! node VM: node agent --vsock kernel --> nova-supervisor (identifies guests by CID only) <-->
+//! world, outside
 //!                       \--> QEMU: x, QEMU: service-a
 //! ```
 //!
-//! `tests/e2e/tests/node_vm/mod.rs` boots the machine, whose first process ends in `nova-lab node-vm`. That starts the node, plays the checks in
-//! their order, and prints each as a line of JSON.
+//! The `node_vm` integration test boots the VM, whose init process finally runs `nova-lab node-vm`.
+//! That starts the node, runs the checks in order and prints each result as a line of JSON.
 
 mod checks;
 mod node;
@@ -19,49 +20,51 @@ use serde::{Deserialize, Serialize};
 
 use node::VmNode;
 
-/// Word on the kernel's command line without which nothing is done: AF_VSOCK of a real machine is not ours to open.
+/// Kernel command line flag that marks the test VM. Without it nothing runs, so that a real host's
+/// `AF_VSOCK` is never used.
 pub const CMDLINE_FLAG: &str = "nova.node_vm";
-/// Where the machine's image has our programs.
+/// Directory of the host binaries in the VM image.
 pub const BIN_DIR: &str = "/nova";
-/// Where it has those of guests.
+/// Directory of the guest binaries in the VM image.
 pub const GUEST_BIN_DIR: &str = "/nova/guest";
-/// Where it has placements, configuration and policy.
+/// Directory of the placements, configuration and policy in the VM image.
 pub const CONFIG_DIR: &str = "/nova/node";
 
-/// Name of the file there with certificate and key of the stub of api.stripe.com.
+/// Name of the file in [`CONFIG_DIR`] with the certificate and key of the api.stripe.com stub.
 pub const STRIPE_IDENTITY: &str = "stripe.pem";
 
 /// Arguments of `nova-lab node-vm`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Folder of what the node writes
+    /// Directory for the node's runtime files
     #[arg(long, default_value = "/run/node")]
     run: PathBuf,
 }
 
-/// What a check showed.
+/// The result of one check.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CheckResult {
-    /// Its name.
+    /// The check's name.
     pub check: String,
-    /// Whether it holds.
+    /// Whether the check passed.
     pub ok: bool,
-    /// What was seen, for people.
+    /// A human-readable observation or error.
     pub detail: String,
-    /// How long it took.
+    /// Duration in seconds.
     pub seconds: f64,
 }
 
-/// The names of all checks, in their order.
+/// Returns the names of all checks, in execution order.
 #[must_use]
 pub fn check_names() -> Vec<String> {
     checks::CHECKS.iter().map(|(name, _)| (*name).to_owned()).collect()
 }
 
-/// Plays all checks. The first that fails ends it: those after it need what it has shown.
+/// Runs the checks in order and stops at the first failure, since later checks depend on earlier
+/// ones.
 ///
 /// # Errors
-/// When this is no machine of ours, or the node does not start.
+/// Fails outside the test VM, or if the node does not start.
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let command_line = std::fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?;
     if !command_line.split_whitespace().any(|word| word == CMDLINE_FLAG) {

@@ -1,4 +1,4 @@
-//! The node of the machine: a node agent that starts the supervisor and the guests.
+//! The node inside the test VM: a node agent that starts the supervisor and the guests.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use super::{CONFIG_DIR, GUEST_BIN_DIR, BIN_DIR, STRIPE_IDENTITY};
+use super::{BIN_DIR, CONFIG_DIR, GUEST_BIN_DIR, STRIPE_IDENTITY};
 use crate::lab::files::{self, Workload, read_json_lines};
 use crate::lab::guest::{Guest, GuestLink};
 use crate::lab::net::Network;
@@ -20,26 +20,25 @@ use crate::lab::spawn::LabProcess;
 use crate::lab::wait_for;
 use crate::lab::world::ExternalServers;
 
-/// A guest under an emulator under an emulator, on a busy machine.
+/// Boot timeout, sized for nested emulation on a busy machine.
 pub(super) const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
-/// Between two looks at a guest that starts: they take time from its emulator.
+/// Interval between polls of a booting guest. Polling takes CPU time from its emulator.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// What the supervisor answers to in a while.
+/// Read timeout for the admin socket.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Serves the vsock of guests.
+/// The device that provides vsock to guests.
 const VHOST_VSOCK: &str = "/dev/vhost-vsock";
 
-/// The node.
 pub(super) struct VmNode {
     run_dir: PathBuf,
     pub(super) net: Network,
     pub(super) external: ExternalServers,
     agent: Option<LabProcess>,
-    /// Starts the VMM of a guest that was killed once more.
+    /// QEMU command line that starts a clone of the killed guest.
     clone_argv: Vec<String>,
 }
 
-/// One boot of a guest, as the node agent has written it down.
+/// One boot of a guest, as recorded in the node agent's state.
 pub(super) struct GuestBoot {
     pub(super) cid: u32,
     pub(super) token: [u8; 16],
@@ -48,7 +47,7 @@ pub(super) struct GuestBoot {
 }
 
 impl VmNode {
-    /// Starts it in `run`.
+    /// Starts the node with its runtime files in `run_dir`.
     pub(super) fn start(run_dir: &Path) -> anyhow::Result<Self> {
         let logs = run_dir.join("logs");
         fs::create_dir_all(&logs)?;
@@ -61,7 +60,7 @@ impl VmNode {
         Ok(node)
     }
 
-    /// Starts the node agent, for the first time or again. Supervisor and guests outlive it.
+    /// Starts or restarts the node agent. The supervisor and guests outlive it.
     pub(super) fn start_agent(&mut self) -> anyhow::Result<()> {
         let path = |name: &str| self.run_dir.join(name).display().to_string();
         let (program, files) = (format!("{BIN_DIR}/nova-agent"), Path::new(CONFIG_DIR));
@@ -76,56 +75,59 @@ impl VmNode {
         Ok(())
     }
 
-    /// Kills a workload's guest, and before it the node agent, which would notice.
+    /// Kills a workload's guest. The node agent is killed first so that it cannot react.
     pub(super) fn kill_guest(&mut self, workload: Workload) -> anyhow::Result<()> {
         let boot = self.current_boot(workload)?;
         let (agent, copy) = (self.run_dir.join("agent"), self.run_dir.join("copy"));
         let pod_dir = agent.join("pods").join(workload.pod);
         fs::create_dir_all(&copy)?;
-        // The next agent writes these anew.
+        // Save copies, because the next agent overwrites these files.
         fs::copy(pod_dir.join("initrd.cpio"), copy.join("initrd.cpio"))?;
         fs::copy(agent.join("kernel"), copy.join("kernel"))?;
-        let cmdline = fs::read_to_string(format!("/proc/{}/cmdline", boot.qemu_pid)).context("its command line")?;
+        let cmdline = fs::read_to_string(format!("/proc/{}/cmdline", boot.qemu_pid))
+            .context("failed to read QEMU's command line")?;
         let [pod_dir, agent, copy] = [pod_dir, agent, copy].map(|dir| dir.display().to_string());
         let relocate = |arg: &str| arg.replace(&pod_dir, &copy).replace(&agent, &copy);
         self.clone_argv = cmdline.split_terminator('\0').map(relocate).collect();
         self.agent = None;
-        kill(Pid::from_raw(boot.qemu_pid), Signal::SIGKILL).context("killing its QEMU")
+        kill(Pid::from_raw(boot.qemu_pid), Signal::SIGKILL).context("failed to kill QEMU")
     }
 
-    /// Starts another guest by the words of the one that was killed: with its CID, its image and its boot token.
+    /// Starts a clone of the killed guest, with the same CID, image and boot token.
     pub(super) fn start_clone(&self) -> anyhow::Result<()> {
         let (program, args) = self.clone_argv.split_first().context("no guest was killed")?;
         let vsock = fs::File::options().read(true).write(true).open(VHOST_VSOCK)?;
         let log = fs::File::create(self.run_dir.join("logs/copy.log"))?;
-        // It ends with the machine.
+        // Never reaped: it runs until the VM shuts down.
         Command::new(program).args(args).stdin(vsock).stdout(Stdio::null()).stderr(log).spawn()?;
         Ok(())
     }
 
-    /// The present boot of a workload's guest.
+    /// Returns the current boot of a workload's guest.
     pub(super) fn current_boot(&self, workload: Workload) -> anyhow::Result<GuestBoot> {
         let file = self.run_dir.join("agent/state/pods").join(workload.pod).with_extension("json");
         let record: Value = serde_json::from_slice(&fs::read(&file).with_context(|| file.display().to_string())?)?;
-        let token = hex::decode(record["boot"]["token"].as_str().context("it does not run")?)?;
+        let token = hex::decode(record["boot"]["token"].as_str().context("the guest is not running")?)?;
         let processes = record["processes"].as_array().context("processes")?;
-        let qemu = processes.iter().find(|process| process["name"] == "qemu").context("no QEMU")?;
+        let qemu =
+            processes.iter().find(|process| process["name"] == "qemu").context("no QEMU process in the pod's state")?;
         Ok(GuestBoot {
             cid: u32::try_from(record["boot"]["cid"].as_u64().context("no CID")?)?,
-            token: token.try_into().map_err(|_| anyhow::anyhow!("a boot token of another length"))?,
+            token: token.try_into().map_err(|_| anyhow::anyhow!("boot token has the wrong length"))?,
             generation: record["generation"].as_u64().context("generation")?,
-            qemu_pid: i32::try_from(qemu["pid"].as_u64().context("its pid")?)?,
+            qemu_pid: i32::try_from(qemu["pid"].as_u64().context("QEMU process has no PID")?)?,
         })
     }
 
-    /// The lab's hand in the guest with this CID.
+    /// Returns a handle to the guest with this CID.
     pub(super) fn guest(cid: u32) -> Guest {
         Guest { link: GuestLink::Vsock(cid), uplink: "vsock:2:15001".into() }
     }
 
-    /// What the supervisor says of a workload's endpoint.
+    /// Returns the supervisor's status for a workload's endpoint.
     pub(super) fn endpoint(&self, workload: Workload) -> anyhow::Result<Value> {
-        let mut admin = UnixStream::connect(self.run_dir.join("admin.sock")).context("the supervisor's socket")?;
+        let mut admin =
+            UnixStream::connect(self.run_dir.join("admin.sock")).context("failed to connect to the admin socket")?;
         admin.set_read_timeout(Some(ADMIN_TIMEOUT))?;
         admin.write_all(b"{\"op\":\"endpoints\"}\n")?;
         let mut response = String::new();
@@ -136,32 +138,32 @@ impl VmNode {
         Ok(row.take())
     }
 
-    /// Waits until a workload serves in `generation`, and returns that boot.
+    /// Waits until a workload is serving in `generation`, and returns that boot.
     pub(super) fn wait_until_serving(&mut self, workload: Workload, generation: u64) -> anyhow::Result<GuestBoot> {
-        wait_for(&format!("{} serves", workload.id), BOOT_TIMEOUT, || {
+        wait_for(&format!("{} is serving", workload.id), BOOT_TIMEOUT, || {
             std::thread::sleep(POLL_INTERVAL);
             self.agent.as_mut().map_or(Ok(()), LabProcess::check_alive)?;
             let endpoint = self.endpoint(workload)?;
             if endpoint["phase"] != "SERVING" || endpoint["generation"] != generation {
-                bail!("it is {} in generation {}", endpoint["phase"], endpoint["generation"]);
+                bail!("phase is {} in generation {}", endpoint["phase"], endpoint["generation"]);
             }
             let boot = self.current_boot(workload)?;
             let backend = format!("vsock cid {}", boot.cid);
-            if endpoint["backend"] == backend { Ok(boot) } else { bail!("it is behind {}", endpoint["backend"]) }
+            if endpoint["backend"] == backend { Ok(boot) } else { bail!("backend is {}", endpoint["backend"]) }
         })
     }
 
-    /// The credential of api.stripe.com, which no guest has.
+    /// Returns the api.stripe.com credential, which no guest holds.
     pub(super) fn credential(&self) -> anyhow::Result<String> {
         Ok(fs::read_to_string(files::credential_path(&self.run_dir))?)
     }
 
-    /// The audit log so far.
+    /// Returns the audit records written so far.
     pub(super) fn audit_records(&self) -> anyhow::Result<Vec<Value>> {
         read_json_lines(&self.run_dir.join("audit.jsonl"))
     }
 
-    /// What the programs said last.
+    /// Returns the last log lines of the agent, the supervisor and the guests.
     pub(super) fn log_tails(&self) -> String {
         let tail = |path: PathBuf| {
             let text = fs::read_to_string(&path).unwrap_or_default();

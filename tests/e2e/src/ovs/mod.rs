@@ -1,7 +1,9 @@
-//! A node whose workloads are behind Open vSwitch, with the flows of `deploy/ovs` as the reference agent programs them.
+//! End-to-end checks of a node whose workloads sit behind Open vSwitch, using the `deploy/ovs`
+//! flows as programmed by the node agent.
 //!
-//! Each check is judged by the switch's own counters and by who received something. Where a flow keeps something out, the check then takes
-//! that flow away and sees it come in: so it cannot pass because nothing would have come anyway.
+//! Each check asserts on the switch's flow counters and on packet delivery. If a flow blocks
+//! traffic, the check then removes that flow and verifies that the traffic arrives, so it cannot
+//! pass vacuously.
 
 mod dedicated;
 mod life;
@@ -20,61 +22,63 @@ use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
 use crate::lab::spawn::{NetNs, command, run as run_to_end};
-use crate::lab::stage::{GuestKind, Artifacts};
+use crate::lab::stage::{Artifacts, GuestKind};
 use crate::lab::switch::Switch;
 use crate::lab::wait_for;
 use crate::lab::world::{TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::programs::talk;
 use crate::programs::tcp_first::GREETING;
 
-/// For what changes within moments, also on a busy machine.
+/// Timeout for operations that normally finish quickly, with headroom for a loaded machine.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a connection is tried that must not come about.
+/// Duration of a connection attempt that is expected to be blocked.
 const BLOCKED_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The proxy of an app.
+/// Proxy address inside the guest.
 const PROXY: &str = "tcp:127.0.0.1:3128";
 
-/// What a check found; printed as JSON, one object a line.
+/// Result of one check, printed as a line of JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CheckResult {
-    /// Its name.
+    /// Name of the check.
     pub name: String,
-    /// What was not as it should be.
+    /// Failure message, or `None` if the check passed.
     pub error: Option<String>,
 }
 
 type Check = fn(&mut OvsFixture) -> anyhow::Result<()>;
 
-/// In the order in which they are done: the last ones end a workload.
+/// All checks in execution order. The last ones terminate a workload.
 const CHECKS: [(&str, Check); 9] = [
     ("the switch answers ARP for the gateway", ports::replies_to_gateway_arp),
     ("a spoofed source from the supervisor's port is dropped", ports::drops_spoofed_sources),
-    ("the management address reaches the resolver and nothing else", ports::restricts_management_address),
-    ("the counters of an address agree with the audit log", ports::counters_match_audit_log),
-    ("a dedicated workload is behind a port and in a network of its own, and nothing is left of them", dedicated::isolates_dedicated_workload),
-    ("before READY an app calls out and only replies come in", life::allows_only_egress_before_ready),
-    ("a pod whose flows cannot be set does not start, and the agent says what to do", life::fails_start_without_flows),
-    ("in a drain open connections go on and nobody new comes in", life::blocks_new_connections_in_drain),
-    ("what was meant for a pod that is gone dies in the switch and never reaches the next one", life::drops_packets_for_removed_pod),
+    ("the management address can reach only the resolver", ports::restricts_management_address),
+    ("per-address counters match the audit log", ports::counters_match_audit_log),
+    (
+        "a dedicated workload gets its own port and network namespace, which are cleaned up",
+        dedicated::isolates_dedicated_workload,
+    ),
+    ("before READY only egress and its replies are allowed", life::allows_only_egress_before_ready),
+    (
+        "a pod does not start if its flows cannot be installed, and the error has a remedy",
+        life::fails_start_without_flows,
+    ),
+    ("a drain keeps open connections and blocks new ones", life::blocks_new_connections_in_drain),
+    ("packets for a removed pod are dropped and never reach its successor", life::drops_packets_for_removed_pod),
 ];
 
-/// What the checks work with.
 struct OvsFixture {
     node: LabNode,
     switch: Switch,
 }
 
-/// The names of the checks.
+/// Returns the names of all checks.
 #[must_use]
 pub fn names() -> Vec<String> {
     CHECKS.iter().map(|(name, _)| (*name).to_owned()).collect()
 }
 
-/// Does all checks in namespaces of its own.
-///
-/// # Errors
-/// When the stage cannot be set.
+/// Runs all checks in private namespaces.
 pub fn run() -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(GuestKind::Process)? {
         Role::Outer(code) => return Ok(code),
@@ -92,7 +96,7 @@ pub fn run() -> anyhow::Result<ExitCode> {
     if !all_passed {
         eprintln!("{}", fixture.node.log_tails());
     }
-    step("taking the node down", || fixture.node.stop())?;
+    step("stopping the node", || fixture.node.stop())?;
     Ok(if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -105,57 +109,70 @@ impl OvsFixture {
             Ok(network)
         };
         let programs = [stage.binary("nova-supervisor")];
-        let setup = NodeOptions { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keep_guests: true };
+        let setup =
+            NodeOptions { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keep_guests: true };
         let node = LabNode::start_on(create_network, stage, &setup, run_dir)?;
-        Ok(Self { node, switch: switch.context("no switch was made")? })
+        Ok(Self { node, switch: switch.context("switch was not created")? })
     }
 
-    /// Changes the placements file; nova-agent follows it.
+    /// Edits the placements file, which the node agent watches.
     fn edit_placements(&self, edit: impl FnOnce(String) -> String) -> anyhow::Result<()> {
         let placements = files::placements_yaml(self.node.kind, self.node.identities.trust_domain());
         std::fs::write(self.node.run_dir.join("node/placements.yaml"), edit(placements)).context("placements.yaml")
     }
 
-    /// A connection from outside to the port where the app's own protocol is spoken.
-    fn connect_inbound(&self, to: Workload, script: &[talk::Step], timeout: Duration) -> anyhow::Result<talk::ScriptOutcome> {
+    /// Connects from outside the node to the workload's opaque TCP port and runs `script`.
+    fn connect_inbound(
+        &self,
+        to: Workload,
+        script: &[talk::Step],
+        timeout: Duration,
+    ) -> anyhow::Result<talk::ScriptOutcome> {
         let address: SocketAddr = format!("{}:5432", to.ip).parse()?;
         self.node.run_script_from_outside(address, script, timeout)
     }
 
-    /// An app asks for a name, which its supervisor asks the resolver for, and hears what is there.
+    /// Makes the app connect to an external host by name, which exercises the supervisor's
+    /// resolver, and expects the greeting.
     fn check_egress(&self, from: Workload) -> anyhow::Result<()> {
         let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
         let script = [
             talk::Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n")),
             talk::Step::ReadUntil(GREETING.into()),
         ];
-        // A switch that is held up for longer than the supervisor waits is no refusal.
-        wait_for("an app calls out", SHORT_TIMEOUT, || {
+        // Retry, because a stalled switch can exceed the supervisor's timeout without having
+        // dropped anything.
+        wait_for("egress from the app succeeds", SHORT_TIMEOUT, || {
             let outcome = self.node.guest(from).run_script(PROXY, &script, SHORT_TIMEOUT)?;
-            ensure!(outcome.received.contains(GREETING), "{} does not reach {target}: {outcome:?}", from.id);
+            ensure!(outcome.received.contains(GREETING), "{} cannot reach {target}: {outcome:?}", from.id);
             Ok(())
         })
     }
 
-    /// Whether somebody outside gets an answer to a ping.
+    /// Returns whether a ping from outside the node gets a reply.
     fn replies_to_ping(&self, to: Workload) -> anyhow::Result<bool> {
         ping(self.node.net.outside, None, to.ip)
     }
 
-    /// Waits until somebody outside gets an answer to a ping: a switch that is held up is late with it.
+    /// Waits until a ping from outside gets a reply. A stalled switch can delay it.
     fn wait_until_pingable(&self, to: Workload) -> anyhow::Result<()> {
-        wait_for("pings are answered", SHORT_TIMEOUT, || if self.replies_to_ping(to)? { Ok(()) } else { bail!("they are not") })
+        wait_for(
+            "pings get replies",
+            SHORT_TIMEOUT,
+            || if self.replies_to_ping(to)? { Ok(()) } else { bail!("no reply") },
+        )
     }
 
-    /// Waits until nobody outside gets an answer to a ping: what the switch has just decided by a flow, it does for a moment longer.
+    /// Waits until pings from outside get no reply. The switch briefly keeps applying its cached
+    /// flow decisions.
     fn wait_until_unpingable(&self, to: Workload) -> anyhow::Result<()> {
-        wait_for("pings are not answered any more", SHORT_TIMEOUT, || {
-            if self.replies_to_ping(to)? { bail!("they are") } else { Ok(()) }
+        wait_for("pings stop getting replies", SHORT_TIMEOUT, || {
+            if self.replies_to_ping(to)? { bail!("still replying") } else { Ok(()) }
         })
     }
 }
 
-/// Three pings; whether one was answered.
+/// Sends three pings and returns whether any got a reply.
 fn ping(net: NetNs, from: Option<&str>, to: &str) -> anyhow::Result<bool> {
     let mut argv = vec!["ping", "-n", "-c", "3", "-i", "0.2", "-W", "1"];
     argv.extend(from.into_iter().flat_map(|from| ["-I", from]));
@@ -163,13 +180,14 @@ fn ping(net: NetNs, from: Option<&str>, to: &str) -> anyhow::Result<bool> {
     Ok(command(net, argv)?.output()?.status.success())
 }
 
-/// Pings that have arrived in `net` so far.
+/// Returns the number of ICMP echo requests received in `net` so far.
 fn pings_received(net: NetNs) -> anyhow::Result<u64> {
     let output = run_to_end(&mut command(net, ["cat", "/proc/net/snmp"])?)?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    // A line of names, and one of numbers.
+    // One line of counter names, followed by one line of values.
     let mut lines = text.lines().filter(|line| line.starts_with("Icmp:")).map(str::split_whitespace);
-    let (mut names, mut values) = (lines.next().context("no names")?, lines.next().context("no numbers")?);
+    let (mut names, mut values) =
+        (lines.next().context("missing ICMP counter names")?, lines.next().context("missing ICMP counter values")?);
     let index = names.position(|name| name == "InEchos").context("no InEchos")?;
-    Ok(values.nth(index).context("no number")?.parse()?)
+    Ok(values.nth(index).context("missing InEchos value")?.parse()?)
 }

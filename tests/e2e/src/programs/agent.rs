@@ -1,7 +1,8 @@
-//! The lab's hand in a guest. It *is* the app of the workload: what it runs has the app's user, namespaces and nothing
-//! more, so a command that the lab runs through it is a command that hostile app code could run.
+//! The lab's in-guest agent. It runs as the workload's app, with the app's user and namespaces and
+//! no extra privileges, so hostile app code could run any command that the lab runs through it.
 //!
-//! Each connection carries requests and answers in turn: four bytes of length (big endian), then JSON.
+//! Each connection alternates requests and responses. A message is a four-byte big-endian length
+//! followed by JSON.
 
 use std::collections::HashMap;
 use std::process::Stdio;
@@ -28,45 +29,45 @@ const MAX_MESSAGE_LEN: u32 = 64 * 1024 * 1024;
 /// Arguments of `nova-lab agent`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Where to listen for the lab: vsock:any:16000, or unix:<relay folder>/guest_16000 in a process guest
+    /// Control socket: vsock:any:16000, or unix:<relay dir>/guest_16000 in a process guest
     #[arg(long)]
     listen: SocketAddress,
     /// Apps to start: http:<port> or tcp-first:<port>, on 127.0.0.1
     #[arg(long)]
     app: Vec<String>,
-    /// Name of the apps in answers and records
+    /// App name to use in responses and records
     #[arg(long, default_value = "app")]
     name: String,
 }
 
-/// What the lab asks for.
+/// A request from the lab to the agent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum AgentRequest {
-    /// Run a command and wait for it.
+    /// Runs a command and waits for it to exit.
     Exec {
-        /// Program and arguments; `nova-lab` is this binary.
+        /// Program and arguments. `nova-lab` refers to the current executable.
         argv: Vec<String>,
-        /// Further environment.
+        /// Additional environment variables.
         #[serde(default)]
         env: HashMap<String, String>,
         /// Standard input, base64.
         #[serde(default)]
         stdin_b64: String,
-        /// The command is killed after this long.
+        /// Time after which the command is killed.
         timeout_ms: u64,
     },
-    /// What an app received so far.
+    /// Returns the records of one app.
     Records {
-        /// Port of the app.
+        /// Port that the app listens on.
         port: u16,
     },
 }
 
-/// What the agent answers.
+/// The agent's response.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct AgentResponse {
-    /// Exit code; none when a signal ended the command.
+    /// Exit code, or `None` if the command was killed by a signal.
     pub exit: Option<i32>,
     /// Standard output, base64.
     #[serde(default)]
@@ -74,23 +75,20 @@ pub struct AgentResponse {
     /// Standard error, base64.
     #[serde(default)]
     pub stderr_b64: String,
-    /// Whether the deadline ended the command.
+    /// Whether the command timed out.
     #[serde(default)]
     pub timed_out: bool,
-    /// What an app received.
+    /// Requests recorded by the app.
     #[serde(default)]
     pub records: Vec<Value>,
-    /// Why the request could not be served.
+    /// Error message if the request failed.
     #[serde(default)]
     pub error: Option<String>,
 }
 
 type Apps = Arc<HashMap<u16, Records>>;
 
-/// Runs until it is stopped.
-///
-/// # Errors
-/// When an app or the link cannot be listened on.
+/// Starts the apps and serves the lab until the process is killed.
 pub fn run(args: Args) -> anyhow::Result<()> {
     block_on(async move {
         let mut apps = HashMap::new();
@@ -104,7 +102,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             let mut stream = listener.accept().await?;
             let apps = Arc::clone(&apps);
             tokio::spawn(async move {
-                // The lab sees a closed connection; there is nobody else to tell.
+                // There is nowhere to report the error. The lab sees the connection close.
                 let _ = serve(&mut stream, &apps).await;
             });
         }
@@ -112,7 +110,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 }
 
 async fn start_app(spec: &str, name: &str) -> anyhow::Result<(u16, Records)> {
-    let (kind, port) = spec.split_once(':').context("an app is http:<port> or tcp-first:<port>")?;
+    let (kind, port) = spec.split_once(':').context("expected http:<port> or tcp-first:<port>")?;
     let port = port.parse()?;
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     let records = Records::default();
@@ -129,7 +127,8 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, apps: &Apps) -
         let request: AgentRequest = read_message(stream).await?;
         let response = tokio::select! {
             response = handle(request, apps) => response.unwrap_or_else(|error| AgentResponse { error: Some(format!("{error:#}")), ..AgentResponse::default() }),
-            // The lab went away (a byte here would break the protocol): the command is dropped, and killed with it.
+            // The lab disconnected (any byte here would violate the protocol). Dropping the future
+            // kills the command.
             _ = stream.read_u8() => return Ok(()),
         };
         write_message(stream, &response).await?;
@@ -148,8 +147,13 @@ async fn handle(request: AgentRequest, apps: &Apps) -> anyhow::Result<AgentRespo
     }
 }
 
-async fn exec(argv: &[String], env: &HashMap<String, String>, stdin: &[u8], timeout: Duration) -> anyhow::Result<AgentResponse> {
-    let (program, arguments) = argv.split_first().context("an empty command")?;
+async fn exec(
+    argv: &[String],
+    env: &HashMap<String, String>,
+    stdin: &[u8],
+    timeout: Duration,
+) -> anyhow::Result<AgentResponse> {
+    let (program, arguments) = argv.split_first().context("empty command")?;
     let program = if program == "nova-lab" { std::env::current_exe()? } else { program.into() };
     let mut child = Command::new(&program)
         .args(arguments)
@@ -168,11 +172,13 @@ async fn exec(argv: &[String], env: &HashMap<String, String>, stdin: &[u8], time
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let result = tokio::time::timeout(timeout, async {
         let feed = async {
-            // A command that does not read its input closes the pipe; its exit code tells the story.
+            // A command that ignores its input closes the pipe. Its exit code reports any real
+            // failure.
             let _ = stdin_pipe.write_all(stdin).await;
             drop(stdin_pipe);
         };
-        let (_, out, err) = tokio::join!(feed, stdout_pipe.read_to_end(&mut stdout), stderr_pipe.read_to_end(&mut stderr));
+        let (_, out, err) =
+            tokio::join!(feed, stdout_pipe.read_to_end(&mut stdout), stderr_pipe.read_to_end(&mut stderr));
         out.and(err)?;
         child.wait().await
     })
@@ -190,10 +196,7 @@ async fn exec(argv: &[String], env: &HashMap<String, String>, stdin: &[u8], time
     })
 }
 
-/// Writes one message.
-///
-/// # Errors
-/// When the connection breaks.
+/// Writes one length-prefixed JSON message.
 pub async fn write_message<S: AsyncWrite + Unpin, M: Serialize>(stream: &mut S, message: &M) -> anyhow::Result<()> {
     let bytes = serde_json::to_vec(message)?;
     stream.write_u32(u32::try_from(bytes.len())?).await?;
@@ -204,14 +207,11 @@ pub async fn write_message<S: AsyncWrite + Unpin, M: Serialize>(stream: &mut S, 
     Ok(stream.flush().await?)
 }
 
-/// Reads one message.
-///
-/// # Errors
-/// When the connection ends or the message is not what was expected.
+/// Reads one length-prefixed JSON message.
 pub async fn read_message<S: AsyncRead + Unpin, M: for<'a> Deserialize<'a>>(stream: &mut S) -> anyhow::Result<M> {
     let length = stream.read_u32().await?;
     if length > MAX_MESSAGE_LEN {
-        bail!("a message of {length} bytes");
+        bail!("message too large: {length} bytes");
     }
     let mut bytes = vec![0; length as usize];
     stream.read_exact(&mut bytes).await?;

@@ -1,4 +1,4 @@
-//! The app of a workload: an HTTP/1.1 server that records every request it gets.
+//! A workload app: an HTTP/1.1 server that records every request.
 
 use std::path::PathBuf;
 
@@ -11,21 +11,18 @@ use super::{block_on, http};
 /// Arguments of `nova-lab app`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Where to listen: tcp:<address>:<port>, unix:<path>
+    /// Listen address: tcp:<address>:<port> or unix:<path>
     #[arg(long, default_value = "tcp:127.0.0.1:8080")]
     listen: SocketAddress,
-    /// Name in answers and records
+    /// App name to use in responses and records
     #[arg(long, default_value = "app")]
     name: String,
-    /// File that gets one JSON line per request
+    /// File to which one JSON line is appended per request
     #[arg(long)]
     records: Option<PathBuf>,
 }
 
-/// Runs until it is stopped.
-///
-/// # Errors
-/// When nobody can listen there.
+/// Runs the app until the process is killed.
 pub fn run(args: Args) -> anyhow::Result<()> {
     block_on(async move {
         let records = Records::with_file(args.records.as_deref())?;
@@ -33,10 +30,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     })
 }
 
-/// Serves every connection of `listener`.
-///
-/// # Errors
-/// When accepting fails.
+/// Serves connections from `listener` until `accept` fails.
 pub async fn serve(listener: Listener, name: String, records: Records) -> anyhow::Result<()> {
     loop {
         let stream = listener.accept().await?;

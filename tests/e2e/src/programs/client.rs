@@ -1,4 +1,4 @@
-//! A raw mutual TLS client: presents the identity it is given and reports exactly how far it came.
+//! A raw mTLS client that presents a given identity and reports which stage the connection reached.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -24,52 +24,54 @@ pub struct Args {
     /// Address to connect to
     #[arg(long)]
     connect: SocketAddr,
-    /// Name that the server's certificate must have
+    /// Server name to send and to verify
     #[arg(long)]
     sni: String,
-    /// PEM file of the roots that the server's certificate must lead to
+    /// PEM file of trusted root certificates
     #[arg(long)]
     roots: PathBuf,
-    /// Inherited descriptor with certificate chain and key (PEM); none: no client certificate
+    /// Inherited descriptor holding the client chain and key (PEM), if any
     #[arg(long)]
     identity_fd: Option<u32>,
-    /// Address to connect from
+    /// Source address to bind
     #[arg(long)]
     bind: Option<IpAddr>,
     /// Path to GET
     #[arg(long, default_value = "/")]
     get: String,
-    /// Whole request instead of the GET
+    /// Raw request to send instead of the GET
     #[arg(long)]
     raw: Option<String>,
-    /// Deadline
+    /// Overall timeout in milliseconds
     #[arg(long, default_value_t = 60_000)]
     timeout_ms: u64,
 }
 
-/// How far it came.
+/// Progress and result of one connection.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub struct ClientOutcome {
-    /// TCP.
+    /// Whether the TCP connection was established.
     pub connected: bool,
-    /// TLS, as far as the client can tell: with TLS 1.3 a server refuses the client's certificate after this.
+    /// Whether the client finished the handshake. In TLS 1.3 the server may still reject the client
+    /// certificate afterwards.
     pub handshake: bool,
-    /// The server's certificate, in hexadecimal digits.
+    /// The server's leaf certificate, hex-encoded.
     pub certificate: String,
-    /// HTTP status of the answer.
+    /// HTTP response status.
     pub status: Option<u16>,
-    /// The answer's body.
+    /// Response body.
     pub body: String,
-    /// The answer's head.
+    /// Response head.
     pub head: String,
-    /// What ended it before an answer came.
+    /// The error that occurred before a response arrived.
     pub error: Option<String>,
 }
 
-/// Connects, asks, prints the outcome as JSON. Ends with 0 whatever came: the lab judges.
+/// Sends one request and prints the outcome as JSON. Succeeds whatever the outcome, which the lab
+/// evaluates.
 ///
 /// # Errors
-/// When the identity or the roots cannot be read.
+/// Fails if the identity or the roots cannot be read.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let config = config(&args.roots, args.identity_fd)?;
     block_on(async move {
@@ -85,7 +87,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     })
 }
 
-/// TLS that trusts the roots of a file, and shows the identity on an inherited descriptor if there is one.
+/// Builds a client config that trusts `roots_file` and presents the identity read from
+/// `identity_fd`, if given.
 pub(super) fn config(roots_file: &Path, identity_fd: Option<u32>) -> anyhow::Result<ClientConfig> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
@@ -97,7 +100,7 @@ pub(super) fn config(roots_file: &Path, identity_fd: Option<u32>) -> anyhow::Res
         .with_safe_default_protocol_versions()?
         .with_webpki_verifier(verifier);
     let Some(fd) = identity_fd else { return Ok(builder.with_no_client_auth()) };
-    // Through /proc: the descriptor is opened again, so nothing unsafe is needed.
+    // Reopening the descriptor through `/proc` avoids `unsafe`.
     let pem = std::fs::read(format!("/proc/self/fd/{fd}")).with_context(|| format!("descriptor {fd}"))?;
     let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>()?;
     Ok(builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(&pem)?)?)
@@ -131,8 +134,8 @@ async fn read_response(stream: &mut TlsStream<TcpStream>, outcome: &mut ClientOu
         (outcome.head, outcome.body) = (head.to_owned(), body.to_owned());
     }
     match (result, outcome.status) {
-        (Err(error), None) => Err(error).context("answer"),
-        (Ok(_), None) => anyhow::bail!("closed without an answer"),
+        (Err(error), None) => Err(error).context("response"),
+        (Ok(_), None) => anyhow::bail!("connection closed without a response"),
         _ => Ok(()),
     }
 }

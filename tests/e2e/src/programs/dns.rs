@@ -1,4 +1,5 @@
-//! The lab's resolver: a fixed table, NXDOMAIN for the rest, and a record of every question and who asked it.
+//! The lab's DNS server. It answers from a fixed table, returns NXDOMAIN for other names, and
+//! records every query with its source.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,13 +21,13 @@ const TTL: u32 = 5;
 /// Arguments of `nova-lab dns`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Address to listen on, UDP and TCP
+    /// UDP and TCP listen address
     #[arg(long)]
     listen: SocketAddr,
-    /// A record: <name>=<address>
+    /// An A record to serve, as <name>=<address>
     #[arg(long = "record")]
     table: Vec<String>,
-    /// File that gets one JSON line per question
+    /// File to which one JSON line is appended per query
     #[arg(long)]
     records: Option<PathBuf>,
 }
@@ -36,14 +37,11 @@ struct Zone {
     records: Records,
 }
 
-/// Runs until it is stopped.
-///
-/// # Errors
-/// When the table cannot be read or the address cannot be listened on.
+/// Runs the server until the process is killed.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let mut table: HashMap<String, Vec<Ipv4Addr>> = HashMap::new();
     for entry in &args.table {
-        let (name, address) = entry.split_once('=').context("a record is <name>=<address>")?;
+        let (name, address) = entry.split_once('=').context("expected <name>=<address>")?;
         table.entry(name.to_ascii_lowercase()).or_default().push(address.parse()?);
     }
     block_on(async move {
@@ -60,7 +58,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 }
                 result = tcp.accept() => {
                     let (stream, peer) = result?;
-                    // One question per connection is all that the lab needs; who sends none is cut off.
+                    // The lab needs only one query per connection. Idle clients time out.
                     let _ = tokio::time::timeout(std::time::Duration::from_secs(2), serve_tcp(&zone, stream, peer)).await;
                 }
             }

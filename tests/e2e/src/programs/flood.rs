@@ -1,4 +1,4 @@
-//! Many hostile connections at once, from a guest against its uplink.
+//! Floods a guest's uplink with concurrent hostile connections.
 
 use std::time::Duration;
 
@@ -14,30 +14,27 @@ use super::link::SocketAddress;
 /// Arguments of `nova-lab flood`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Where to connect
+    /// Address to connect to
     #[arg(long)]
     to: SocketAddress,
-    /// How many connections in all
+    /// Total number of connections
     #[arg(long, default_value_t = 10_000)]
     connections: usize,
-    /// How many at once
+    /// Maximum number of concurrent connections
     #[arg(long, default_value_t = 500)]
     at_once: usize,
-    /// First bytes of each connection, base64
+    /// Bytes to send first on each connection, base64
     #[arg(long, default_value = "")]
     first_b64: String,
-    /// Bytes repeated for as long as they are taken, base64
+    /// Bytes to send repeatedly until a write fails, base64
     #[arg(long, default_value = "")]
     repeat_b64: String,
-    /// How long each connection is held after its first bytes
+    /// Milliseconds to hold each connection open
     #[arg(long, default_value_t = 0)]
     hold_ms: u64,
 }
 
-/// Floods and prints how many connections were made, and how they ended.
-///
-/// # Errors
-/// When the bytes are not base64.
+/// Runs the flood and prints the number of established and refused connections as JSON.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let first = STANDARD.decode(&args.first_b64)?;
     let repeat = STANDARD.decode(&args.repeat_b64)?;
@@ -64,7 +61,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 }
 
 async fn attack(address: SocketAddress, first: Vec<u8>, repeat: Vec<u8>, hold: Duration) -> bool {
-    let Ok(Ok(mut stream)) = tokio::time::timeout(Duration::from_secs(10), address.connect()).await else { return false };
+    let Ok(Ok(mut stream)) = tokio::time::timeout(Duration::from_secs(10), address.connect()).await else {
+        return false;
+    };
     let _ = tokio::time::timeout(hold.max(Duration::from_millis(200)), async {
         if stream.write_all(&first).await.is_err() {
             return;
@@ -74,7 +73,7 @@ async fn attack(address: SocketAddress, first: Vec<u8>, repeat: Vec<u8>, hold: D
                 return;
             }
         }
-        // Held open until the other side ends it or the time is over.
+        // Hold the connection until the peer closes it or the timeout expires.
         let _ = stream.read_u8().await;
     })
     .await;

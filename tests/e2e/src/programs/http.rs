@@ -1,4 +1,5 @@
-//! A small HTTP/1.1 server that keeps what it received exactly as it came: the opposite of a library that tidies up.
+//! A minimal HTTP/1.1 server that records requests verbatim, without the normalization an HTTP
+//! library would apply.
 
 use std::time::Duration;
 
@@ -11,21 +12,23 @@ use super::records::Records;
 const MAX_LINE_LEN: u64 = 64 * 1024;
 const MAX_HEADERS: usize = 1000;
 
-/// One request as it came.
+/// A request as received.
 pub struct Request {
-    /// The request line.
+    /// Request line, without the line terminator.
     pub line: String,
-    /// Name and value of each header, in order.
+    /// Header names and values in wire order.
     pub headers: Vec<(String, String)>,
-    /// The body.
+    /// Body, with any chunked framing removed.
     pub body: Vec<u8>,
 }
 
-/// Serves requests of one connection until it ends. `about` is added to each record (who listens, who called).
-///
-/// # Errors
-/// When the connection breaks or a message cannot be read.
-pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, metadata: Value, records: Records) -> anyhow::Result<()> {
+/// Serves requests until the connection closes. `metadata` (such as the app name and the peer) is
+/// merged into each record.
+pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    metadata: Value,
+    records: Records,
+) -> anyhow::Result<()> {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read_request(&mut stream).await? {
         records.push(record(&request, &metadata));
@@ -39,7 +42,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, metadata: Value
 }
 
 impl Request {
-    /// The value of the first header of that name.
+    /// Returns the value of the first header named `name`, ignoring case.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
@@ -80,10 +83,10 @@ async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, request: &Request, metad
     Ok(stream.flush().await?)
 }
 
-/// Ten pieces, the last one `seconds` after the first.
+/// Sends a response of ten chunks spread over `seconds`.
 async fn respond_slowly<S: AsyncWrite + Unpin>(stream: &mut S, seconds: f64) -> anyhow::Result<()> {
     stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ntransfer-encoding: chunked\r\n\r\n").await?;
-    let pause = Duration::try_from_secs_f64(seconds / 9.0).context("a number of seconds")?;
+    let pause = Duration::try_from_secs_f64(seconds / 9.0).context("invalid duration")?;
     for piece in 0..10 {
         if piece > 0 {
             tokio::time::sleep(pause).await;
@@ -95,10 +98,7 @@ async fn respond_slowly<S: AsyncWrite + Unpin>(stream: &mut S, seconds: f64) -> 
     Ok(stream.flush().await?)
 }
 
-/// Reads one request, or `None` when the connection ended between two.
-///
-/// # Errors
-/// When the connection breaks or the message cannot be framed.
+/// Reads one request. Returns `None` if the connection closed between requests.
 pub async fn read_request<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> anyhow::Result<Option<Request>> {
     let line = read_line(stream).await?;
     if line.is_empty() {
@@ -128,7 +128,7 @@ async fn read_body<S: AsyncRead + Unpin>(stream: &mut BufReader<S>, request: &Re
             let line = read_line(stream).await?;
             let size = u64::from_str_radix(line.split(';').next().unwrap_or_default().trim(), 16)?;
             stream.take(size).read_to_end(&mut body).await?;
-            // The empty line after a piece, or the end of the trailers.
+            // Consume the CRLF after a chunk, or the trailer section.
             while !read_line(stream).await?.is_empty() {}
             if size == 0 {
                 return Ok(body);

@@ -1,4 +1,4 @@
-//! Where a program in a guest connects to or listens: TCP, a Unix socket, or AF_VSOCK (inside a virtual machine only).
+//! Socket addresses for lab programs: TCP, Unix, or `AF_VSOCK` (only inside a VM).
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,18 +9,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_vsock::{VMADDR_CID_ANY, VsockAddr, VsockListener, VsockStream};
 
-/// Both directions of any of them.
+/// A bidirectional stream over any of the transports.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// A place.
+/// A TCP, Unix or vsock address.
 #[derive(Debug, Clone)]
 pub enum SocketAddress {
-    /// `tcp:<address>:<port>`, or `<ip>:<port>` alone
+    /// `tcp:<address>:<port>`, or a bare `<ip>:<port>`.
     Tcp(String),
-    /// `unix:<path>`
+    /// `unix:<path>`.
     Unix(PathBuf),
-    /// `vsock:<cid>:<port>`; never on a machine that is not a guest.
+    /// `vsock:<cid>:<port>`. Only valid inside a guest.
     Vsock(u32, u32),
 }
 
@@ -31,7 +31,7 @@ impl FromStr for SocketAddress {
             return Ok(Self::Tcp(text.to_owned()));
         }
         let (kind, rest) =
-            text.split_once(':').context("a place is tcp:<ip>:<port>, unix:<path> or vsock:<cid>:<port>")?;
+            text.split_once(':').context("expected tcp:<ip>:<port>, unix:<path> or vsock:<cid>:<port>")?;
         Ok(match kind {
             "tcp" => Self::Tcp(rest.to_owned()),
             "unix" => Self::Unix(rest.into()),
@@ -40,16 +40,13 @@ impl FromStr for SocketAddress {
                 let cid = if cid == "any" { VMADDR_CID_ANY } else { cid.parse()? };
                 Self::Vsock(cid, port.parse()?)
             }
-            other => bail!("unknown kind of place {other:?}"),
+            other => bail!("unknown address scheme {other:?}"),
         })
     }
 }
 
 impl SocketAddress {
-    /// Connects.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Connects to this address.
     pub async fn connect(&self) -> std::io::Result<Box<dyn Duplex>> {
         Ok(match self {
             Self::Tcp(address) => {
@@ -62,15 +59,12 @@ impl SocketAddress {
         })
     }
 
-    /// Listens.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Binds a listener to this address.
     pub async fn listen(&self) -> std::io::Result<Listener> {
         Ok(match self {
             Self::Tcp(address) => Listener::Tcp(TcpListener::bind(address).await?),
             Self::Unix(path) => {
-                // A socket file of an earlier run would refuse the bind.
+                // A stale socket file would make `bind` fail.
                 let _ = std::fs::remove_file(path);
                 Listener::Unix(UnixListener::bind(path)?)
             }
@@ -79,7 +73,7 @@ impl SocketAddress {
     }
 }
 
-/// A listening place.
+/// A listener on any of the transports.
 pub enum Listener {
     /// TCP.
     Tcp(TcpListener),
@@ -91,9 +85,6 @@ pub enum Listener {
 
 impl Listener {
     /// Accepts one connection.
-    ///
-    /// # Errors
-    /// What the kernel says.
     pub async fn accept(&self) -> std::io::Result<Box<dyn Duplex>> {
         Ok(match self {
             Self::Tcp(listener) => Box::new(listener.accept().await?.0),
@@ -110,10 +101,17 @@ mod tests {
     #[test]
     fn parses_bare_address_as_tcp() {
         for text in ["127.0.0.1:28080", "tcp:127.0.0.1:28080"] {
-            assert!(matches!(text.parse::<SocketAddress>(), Ok(SocketAddress::Tcp(address)) if address == "127.0.0.1:28080"), "{text}");
+            assert!(
+                matches!(text.parse::<SocketAddress>(), Ok(SocketAddress::Tcp(address)) if address == "127.0.0.1:28080"),
+                "{text}"
+            );
         }
-        assert!(matches!("[::1]:80".parse::<SocketAddress>(), Ok(SocketAddress::Tcp(address)) if address == "[::1]:80"));
-        assert!(matches!("unix:/run/app".parse::<SocketAddress>(), Ok(SocketAddress::Unix(path)) if path.as_os_str() == "/run/app"));
+        assert!(
+            matches!("[::1]:80".parse::<SocketAddress>(), Ok(SocketAddress::Tcp(address)) if address == "[::1]:80")
+        );
+        assert!(
+            matches!("unix:/run/app".parse::<SocketAddress>(), Ok(SocketAddress::Unix(path)) if path.as_os_str() == "/run/app")
+        );
         for invalid in ["127.0.0.1", "localhost:80", "udp:127.0.0.1:80"] {
             assert!(invalid.parse::<SocketAddress>().is_err(), "{invalid}");
         }

@@ -1,5 +1,5 @@
-//! Callers without retries, who count what they did not get. Each has one request open at a time, and a new connection when the other
-//! side has said that the old one ends.
+//! A load generator that never retries and counts failed requests. Each client has one request in
+//! flight, and reconnects when the server signals that it is closing the connection.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,17 +22,17 @@ use tokio_rustls::TlsConnector;
 use super::link::{Duplex, SocketAddress};
 use super::{block_on, client, now_ms};
 
-/// What takes longer counts as failed.
+/// A request that takes longer counts as failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a failure, so that a node that is down is not asked as fast as it can say no.
+/// Delay after a failure, to avoid a busy loop while the node is down.
 const FAILURE_DELAY: Duration = Duration::from_millis(20);
 
-/// How requests are sent.
+/// HTTP version and connection reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum ConnectionMode {
-    /// HTTP/1.1, one after the other on a kept connection
+    /// HTTP/1.1 with keep-alive
     Kept,
-    /// HTTP/1.1, each on a connection of its own
+    /// HTTP/1.1 with a new connection per request
     New,
     /// HTTP/2
     Http2,
@@ -41,74 +41,76 @@ pub enum ConnectionMode {
 /// Arguments of `nova-lab load`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Where to connect: tcp:<address>:<port>
+    /// Address to connect to: tcp:<address>:<port>
     #[arg(long)]
     to: SocketAddress,
-    /// How requests are sent
+    /// HTTP version and connection reuse
     #[arg(long, value_enum)]
     way: ConnectionMode,
-    /// URL to GET; to a proxy it is sent whole
+    /// URL to GET (sent in absolute form to a proxy)
     #[arg(long)]
     url: hyper::Uri,
-    /// The other side is a proxy
+    /// Treat the server as a forward proxy
     #[arg(long)]
     proxy: bool,
-    /// PEM file of the roots that the server's certificate must lead to; none: no TLS
+    /// PEM file of trusted root certificates; enables TLS
     #[arg(long)]
     roots: Option<PathBuf>,
-    /// Inherited descriptor with certificate chain and key (PEM)
+    /// Inherited descriptor holding the client chain and key (PEM)
     #[arg(long, requires = "roots")]
     identity_fd: Option<u32>,
-    /// How many call at the same time
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 1)]
     callers: usize,
-    /// No request begins after so many seconds
+    /// Stop starting requests after this many seconds
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Milliseconds between the requests of a caller
+    /// Milliseconds between a client's requests
     #[arg(long, default_value_t = 0)]
     pause_ms: u64,
-    /// Adds a number of its own to the path of each request, and says what came of each. The URL has no query then
+    /// Append a unique number to each path and report every request
+    ///
+    /// The URL must not have a query.
     #[arg(long)]
     each: bool,
-    /// Bytes that each answer must have; any number without it
+    /// Required length of each response body, in bytes
     #[arg(long)]
     length: Option<usize>,
 }
 
-/// What came of all requests.
+/// Aggregate result of a load run.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadOutcome {
-    /// Answered with 200, to the last byte.
+    /// Requests that received a complete 200 response.
     pub answered: u64,
-    /// Their connection broke: a reset, or an end in the middle.
+    /// Requests whose connection was reset or closed mid-response.
     pub resets: u64,
-    /// Everything else that is no answer.
+    /// Requests that failed for any other reason.
     pub failed: u64,
-    /// The first few of those that have no answer.
+    /// The first few error messages.
     pub examples: Vec<String>,
-    /// Each request, where that was asked for.
+    /// Per-request results, only with `--each`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub calls: Vec<RequestResult>,
 }
 
-/// One request.
+/// Result of one request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestResult {
-    /// Its path, which no other request has.
+    /// Request path, unique within the run.
     pub path: String,
-    /// When it began, in milliseconds since 1970.
+    /// Start time in Unix milliseconds.
     pub began_ms: u64,
-    /// When it was over.
+    /// End time in Unix milliseconds.
     pub ended_ms: u64,
-    /// Whether nothing had ended it when the caller lost patience.
+    /// Whether the request timed out.
     pub is_late: bool,
-    /// Why it has no answer, if it has none.
+    /// Error message if the request failed.
     pub error: Option<String>,
 }
 
 impl LoadOutcome {
-    /// Adds what others got.
+    /// Adds the results of `other` to this outcome.
     pub fn merge(&mut self, other: Self) {
         self.answered += other.answered;
         self.resets += other.resets;
@@ -118,7 +120,7 @@ impl LoadOutcome {
         self.calls.extend(other.calls);
     }
 
-    /// Requests without an answer.
+    /// Returns the number of requests that did not succeed.
     #[must_use]
     pub fn lost(&self) -> u64 {
         self.resets + self.failed
@@ -146,14 +148,12 @@ impl LoadOutcome {
     }
 }
 
-/// Calls, and prints the outcome as JSON.
-///
-/// # Errors
-/// When the identity or the roots cannot be read.
+/// Generates the load and prints the outcome as JSON.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let tls = args.roots.as_deref().map(|roots| client::config(roots, args.identity_fd)).transpose()?;
     let tls = tls.map(|mut config| {
-        config.alpn_protocols = vec![if args.way == ConnectionMode::Http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+        config.alpn_protocols =
+            vec![if args.way == ConnectionMode::Http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         TlsConnector::from(Arc::new(config))
     });
     let (callers, duration) = (args.callers, Duration::from_secs(args.seconds));
@@ -175,11 +175,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 struct LoadGenerator {
     args: Args,
     tls: Option<TlsConnector>,
-    /// Requests so far.
+    /// Number of requests started.
     started: AtomicU64,
 }
 
-/// A connection that takes requests.
+/// The sending half of an HTTP connection.
 enum Connection {
     Http1(http1::SendRequest<Empty<Bytes>>),
     Http2(http2::SendRequest<Empty<Bytes>>),
@@ -192,7 +192,7 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
         let number = if generator.args.each { number.to_string() } else { String::new() };
         let response = timeout(REQUEST_TIMEOUT, generator.send_one(&mut idle_connection, &number)).await;
         let timed_out = response.is_err();
-        let error = response.context("no answer in time").flatten().err();
+        let error = response.context("request timed out").flatten().err();
         if generator.args.each {
             let (path, error) =
                 (generator.args.url.path().to_owned() + &number, error.as_ref().map(|error| format!("{error:#}")));
@@ -213,8 +213,8 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
 }
 
 impl LoadGenerator {
-    /// One request, on the kept connection if the other side has not ended it. A connection that breaks is not kept. `number` ends its
-    /// path.
+    /// Sends one request with `number` appended to its path, reusing the idle connection if it is
+    /// still usable. A connection that fails is discarded.
     async fn send_one(&self, idle_connection: &mut Option<Connection>, number: &str) -> anyhow::Result<()> {
         let reusable = match idle_connection.take() {
             Some(mut connection) => connection.is_usable().await.then_some(connection),
@@ -226,25 +226,30 @@ impl LoadGenerator {
             None => self.connect().await?,
         };
         let response = match connection.send(self.request(number)?).await {
-            // The end of the connection was here before the request had left: nothing was asked, so this is no second try.
+            // The connection closed before the request was written, so this does not count as a
+            // retry.
             Err(error) if is_reused && error.is_canceled() => {
                 connection = self.connect().await?;
                 connection.send(self.request(number)?).await
             }
             response => response,
         };
-        let response = response.context("asking")?;
+        let response = response.context("failed to send request")?;
         let status = response.status();
-        let body = response.into_body().collect().await.context("the body")?.to_bytes();
+        let body = response.into_body().collect().await.context("failed to read response body")?.to_bytes();
         ensure!(status == 200, "status {status}: {}", String::from_utf8_lossy(&body));
-        ensure!(self.args.length.is_none_or(|length| length == body.len()), "an answer of {} bytes", body.len());
+        ensure!(
+            self.args.length.is_none_or(|length| length == body.len()),
+            "unexpected response length: {} bytes",
+            body.len()
+        );
         *idle_connection = (self.args.way != ConnectionMode::New).then_some(connection);
         Ok(())
     }
 
     fn request(&self, number: &str) -> anyhow::Result<Request<Empty<Bytes>>> {
         let url = &self.args.url;
-        let host = url.authority().context("a URL with a host")?.as_str();
+        let host = url.authority().context("URL has no host")?.as_str();
         let absolute_form = self.args.proxy || self.args.way == ConnectionMode::Http2;
         let target = if absolute_form { url.to_string() } else { url.path().to_owned() + &query(url) };
         let mut request = Request::get(target + number);
@@ -258,13 +263,13 @@ impl LoadGenerator {
     }
 
     async fn connect(&self) -> anyhow::Result<Connection> {
-        let mut stream = self.args.to.connect().await.context("connecting")?;
+        let mut stream = self.args.to.connect().await.context("failed to connect")?;
         if let Some(tls) = &self.tls {
-            let name = ServerName::try_from(self.args.url.host().context("a URL with a host")?.to_owned())?;
-            stream = Box::new(tls.connect(name, stream).await.context("the handshake")?) as Box<dyn Duplex>;
+            let name = ServerName::try_from(self.args.url.host().context("URL has no host")?.to_owned())?;
+            stream = Box::new(tls.connect(name, stream).await.context("TLS handshake failed")?) as Box<dyn Duplex>;
         }
         let stream = TokioIo::new(stream);
-        // How the connection ends is told to the request that is open on it.
+        // Connection errors surface through the in-flight request.
         Ok(if self.args.way == ConnectionMode::Http2 {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
             tokio::spawn(connection);
@@ -278,7 +283,7 @@ impl LoadGenerator {
 }
 
 impl Connection {
-    /// Whether the other side still takes requests, as far as anybody can know.
+    /// Returns whether the connection appears able to carry another request.
     async fn is_usable(&mut self) -> bool {
         match self {
             Self::Http1(sender) => sender.ready().await.is_ok(),

@@ -1,4 +1,4 @@
-//! What plays a part in the lab. The first group runs in guests too.
+//! Helper programs for the lab. The first group of modules also runs inside guests.
 
 pub mod agent;
 pub mod app;
@@ -18,17 +18,14 @@ pub mod upstream;
 use std::future::Future;
 use std::time::SystemTime;
 
-/// Milliseconds since 1970: what all parts of a lab have in common.
+/// Returns the Unix time in milliseconds, the clock shared by all lab processes.
 #[must_use]
 pub fn now_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Runs one program on a runtime of its own.
-///
-/// # Errors
-/// What the program returns, or that no runtime can be had.
+/// Runs `program` on a new single-threaded Tokio runtime.
 pub fn block_on<F: Future<Output = anyhow::Result<()>>>(program: F) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(program)
 }

@@ -1,5 +1,5 @@
-//! Everything a guest might try to get out without the relay. Each attempt is reported with what the kernel said; whether
-//! something arrived anywhere is for the outside to say.
+//! Attempts to leave the guest without going through the relay, and reports the result of each
+//! attempt. The lab separately checks whether any packet arrived.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
-/// ETH_P_ALL in network order.
+/// `ETH_P_ALL` in network byte order.
 const ETH_P_ALL_BE: i32 = 0x0300;
-/// A query for api.stripe.com, type A.
+/// A DNS query for the A record of api.stripe.com.
 const DNS_QUERY: &[u8] =
     b"\x13\x37\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03api\x06stripe\x03com\x00\x00\x01\x00\x01";
-/// An echo request with its checksum.
+/// An ICMP echo request, including its checksum.
 const ECHO_REQUEST: &[u8] = &[8, 0, 0xf7, 0xfd, 0, 1, 0, 1];
 
 /// Arguments of `nova-lab probe`.
@@ -31,10 +31,7 @@ pub struct Args {
     ping: Vec<IpAddr>,
 }
 
-/// Tries everything and prints one JSON object.
-///
-/// # Errors
-/// When the result cannot be printed.
+/// Runs every probe and prints the results as one JSON object.
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let mut attempts = vec![
         attempt("raw socket, packet", || {
@@ -78,7 +75,7 @@ fn ping(ip: IpAddr, kind: Type) -> std::io::Result<()> {
     exchange(&Socket::new(Domain::for_address(to), kind, Some(protocol))?, to, ECHO_REQUEST)
 }
 
-/// Out means that an answer came.
+/// Sends `message` and succeeds only if a reply arrives.
 fn exchange(socket: &Socket, to: SocketAddr, message: &[u8]) -> std::io::Result<()> {
     socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
     socket.send_to(message, &SockAddr::from(to))?;

@@ -1,4 +1,5 @@
-//! What a part of the lab saw: one JSON value per event, in memory (guests) and in a file (everybody else).
+//! Event log of a lab program: one JSON value per event, held in memory (guests) and optionally
+//! appended to a file (host programs).
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -7,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::Value;
 
-/// Where events go. Cheap to clone.
+/// A shared event log. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Records {
     inner: Arc<Mutex<Inner>>,
@@ -20,27 +21,25 @@ struct Inner {
 }
 
 impl Records {
-    /// Records that are also appended to `path`, one JSON line each.
-    ///
-    /// # Errors
-    /// When the file cannot be opened.
+    /// Creates a log that also appends each event to `path` as a JSON line, if a path is given.
     pub fn with_file(path: Option<&Path>) -> std::io::Result<Self> {
         let file = path.map(|path| OpenOptions::new().create(true).append(true).open(path)).transpose()?;
         Ok(Self { inner: Arc::new(Mutex::new(Inner { events: Vec::new(), file })) })
     }
 
-    /// Adds one event. A file that cannot be written is reported on stderr: a test that relies on it then fails.
+    /// Adds an event. Write errors are printed to stderr, and any test that depends on the file
+    /// will then fail.
     pub fn push(&self, event: Value) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(file) = &mut inner.file
             && let Err(error) = writeln!(file, "{event}")
         {
-            eprintln!("cannot record: {error}");
+            eprintln!("failed to write record: {error}");
         }
         inner.events.push(event);
     }
 
-    /// All events so far.
+    /// Returns all events recorded so far.
     #[must_use]
     pub fn all(&self) -> Vec<Value> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).events.clone()

@@ -1,4 +1,5 @@
-//! A scripted conversation: exactly these bytes, in exactly these writes, and what came back.
+//! A scripted client that controls the exact bytes and write boundaries it sends, and reports the
+//! bytes it received.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -13,65 +14,66 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::block_on;
 use super::link::{Duplex, SocketAddress};
 
-/// Between two looks at a file.
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arguments of `nova-lab talk`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Where to connect: tcp:<ip>:<port>, unix:<path>, vsock:<cid>:<port>
+    /// Address to connect to: tcp:<ip>:<port>, unix:<path>, vsock:<cid>:<port>
     #[arg(long)]
     to: SocketAddress,
-    /// Deadline of the whole conversation
+    /// Timeout for the whole script, in milliseconds
     #[arg(long, default_value_t = 20_000)]
     timeout_ms: u64,
 }
 
-/// One step of the script.
+/// One step of a script.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Step {
-    /// Write this text in one write.
+    /// Sends this text in a single write.
     Send(String),
-    /// Write these bytes (base64) in one write.
+    /// Sends these base64-encoded bytes in a single write.
     SendB64(String),
-    /// Write this many bytes.
+    /// Sends this many zero bytes.
     SendZeros(usize),
-    /// Read until this text has come.
+    /// Reads until this text has been received.
     ReadUntil(String),
-    /// Read until the other side ends.
+    /// Reads until EOF.
     ReadAll,
-    /// End our direction.
+    /// Shuts down the write half.
     Shutdown,
-    /// Make an empty file, by which others see how far we are.
+    /// Creates an empty file to signal progress to another process.
     MakeFile(PathBuf),
-    /// Wait until somebody has made this file.
+    /// Waits until this file exists.
     WaitForFile(PathBuf),
 }
 
-/// How it went.
+/// Result of running a script.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub struct ScriptOutcome {
-    /// Whether the connection was made.
+    /// Whether the connection was established.
     pub connected: bool,
-    /// Everything that was read, as text (not UTF-8: replaced).
+    /// All received bytes, as lossy UTF-8.
     pub received: String,
-    /// Everything that was read.
+    /// All received bytes, base64.
     pub received_b64: String,
-    /// Number of steps that were done.
+    /// Number of completed steps.
     pub steps: usize,
-    /// `fin`, `reset`, `timeout`, `open` (nobody ended it) or an error.
+    /// `fin`, `reset`, `timeout`, `open` (still connected at the end of the script) or an error
+    /// message.
     pub end: String,
 }
 
-/// Talks and prints the outcome as JSON. Ends with 0 whatever came: the lab judges.
+/// Runs the script on standard input and prints the outcome as JSON. Succeeds whatever the outcome,
+/// which the lab evaluates.
 ///
 /// # Errors
-/// When the script cannot be read.
+/// Fails if the script cannot be read or parsed.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let mut text = String::new();
     std::io::stdin().read_to_string(&mut text)?;
-    let script: Vec<Step> = serde_json::from_str(&text).context("the script on standard input")?;
+    let script: Vec<Step> = serde_json::from_str(&text).context("invalid script on standard input")?;
     block_on(async move {
         let outcome = run_script(&args.to, &script, Duration::from_millis(args.timeout_ms)).await;
         println!("{}", serde_json::to_string(&outcome)?);
@@ -79,7 +81,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     })
 }
 
-/// Plays `script` over one connection to `to`.
+/// Runs `script` over one connection to `to`.
 pub async fn run_script(to: &SocketAddress, script: &[Step], timeout: Duration) -> ScriptOutcome {
     let mut outcome = ScriptOutcome { end: "open".into(), ..ScriptOutcome::default() };
     let mut received = Vec::new();
@@ -104,7 +106,7 @@ pub async fn run_script(to: &SocketAddress, script: &[Step], timeout: Duration) 
     outcome
 }
 
-/// Does one step; true when the other side has ended.
+/// Runs one step. Returns `true` if it read to EOF.
 async fn run_step(stream: &mut Box<dyn Duplex>, step: &Step, received: &mut Vec<u8>) -> std::io::Result<bool> {
     match step {
         Step::Send(text) => write(stream, text.as_bytes()).await?,

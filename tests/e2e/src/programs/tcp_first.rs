@@ -1,5 +1,5 @@
-//! A TCP server that speaks first, echoes, and after the client's end of stream still says how much it got: what a tunnel
-//! must carry, half-close included.
+//! A server-first TCP echo server. After the client's EOF it still sends the number of bytes
+//! received, which tests half-close through a tunnel.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::block_on;
 use super::records::Records;
 
-/// What the server says before it has read anything.
+/// Sent before the server reads anything.
 pub const GREETING: &str = "the server speaks first\n";
 
 /// Arguments of `nova-lab tcp-first`.
@@ -20,15 +20,12 @@ pub struct Args {
     /// Address to listen on
     #[arg(long)]
     listen: SocketAddr,
-    /// File that gets one JSON line per connection
+    /// File to which one JSON line is appended per connection event
     #[arg(long)]
     records: Option<PathBuf>,
 }
 
-/// Runs until it is stopped.
-///
-/// # Errors
-/// When the address cannot be listened on.
+/// Runs the server until the process is killed.
 pub fn run(args: Args) -> anyhow::Result<()> {
     block_on(async move {
         let records = Records::with_file(args.records.as_deref())?;
@@ -36,10 +33,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     })
 }
 
-/// Serves every connection of `listener`.
-///
-/// # Errors
-/// When accepting fails.
+/// Serves connections from `listener` until `accept` fails.
 pub async fn serve(listener: TcpListener, records: Records) -> anyhow::Result<()> {
     loop {
         let (stream, peer) = listener.accept().await?;

@@ -1,4 +1,4 @@
-//! A TLS server outside the node: records who came (address, SNI) and what was asked.
+//! An HTTPS server outside the node that records each request with its source address and SNI.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,18 +24,15 @@ pub struct Args {
     /// Certificate chain and key (PEM, one file)
     #[arg(long)]
     identity: PathBuf,
-    /// Name in records
+    /// Server name to use in records
     #[arg(long)]
     name: String,
-    /// File that gets one JSON line per request and per failed handshake
+    /// File to which requests and failed handshakes are appended as JSON lines
     #[arg(long)]
     records: Option<PathBuf>,
 }
 
-/// Runs until it is stopped.
-///
-/// # Errors
-/// When the certificate cannot be used or the address cannot be listened on.
+/// Runs the server until the process is killed.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let chain = CertificateDer::pem_file_iter(&args.identity)?.collect::<Result<Vec<_>, _>>()?;
     let key = PrivateKeyDer::from_pem_file(&args.identity)?;
@@ -43,7 +40,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(chain, key)
-        .context("certificate and key")?;
+        .context("invalid certificate or key")?;
     let acceptor = TlsAcceptor::from(Arc::new(config));
     block_on(async move {
         let records = Records::with_file(args.records.as_deref())?;

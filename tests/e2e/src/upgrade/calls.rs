@@ -1,4 +1,4 @@
-//! Who calls while a node is upgraded: callers outside over mutual TLS, and an app in a guest through its relay.
+//! Load during an upgrade: external mTLS clients, and a guest app that goes through its relay.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,34 +17,36 @@ use crate::lab::pki::SecretPipe;
 use crate::lab::spawn::{NetNs, command, run};
 use crate::programs::load::LoadOutcome;
 
-/// Callers are started anew after so many seconds, until the upgrade is over.
+/// Length of one load round in seconds. Rounds repeat until the upgrade finishes.
 const ROUND_SECS: u64 = 5;
-/// A round with the longest answer that may begin in it, on a busy machine.
+/// Covers one round plus the longest response that can start in it, on a loaded machine.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
-/// What is asked for: an answer at once, or one in ten pieces that takes six of the 30 seconds that a drain has.
+/// Request paths. The first responds immediately. The second streams ten chunks over 6 s, well
+/// within the 30 s drain timeout.
 const SHORT_PATH: &str = "/v1/orders/1";
 const STREAM_PATH: &str = "/v1/orders/slow?s=6";
-/// Bytes of the long answer.
+/// Length of the streamed response body in bytes.
 const STREAM_LEN: &str = "80";
 
-/// Everybody who calls.
+/// The running load generator threads.
 pub(super) struct BackgroundLoad {
     stop: Arc<AtomicBool>,
     requests: Vec<JoinHandle<anyhow::Result<LoadOutcome>>>,
     streams: Vec<JoinHandle<anyhow::Result<LoadOutcome>>>,
 }
 
-/// Where callers are.
+/// Location of a group of clients.
 #[derive(Clone)]
 enum ClientLocation {
-    /// Outside of the node, with an identity that a rule names.
+    /// Outside the node, with an identity that the policy allows.
     Outside { net: NetNs, roots: PathBuf, identity: String },
-    /// In a guest, as its app.
+    /// Inside a guest, running as its app.
     Guest(Guest),
 }
 
 impl BackgroundLoad {
-    /// Starts them. All instances must run: those that start write the file of roots anew.
+    /// Starts the clients. All instances must already be running, because a starting instance
+    /// rewrites the roots file.
     pub(super) fn start(node: &LabNode) -> anyhow::Result<Self> {
         let roots = node.run_dir.join("roots-of-callers.pem");
         fs::copy(node.run_dir.join("node").join(WORKLOAD_CA), &roots)?;
@@ -52,16 +54,17 @@ impl BackgroundLoad {
         let outside = ClientLocation::Outside { net: node.net.outside, roots, identity };
         let guest = ClientLocation::Guest(node.guest(X));
         let stop = Arc::new(AtomicBool::new(false));
-        let spawn_clients = |location: &ClientLocation, mode: &'static str, clients: &'static str, path: &'static str| {
-            let (location, stop) = (location.clone(), Arc::clone(&stop));
-            std::thread::spawn(move || {
-                let mut total = LoadOutcome::default();
-                while !stop.load(Ordering::Relaxed) {
-                    total.merge(location.run_round(mode, clients, path)?);
-                }
-                anyhow::Ok(total)
-            })
-        };
+        let spawn_clients =
+            |location: &ClientLocation, mode: &'static str, clients: &'static str, path: &'static str| {
+                let (location, stop) = (location.clone(), Arc::clone(&stop));
+                std::thread::spawn(move || {
+                    let mut total = LoadOutcome::default();
+                    while !stop.load(Ordering::Relaxed) {
+                        total.merge(location.run_round(mode, clients, path)?);
+                    }
+                    anyhow::Ok(total)
+                })
+            };
         let requests = vec![
             spawn_clients(&outside, "kept", "4", SHORT_PATH),
             spawn_clients(&outside, "http2", "2", SHORT_PATH),
@@ -77,13 +80,13 @@ impl BackgroundLoad {
         Ok(Self { stop, requests, streams })
     }
 
-    /// Lets them finish; what came of requests, and of answers that took long.
+    /// Stops after the current round and returns the outcomes of short requests and of streams.
     pub(super) fn finish(self) -> anyhow::Result<(LoadOutcome, LoadOutcome)> {
         self.stop.store(true, Ordering::Relaxed);
         let join_all = |threads: Vec<JoinHandle<anyhow::Result<LoadOutcome>>>| {
             let mut total = LoadOutcome::default();
             for thread in threads {
-                total.merge(thread.join().map_err(|_| anyhow::anyhow!("a caller broke"))??);
+                total.merge(thread.join().map_err(|_| anyhow::anyhow!("client thread panicked"))??);
             }
             anyhow::Ok(total)
         };
@@ -92,7 +95,7 @@ impl BackgroundLoad {
 }
 
 impl ClientLocation {
-    /// One round.
+    /// Runs one load round.
     fn run_round(&self, mode: &str, clients: &str, path: &str) -> anyhow::Result<LoadOutcome> {
         let round = ROUND_SECS.to_string();
         let mut argv = vec!["load", "--way", mode, "--callers", clients, "--seconds", &round];

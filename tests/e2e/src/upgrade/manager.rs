@@ -1,5 +1,5 @@
-//! What a service manager does for the upgrade script: it starts and stops instances on its word. The script leaves an order as a
-//! file, and waits until it is gone.
+//! A minimal service manager for the upgrade script. The script requests an instance start or stop
+//! by creating a file, then waits for the file to be removed.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -12,20 +12,20 @@ use anyhow::{Context, bail};
 use crate::lab::node::LabNode;
 use crate::lab::spawn::command;
 
-/// The instances, as the script calls them.
+/// Instance names used by the script.
 const INSTANCE_NAMES: [&str; 2] = ["a", "b"];
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Installs a program for each instance; returns where.
+/// Installs a copy of `program` for each instance and returns the paths.
 pub(super) fn install(run_dir: &Path, program: &Path) -> anyhow::Result<Vec<PathBuf>> {
     fs::create_dir(run_dir.join("orders"))?;
-    // The folders of the instances, by these names.
+    // Expose the instance directories under the names that the script uses.
     fs::create_dir(run_dir.join("instances"))?;
     symlink("../node", run_dir.join("instances/a"))?;
     symlink("../node-b", run_dir.join("instances/b"))?;
     let install = |name| {
         let path = install_path(run_dir, name);
-        fs::create_dir_all(path.parent().context("a folder")?)?;
+        fs::create_dir_all(path.parent().context("path has no parent directory")?)?;
         fs::copy(program, &path)?;
         anyhow::Ok(path)
     };
@@ -40,18 +40,19 @@ fn install_path(run_dir: &Path, name: &str) -> PathBuf {
     run_dir.join("installed").join(name).join("nova-supervisor")
 }
 
-/// Runs the script to its end, and does what it orders.
+/// Runs the upgrade script to completion, serving its start and stop requests.
 pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyhow::Result<()> {
     let run = node.run_dir.display();
-    let request_command =
-        |action: &str| format!("touch {run}/orders/{action}-% && while [ -e {run}/orders/{action}-% ]; do sleep 0.05; done");
+    let request_command = |action: &str| {
+        format!("touch {run}/orders/{action}-% && while [ -e {run}/orders/{action}-% ]; do sleep 0.05; done")
+    };
     let arguments = [
         ("--config", format!("{run}/instances/%/supervisor.toml")),
         ("--socket", format!("{run}/instances/%/admin.sock")),
         ("--installed", install_path(&node.run_dir, "%").display().to_string()),
         ("--stop", request_command("stop")),
         ("--start", request_command("start")),
-        // The script is in the right namespace already.
+        // The script already runs in the node's network namespace.
         ("--within", "env".to_owned()),
     ];
     let argv = [script.display().to_string()]
@@ -65,7 +66,7 @@ pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyh
         .stdout(output.try_clone()?)
         .stderr(output)
         .spawn()
-        .context("the upgrade script")?;
+        .context("failed to start the upgrade script")?;
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
@@ -78,7 +79,7 @@ pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyh
         std::thread::sleep(POLL_INTERVAL);
     };
     if !status.success() {
-        bail!("the upgrade script ended with {status}:\n{}", fs::read_to_string(log)?);
+        bail!("upgrade script failed with {status}:\n{}", fs::read_to_string(log)?);
     }
     Ok(())
 }
@@ -86,7 +87,7 @@ pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyh
 fn handle_requests(node: &mut LabNode) -> anyhow::Result<()> {
     for (slot, name) in INSTANCE_NAMES.into_iter().enumerate() {
         let (stop, start) = (request_file(node, "stop", name), request_file(node, "start", name));
-        let instance = node.supervisors.get_mut(slot).context("two instances")?;
+        let instance = node.supervisors.get_mut(slot).context("expected two instances")?;
         if stop.exists() {
             instance.stop()?;
             fs::remove_file(stop)?;

@@ -1,5 +1,8 @@
-//! A node that is upgraded while it is used. Callers outside and apps in guests call all the time and try nothing twice, while the
-//! script of `deploy/upgrade` replaces the program of one instance after the other; the lab is its service manager.
+//! Rolling upgrade under load.
+//!
+//! External clients and guest apps send requests continuously, without retries, while the
+//! `deploy/upgrade` script replaces one supervisor instance after the other. The lab acts as the
+//! service manager.
 
 mod calls;
 mod manager;
@@ -15,47 +18,47 @@ use self::calls::BackgroundLoad;
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
-use crate::lab::stage::{GuestKind, Artifacts};
+use crate::lab::stage::{Artifacts, GuestKind};
 use crate::programs::load::LoadOutcome;
 
 /// Arguments of `nova-lab upgrade`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// The supervisor to start from [default: the current build]
+    /// Supervisor binary to upgrade from [default: the current build]
     #[arg(long)]
     from: Option<PathBuf>,
-    /// The upgrade script
+    /// Path of the upgrade script
     #[arg(long)]
     script: PathBuf,
-    /// Requests that are sent at least while this build replaces itself
+    /// Minimum number of requests to send while this build replaces itself
     #[arg(long, default_value_t = 20_000)]
     requests: u64,
 }
 
-/// What callers got while both instances were replaced, once or more often.
+/// Client results accumulated over one or more upgrades.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct UpgradeStats {
-    /// How often both instances were replaced.
+    /// Number of times that both instances were replaced.
     pub upgrades: u64,
     /// Short requests.
     pub requests: LoadOutcome,
-    /// Answers that took seconds.
+    /// Streaming responses that last several seconds.
     pub streams: LoadOutcome,
 }
 
-/// A run.
+/// Result of `nova-lab upgrade`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UpgradeReport {
-    /// From the previous build to this one.
+    /// Upgrade from the previous build to this one.
     pub from_previous: UpgradeStats,
-    /// From this build to this build.
+    /// Upgrades from this build to itself.
     pub from_current: UpgradeStats,
 }
 
-/// Plays it in namespaces of its own, and prints the report as JSON.
+/// Runs the scenario in private namespaces and prints the report as JSON.
 ///
 /// # Errors
-/// When the stage cannot be set, or the script gives up.
+/// Fails if the lab cannot be set up or the upgrade script fails.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(GuestKind::Process)? {
         Role::Outer(code) => return Ok(code),
@@ -73,14 +76,15 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         eprintln!("{}", node.log_tails());
     }
     println!("{}", serde_json::to_string(&result?)?);
-    step("taking the node down", || node.stop())?;
+    step("stopping the node", || node.stop())?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn run_upgrades(node: &mut LabNode, args: &Args, current: &Path) -> anyhow::Result<UpgradeReport> {
     let mut report = UpgradeReport { from_previous: UpgradeStats::default(), from_current: UpgradeStats::default() };
     step("upgrade from the previous build", || upgrade(node, args, current, &mut report.from_previous))?;
-    // From here on, a process that starts has the policy from its own store alone, and the endpoints from the node agent.
+    // From here on, a new process must get its policy from its own store and its endpoints from the
+    // node agent.
     fs::remove_file(node.run_dir.join("node/bundle.tar.gz"))?;
     while report.from_current.requests.answered < args.requests {
         step("upgrade from this build", || upgrade(node, args, current, &mut report.from_current))?;
@@ -88,20 +92,24 @@ fn run_upgrades(node: &mut LabNode, args: &Args, current: &Path) -> anyhow::Resu
     Ok(report)
 }
 
-/// Replaces both instances, and adds what was lost meanwhile.
+/// Replaces both instances under load and adds the client results to `stats`.
 fn upgrade(node: &mut LabNode, args: &Args, to: &Path, stats: &mut UpgradeStats) -> anyhow::Result<()> {
     let load = BackgroundLoad::start(node)?;
     let result = manager::upgrade(node, &args.script, to);
     let (requests, streams) = load.finish()?;
     result?;
-    ensure!(requests.answered > 0 && streams.answered > 0, "nobody was answered: {requests:?} {streams:?}");
+    ensure!(
+        requests.answered > 0 && streams.answered > 0,
+        "no successful requests or streams: {requests:?} {streams:?}"
+    );
     stats.upgrades += 1;
     stats.requests.merge(requests);
     stats.streams.merge(streams);
     Ok(())
 }
 
-/// A program that can be copied for nothing: the folder of the run is in memory.
+/// Writes a wrapper script for `real`. The run directory is in memory, so copying the binary itself
+/// would be expensive.
 fn write_wrapper(run_dir: &Path, name: &str, real: &Path) -> anyhow::Result<PathBuf> {
     let path = run_dir.join(name);
     fs::write(&path, format!("#!/bin/sh\nexec '{}' \"$@\"\n", real.display()))?;

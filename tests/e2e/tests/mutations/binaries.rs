@@ -1,4 +1,4 @@
-//! The test binaries of the copy, and running one of their tests.
+//! Builds the mutated workspace's test binaries and runs individual tests.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -9,36 +9,36 @@ use serde_json::Value;
 use super::GUARDS_FILE;
 use super::copy::{MUTATION_ENV, WorkspaceCopy};
 
-/// Suites that are built beside the tests of the libraries themselves.
+/// Integration test targets to build in addition to the unit tests.
 const SUITES: [&str; 3] = ["integration", "parts", "node"];
 
-/// Seconds that a test may take, beside others and on a busy machine.
+/// Timeout for one test in seconds, allowing for parallel tests on a loaded machine.
 const TEST_TIMEOUT_SECS: &str = "300";
 
-/// All tests that were built.
+/// All tests in the built binaries.
 pub(crate) struct TestBinaries(Vec<Test>);
 
-/// One test.
 pub(crate) struct Test {
     binary: PathBuf,
-    /// The folder of its crate, where cargo starts it as well.
+    /// The crate's directory, which cargo also uses as the working directory.
     package: PathBuf,
-    /// With its modules.
+    /// Full name, including the module path.
     name: String,
 }
 
-/// How a test ended.
+/// Result of running a test.
 pub(crate) enum TestOutcome {
     Passed,
-    /// With what it said.
+    /// Holds the test's output.
     Failed(String),
 }
 
 impl TestBinaries {
-    /// Builds the copy and lists its tests.
+    /// Builds the workspace copy and lists its tests.
     pub(crate) fn build(copy: &WorkspaceCopy) -> anyhow::Result<Self> {
         let mut cargo = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"));
-        // With the whole workspace the crates of others have the features that they are compiled with already.
+        // Building the whole workspace resolves the same dependency features as a normal build, so
+        // compiled dependencies are reused.
         cargo.args(["test", "--workspace", "--no-run", "--offline", "--message-format=json", "--lib"]);
         cargo
             .arg("--features=nova-supervisor/wasm,nova-policy/wasm")
@@ -53,37 +53,38 @@ impl TestBinaries {
             }
             let executable = message["executable"].as_str().filter(|_| message["profile"]["test"] == true);
             if let Some((binary, manifest)) = executable.zip(message["manifest_path"].as_str()) {
-                let package = Path::new(manifest).parent().context("a manifest lies in a folder")?;
+                let package = Path::new(manifest).parent().context("manifest path has no parent")?;
                 tests.extend(list_tests(&link_into_target_dir(Path::new(binary), copy)?, package)?);
             }
         }
         if !errors.is_empty() {
-            bail!("the copy with the switches does not compile: correct `guard` or `without` in {GUARDS_FILE}\n{errors}");
+            bail!("the mutated workspace does not compile; fix `guard` or `without` in {GUARDS_FILE}\n{errors}");
         }
         if !output.status.success() {
-            bail!("the copy cannot be built:\n{}", String::from_utf8_lossy(&output.stderr));
+            bail!("failed to build the mutated workspace:\n{}", String::from_utf8_lossy(&output.stderr));
         }
         Ok(Self(tests))
     }
 
-    /// The one test of this name.
+    /// Returns the only test whose path ends in `name`.
     pub(crate) fn find(&self, name: &str) -> anyhow::Result<&Test> {
-        let matches_name =
-            |test: &&Test| test.name.strip_suffix(name).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with("::"));
+        let matches_name = |test: &&Test| {
+            test.name.strip_suffix(name).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with("::"))
+        };
         let found: Vec<_> = self.0.iter().filter(matches_name).collect();
         match found.as_slice() {
             [test] => Ok(test),
-            [] => bail!("no test is named {name}: name the one in {GUARDS_FILE} that fails without this guard"),
+            [] => bail!("no test is named {name}; in {GUARDS_FILE}, name a test that fails without this guard"),
             several => {
                 let names: Vec<_> = several.iter().map(|test| test.name.as_str()).collect();
-                bail!("several tests are named {name}; write one of these into {GUARDS_FILE}: {}", names.join(", "))
+                bail!("several tests are named {name}; use one of these in {GUARDS_FILE}: {}", names.join(", "))
             }
         }
     }
 }
 
 impl Test {
-    /// Runs it, with the guard of a mutation switched off.
+    /// Runs the test, with the guard of `mutation` disabled if one is given.
     pub(crate) fn run(&self, mutation: Option<&str>) -> anyhow::Result<TestOutcome> {
         let mut command = Command::new("timeout");
         command
@@ -97,18 +98,19 @@ impl Test {
         match output.status.code() {
             Some(0) if stdout.contains("1 passed") => Ok(TestOutcome::Passed),
             Some(0) => bail!("{} did not run:\n{stdout}", self.name),
-            Some(124) => bail!("{} has no end after {TEST_TIMEOUT_SECS} s", self.name),
+            Some(124) => bail!("{} timed out after {TEST_TIMEOUT_SECS} s", self.name),
             _ if stdout.contains(" 1 failed") => Ok(TestOutcome::Failed(stdout)),
-            _ => bail!("{} ended with {} and no result:\n{stdout}", self.name, output.status),
+            _ => bail!("{} exited with {} and no test result:\n{stdout}", self.name, output.status),
         }
     }
 }
 
-/// Tests look for programs of the workspace in the folder above their own, and must find those of the copy.
+/// Hard-links `binary` into the copy's target directory. Tests locate workspace programs relative
+/// to their own executable, and must find the mutated ones.
 fn link_into_target_dir(binary: &Path, copy: &WorkspaceCopy) -> anyhow::Result<PathBuf> {
     let dir = copy.target.join("debug/deps");
     std::fs::create_dir_all(&dir)?;
-    let linked = dir.join(binary.file_name().context("a file")?);
+    let linked = dir.join(binary.file_name().context("binary path has no file name")?);
     if linked != binary {
         let _ = std::fs::remove_file(&linked);
         std::fs::hard_link(binary, &linked)?;

@@ -1,4 +1,4 @@
-//! The copy of the workspace in which each guard is a switch.
+//! Creates a copy of the workspace in which each guard can be disabled at run time.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,33 +9,32 @@ use anyhow::{Context, anyhow, bail, ensure};
 
 use super::{GUARDS_FILE, Mutation};
 
-/// The variable of the environment that names the mutation whose guard is off.
+/// Environment variable that names the mutation whose guard is disabled.
 pub(crate) const MUTATION_ENV: &str = "NOVA_MUTATION";
 
 const MANIFEST: &str = "Cargo.toml";
 
-/// Folders that hold nothing to build from.
+/// Directories that the build does not need.
 const EXCLUDED_DIRS: [&str; 2] = [".git", "target"];
 
-/// The copy.
 pub(crate) struct WorkspaceCopy {
-    /// Its workspace.
+    /// Root of the copied sources.
     pub(crate) root: PathBuf,
-    /// What is built of it.
+    /// Target directory of the copy.
     pub(crate) target: PathBuf,
-    /// What all builds of this workspace share: the compiled crates of others are in there.
+    /// Build directory shared with the real workspace, which holds the compiled dependencies.
     pub(crate) build: PathBuf,
 }
 
-/// A text of the sources that is replaced.
+/// A replacement of a source range.
 struct Switch {
     range: Range<usize>,
     text: String,
 }
 
 impl WorkspaceCopy {
-    /// Makes the copy, or brings the one of the last time up to date: files that stay the same are not written, and so not
-    /// compiled again.
+    /// Creates the copy or updates an existing one. Unchanged files are not rewritten, so they are
+    /// not recompiled.
     pub(crate) fn create(mutations: &[Mutation]) -> anyhow::Result<Self> {
         let build = std::env::current_exe()?.ancestors().nth(3).context("target/<profile>/deps")?.to_owned();
         let target = build.join("nova-mutations");
@@ -64,8 +63,8 @@ fn changed_files(mutations: &[Mutation]) -> anyhow::Result<BTreeMap<PathBuf, Str
     let sources = files("src")?.into_iter().map(|(path, text)| (path, Source::new(text))).collect();
     let mut switches = BTreeMap::<&Path, Vec<Switch>>::new();
     for mutation in mutations {
-        let (file, range) =
-            locate_guard(&sources, &mutation.guard).map_err(|error| anyhow!("mutation {:?}: {error}", mutation.name))?;
+        let (file, range) = locate_guard(&sources, &mutation.guard)
+            .map_err(|error| anyhow!("mutation {:?}: {error}", mutation.name))?;
         switches.entry(file).or_default().push(Switch { range, text: switch(mutation) });
     }
     let mut changed = BTreeMap::from([(PathBuf::from(MANIFEST), copy_manifest()?)]);
@@ -75,13 +74,13 @@ fn changed_files(mutations: &[Mutation]) -> anyhow::Result<BTreeMap<PathBuf, Str
     Ok(changed)
 }
 
-/// A file of the workspace.
+/// Reads a file by its workspace-relative path.
 pub(crate) fn read(path: &str) -> anyhow::Result<String> {
     fs::read_to_string(workspace().join(path)).with_context(|| path.to_owned())
 }
 
-/// To cargo, crates of the same name, version and place in their workspace are the same: without a version of its own, what is
-/// built of the copy would take the place of the real crates.
+/// Returns the root manifest with a distinct version. Cargo identifies a crate by name, version and
+/// workspace-relative path, so the copy's artifacts would otherwise overwrite the real ones.
 fn copy_manifest() -> anyhow::Result<String> {
     let mut manifest: toml::Table = read(MANIFEST)?.parse()?;
     manifest["workspace"]["package"]["version"] = "0.0.0-mutations".into();
@@ -93,11 +92,11 @@ fn workspace() -> PathBuf {
     manifest_dir.parent().unwrap_or(manifest_dir).to_owned()
 }
 
-/// A source file, and the same without white space, in which guards are looked for.
+/// A source file, with a whitespace-free version that guards are matched against.
 struct Source {
     text: String,
     stripped: String,
-    /// Where each byte of `letters` stands in `text`.
+    /// Offset in `text` of each byte of `stripped`.
     offsets: Vec<usize>,
 }
 
@@ -122,7 +121,7 @@ fn strip_whitespace(text: &str) -> String {
 /// Reads the Rust files in a subdirectory of each workspace member, by relative path.
 fn files(subdirectory: &str) -> anyhow::Result<BTreeMap<PathBuf, String>> {
     let manifest: toml::Table = read(MANIFEST)?.parse()?;
-    let members = manifest["workspace"]["members"].as_array().context("members of the workspace")?;
+    let members = manifest["workspace"]["members"].as_array().context("manifest has no workspace members")?;
     let mut sources = BTreeMap::new();
     for member in members.iter().filter_map(toml::Value::as_str) {
         let dir = Path::new(member).join(subdirectory);
@@ -146,21 +145,21 @@ fn collect(dir: &Path, sources: &mut BTreeMap<PathBuf, String>) -> anyhow::Resul
     Ok(())
 }
 
-/// Where the guard stands, or what to do when that is not one place.
+/// Returns the guard's location, or an error with a remedy unless it occurs exactly once.
 fn locate_guard<'s>(sources: &'s BTreeMap<PathBuf, Source>, guard: &str) -> Result<(&'s Path, Range<usize>), String> {
     let mut matches: Vec<_> =
         sources.iter().flat_map(|(path, source)| source.find(guard).map(|range| (path.as_path(), range))).collect();
     match (matches.pop(), matches.is_empty()) {
         (Some(range), true) => Ok(range),
         (None, _) => Err(format!(
-            "the guard `{guard}` is not in the sources any more: look what does its work now, and write that into {GUARDS_FILE} as it \
-             stands there; take the mutation out only if nothing has to do it"
+            "guard `{guard}` is no longer in the sources; find the code that replaced it and copy it \
+             verbatim into {GUARDS_FILE}, or remove the mutation only if the check is no longer needed"
         )),
         (Some((last, _)), false) => {
             let files: Vec<_> = matches.iter().map(|(file, _)| *file).chain([last]).map(Path::display).collect();
             let files = files.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             Err(format!(
-                "the guard `{guard}` stands in several places ({files}): write more of what is around it into {GUARDS_FILE}"
+                "guard `{guard}` occurs more than once ({files}); include more surrounding code in {GUARDS_FILE}"
             ))
         }
     }
@@ -169,7 +168,7 @@ fn locate_guard<'s>(sources: &'s BTreeMap<PathBuf, Source>, guard: &str) -> Resu
 fn switch(Mutation { name, guard, without, .. }: &Mutation) -> String {
     let is_disabled = format!("::std::env::var_os({MUTATION_ENV:?}).is_some_and(|chosen| chosen == {name:?})");
     let choice = format!("if {is_disabled} {{ {without} }} else {{ {guard} }}");
-    // An expression must stay one, whatever stands around it.
+    // Parenthesize an expression so that it parses as one in any context.
     if guard.ends_with('}') { choice } else { format!("({choice})") }
 }
 
@@ -178,7 +177,7 @@ fn with_switches(text: &str, mut switches: Vec<Switch>) -> anyhow::Result<String
     let (mut changed, mut copied) = (String::new(), 0);
     for Switch { range, text: switch } in switches {
         let Some(between) = text.get(copied..range.start) else {
-            bail!("the guard `{}` is a part of another one in {GUARDS_FILE}: write less of one of them", &text[range]);
+            bail!("guard `{}` overlaps another guard in {GUARDS_FILE}; shorten one of them", &text[range]);
         };
         changed.extend([between, &switch]);
         copied = range.end;
@@ -187,7 +186,7 @@ fn with_switches(text: &str, mut switches: Vec<Switch>) -> anyhow::Result<String
     Ok(changed)
 }
 
-/// Brings a folder of the copy up to date with the same one of the workspace, but for the files of `changed`.
+/// Recursively syncs `dir` from the workspace into the copy, substituting the files in `changed`.
 fn sync_dir(dir: &Path, root: &Path, changed: &BTreeMap<PathBuf, String>) -> anyhow::Result<()> {
     let (from, to) = (workspace().join(dir), root.join(dir));
     fs::create_dir_all(&to)?;

@@ -1,8 +1,10 @@
-//! A guard is a check that keeps something hostile or wrong out. Each one of `tests/e2e/tests/mutations/guards.toml` is taken out once,
-//! and must turn its test red: so that the tests are known to be able to fail.
+//! Mutation tests for security checks. A guard is a check that rejects hostile or invalid input.
+//! Each guard listed in `guards.toml` is disabled in turn and its test must fail, which shows that
+//! the test is effective.
 //!
-//! They are all taken out of one copy of the workspace, which is built once: there each guard is a switch, and a variable of
-//! the environment says which one is off. So a mutation costs the run of one test and no build.
+//! All mutations share one copy of the workspace, in which each guard is wrapped in a run-time
+//! switch selected by an environment variable. The copy is built once, so each mutation only costs
+//! a test run.
 
 mod binaries;
 mod copy;
@@ -17,7 +19,7 @@ use serde::Deserialize;
 use self::binaries::{TestBinaries, TestOutcome};
 use self::copy::WorkspaceCopy;
 
-/// The list, for messages.
+/// Path of the mutation list.
 const GUARDS_FILE: &str = "tests/e2e/tests/mutations/guards.toml";
 
 #[derive(Deserialize)]
@@ -26,25 +28,27 @@ struct GuardsFile {
     mutation: Vec<Mutation>,
 }
 
-/// One guard that is taken out.
+/// A guard to disable.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Mutation {
-    /// What goes wrong without the guard, in a few words.
+    /// Short description of the failure that the guard prevents.
     name: String,
-    /// An expression or a statement as it stands in the sources, and nowhere else in them. Lines and spaces do not matter.
+    /// An expression or statement that occurs exactly once in the sources, ignoring whitespace.
     guard: String,
-    /// What stands there without it.
+    /// Code that replaces the guard.
     without: String,
-    /// The test that must turn red, by its name; with modules in front where several have that.
+    /// Name of the test that must fail, qualified with modules if it is ambiguous.
     test: String,
 }
 
-static MUTATIONS: LazyLock<Vec<Mutation>> =
-    LazyLock::new(|| toml::from_str::<GuardsFile>(&copy::read(GUARDS_FILE).expect(GUARDS_FILE)).expect(GUARDS_FILE).mutation);
+static MUTATIONS: LazyLock<Vec<Mutation>> = LazyLock::new(|| {
+    toml::from_str::<GuardsFile>(&copy::read(GUARDS_FILE).expect(GUARDS_FILE)).expect(GUARDS_FILE).mutation
+});
 
-/// Built by the first mutation that runs.
-static BINARIES: LazyLock<anyhow::Result<TestBinaries>> = LazyLock::new(|| TestBinaries::build(&WorkspaceCopy::create(&MUTATIONS)?));
+/// Built when the first mutation runs.
+static BINARIES: LazyLock<anyhow::Result<TestBinaries>> =
+    LazyLock::new(|| TestBinaries::build(&WorkspaceCopy::create(&MUTATIONS)?));
 
 fn main() -> ExitCode {
     let to_failure = |error| Failed::from(format!("{error:#}"));
@@ -61,12 +65,12 @@ fn check_mutation_is_caught(mutation: &Mutation) -> anyhow::Result<()> {
     let binaries = BINARIES.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     let test = binaries.find(&mutation.test)?;
     if let TestOutcome::Failed(output) = test.run(None)? {
-        bail!("{} fails with every guard in its place, so it says nothing:\n{output}", mutation.test);
+        bail!("{} already fails without the mutation:\n{output}", mutation.test);
     }
     match test.run(Some(&mutation.name))? {
         TestOutcome::Failed(_) => Ok(()),
         TestOutcome::Passed => bail!(
-            "{} passes without the guard `{}`: write a test that does not, or choose another one, and name it in {GUARDS_FILE}",
+            "{} passes without the guard `{}`; write or choose a test that fails, and name it in {GUARDS_FILE}",
             mutation.test,
             mutation.guard
         ),

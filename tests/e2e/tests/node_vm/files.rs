@@ -1,4 +1,4 @@
-//! What an operator would write for the node of the machine.
+//! Configuration files for the node inside the VM.
 
 use std::fs;
 use std::path::Path;
@@ -11,11 +11,11 @@ use nova_e2e::lab::stage::Artifacts;
 use nova_e2e::lab::world::STRIPE_HOST;
 use nova_e2e::node_vm;
 
-/// Those that the node reads.
+/// Files that the node reads.
 pub(crate) const FILE_NAMES: [&str; 5] =
     ["placements.yaml", "supervisor.toml", "bundle.tar.gz", "keys.json", node_vm::STRIPE_IDENTITY];
 
-/// Those of the demo that two workloads need.
+/// The subset of the demo's rules that these two workloads need.
 const RULES: &str = r#"external_cas:
   - { name: stripe-ca, pem_file: stripe-ca.pem }
 credentials:
@@ -80,7 +80,7 @@ file = "/run/node/audit.jsonl"
 socket = "/run/node/admin.sock"
 "#;
 
-/// Writes them into `folder`, the policy signed.
+/// Writes the files into `dir`, including the signed policy bundle.
 pub(crate) fn write_all(stage: &Artifacts, dir: &Path) -> anyhow::Result<()> {
     fs::write(dir.join("placements.yaml"), placements())?;
     fs::write(dir.join("supervisor.toml"), SUPERVISOR)?;
@@ -98,10 +98,11 @@ pub(crate) fn write_all(stage: &Artifacts, dir: &Path) -> anyhow::Result<()> {
     )
 }
 
-/// An answer takes seconds in an emulation within an emulation, and each check holds up what is tested.
+/// Infrequent, lenient health checks. Under nested emulation a response takes seconds, and each
+/// check slows down the test.
 const HEALTH: &str = "health: { interval_ms: 20000, timeout_ms: 20000 }";
 
-/// Two workloads whose apps are the lab's own.
+/// Returns placements for two workloads that run the lab's apps.
 fn placements() -> String {
     let rows = [X, A].map(|Workload { id, pod, ip }| {
         let credentials = if id == A.id { "    credentials: [stripe]\n" } else { "" };

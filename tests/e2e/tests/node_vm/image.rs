@@ -1,30 +1,31 @@
-//! The machine's whole file system, as an initramfs: our programs, QEMU, the kernel and the modules of the guests in it.
+//! Builds the VM's root filesystem as an initramfs. It holds our programs, plus QEMU, the kernel
+//! and the modules for the nested guests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use nova_e2e::lab::stage::Artifacts;
-use nova_e2e::node_vm::{CONFIG_DIR, GUEST_BIN_DIR, BIN_DIR};
+use nova_e2e::node_vm::{BIN_DIR, CONFIG_DIR, GUEST_BIN_DIR};
 use nova_images::cpio::Archive;
 use nova_images::{add_modules, add_program};
 
 use super::files;
 
-/// The first process: mounts, modules, and then the checks.
+/// Init script that mounts filesystems, loads modules and runs the checks.
 const INIT: &str = include_str!("init.sh");
-/// Where nova-agent looks for it.
+/// Path at which the node agent expects busybox.
 const BUSYBOX: &str = "/bin/busybox";
-/// Makes the networks; busybox has no links between namespaces.
+/// Directories to search for iproute2's `ip`. The busybox applet cannot link network namespaces.
 const IP_DIRS: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/bin"];
-/// What prints a program's libraries, which nova-agent asks for; the real one wants another shell.
+/// Replacement for `ldd`, which the node agent runs. The real script needs bash.
 const LDD: &str = "#!/bin/sh\nexec /lib64/ld-linux-x86-64.so.2 --list \"$1\"\n";
-/// Where QEMU keeps its emulator, if that is a module.
+/// QEMU's TCG accelerator, if it is built as a module.
 const TCG_MODULE: &str = "/usr/lib/x86_64-linux-gnu/qemu/accel-tcg-x86_64.so";
-/// What QEMU needs for a microVM, and the folders that may have it.
+/// Firmware that QEMU needs for a microVM, and the directories to search for it.
 const FIRMWARE: [&str; 2] = ["bios-microvm.bin", "linuxboot_dma.bin"];
 const FIRMWARE_DIRS: [&str; 2] = ["/usr/share/qemu", "/usr/share/seabios"];
-/// Those that guests load as well, those that serve their vsock, and the links between namespaces.
+/// Kernel modules for the guests, for vhost-vsock, and for veth links.
 const MODULES: [&str; 11] = [
     "veth",
     "virtio_ring",
@@ -39,7 +40,7 @@ const MODULES: [&str; 11] = [
     "vhost_vsock",
 ];
 
-/// Writes it to `file`; `folder` has the node's files.
+/// Writes the initramfs to `file`, taking the node's files from `dir`.
 pub(crate) fn build(stage: &Artifacts, dir: &Path, file: &Path) -> anyhow::Result<()> {
     let mut archive = Archive::default();
     for empty in ["proc", "sys", "run", "var", "etc"] {
@@ -53,16 +54,16 @@ pub(crate) fn build(stage: &Artifacts, dir: &Path, file: &Path) -> anyhow::Resul
     add_program(&mut archive, Path::new(BUSYBOX), archive_path(BUSYBOX))?;
     archive.link("bin/sh", "busybox");
     let ip = IP_DIRS.map(|dir| Path::new(dir).join("ip")).into_iter().find(|ip| ip.is_file());
-    add_program(&mut archive, &ip.context("no ip: install iproute2")?, "usr/bin/ip")?;
+    add_program(&mut archive, &ip.context("ip not found; install iproute2")?, "usr/bin/ip")?;
     add_our_programs(&mut archive, stage)?;
     for name in files::FILE_NAMES {
         archive.file(&format!("{}/{name}", archive_path(CONFIG_DIR)), 0o644, fs::read(dir.join(name))?);
     }
-    add_qemu(&mut archive, stage.qemu.as_deref().context("no QEMU")?)?;
+    add_qemu(&mut archive, stage.qemu.as_deref().context("QEMU not found")?)?;
     add_kernel(&mut archive, stage)?;
     let mut out = std::io::BufWriter::new(fs::File::create(file)?);
     archive.write(&mut out)?;
-    std::io::Write::flush(&mut out).context("the image")
+    std::io::Write::flush(&mut out).context("failed to write the image")
 }
 
 fn add_our_programs(archive: &mut Archive, stage: &Artifacts) -> anyhow::Result<()> {
@@ -83,16 +84,22 @@ fn add_qemu(archive: &mut Archive, qemu: &Path) -> anyhow::Result<()> {
     }
     for name in FIRMWARE {
         let found = FIRMWARE_DIRS.iter().find_map(|dir| fs::read(Path::new(dir).join(name)).ok());
-        archive.file(&format!("usr/share/qemu/{name}"), 0o644, found.with_context(|| format!("no {name}"))?);
+        archive.file(
+            &format!("usr/share/qemu/{name}"),
+            0o644,
+            found.with_context(|| format!("firmware {name} not found"))?,
+        );
     }
     Ok(())
 }
 
-/// Where nova-agent finds kernel and modules by itself.
+/// Adds the kernel and modules at the paths where the node agent looks by default.
 fn add_kernel(archive: &mut Archive, stage: &Artifacts) -> anyhow::Result<()> {
-    let kernel = stage.kernel.as_deref().context("no kernel")?;
-    let modules = stage.modules.as_deref().context("no modules")?;
-    let name = |path: &Path| path.file_name().map(|name| PathBuf::from(name).display().to_string()).context("a name");
+    let kernel = stage.kernel.as_deref().context("kernel not found")?;
+    let modules = stage.modules.as_deref().context("kernel modules not found")?;
+    let name = |path: &Path| {
+        path.file_name().map(|name| PathBuf::from(name).display().to_string()).context("path has no file name")
+    };
     archive.file(&format!("boot/{}", name(kernel)?), 0o644, fs::read(kernel)?);
     let modules_dir = format!("lib/modules/{}", name(modules)?);
     add_modules(archive, modules, &MODULES, &format!("{modules_dir}/kernel"))?;
@@ -101,7 +108,7 @@ fn add_kernel(archive: &mut Archive, stage: &Artifacts) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A path of the machine as the archive names it.
+/// Converts an absolute path in the VM to its name in the archive.
 fn archive_path(path: &str) -> &str {
     path.trim_start_matches('/')
 }

@@ -1,4 +1,5 @@
-//! The machine: an emulated one, so that it is the same everywhere. It has no device but a serial port.
+//! Runs the VM under emulation, so that it behaves the same on every host. Its only device is a
+//! serial port.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +14,7 @@ use nova_e2e::node_vm::CMDLINE_FLAG;
 const RUN_TIMEOUT: Duration = Duration::from_secs(2700);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Boots it, waits until it ends, and returns what stood on its console.
+/// Boots the VM, waits for it to exit and returns its console output.
 pub(crate) fn run(stage: &Artifacts, initrd: &Path, serial: &Path) -> anyhow::Result<String> {
     let start = Instant::now();
     let mut qemu = Qemu::start(stage, initrd, serial)?;
@@ -26,20 +27,20 @@ pub(crate) fn run(stage: &Artifacts, initrd: &Path, serial: &Path) -> anyhow::Re
     };
     let text = fs::read(serial).unwrap_or_default();
     let console = String::from_utf8_lossy(&text).replace('\r', "");
-    println!("the machine ran for {:.0} s", start.elapsed().as_secs_f64());
-    if exited { Ok(console) } else { bail!("it did not end within {RUN_TIMEOUT:?}; its console:\n{console}") }
+    println!("the VM ran for {:.0} s", start.elapsed().as_secs_f64());
+    if exited { Ok(console) } else { bail!("the VM did not exit within {RUN_TIMEOUT:?}; console output:\n{console}") }
 }
 
-/// A running QEMU. Dropping it kills it, and so does our own end.
+/// A running QEMU process, killed on drop or when the test process dies.
 struct Qemu(Child);
 
 impl Qemu {
     fn start(stage: &Artifacts, initrd: &Path, serial: &Path) -> anyhow::Result<Self> {
-        // A busy host is too late for the kernel's check of its timer, which then panics.
+        // On a loaded host the kernel's timer check would time out and panic.
         let cmdline = format!("console=ttyS0 panic=-1 quiet no_timer_check mitigations=off {CMDLINE_FLAG}");
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL"])
-            .arg(stage.qemu.as_deref().context("no QEMU")?)
+            .arg(stage.qemu.as_deref().context("QEMU not found")?)
             .args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"])
             .args(["-accel", "tcg", "-cpu", "max", "-machine", "q35", "-smp", "1", "-m", "3072"])
             // The VM's clock advances 1 ns per instruction and skips idle time, which needs a single vCPU. On a
@@ -49,18 +50,18 @@ impl Qemu {
             .args(["-append", &cmdline, "-serial"])
             .arg(format!("file:{}", serial.display()))
             .arg("-kernel")
-            .arg(stage.kernel.as_deref().context("no kernel")?)
+            .arg(stage.kernel.as_deref().context("kernel not found")?)
             .arg("-initrd")
             .arg(initrd)
             .stdin(Stdio::null())
             .spawn();
-        child.map(Self).context("setpriv and QEMU")
+        child.map(Self).context("failed to start QEMU through setpriv")
     }
 }
 
 impl Drop for Qemu {
     fn drop(&mut self) {
-        // Both fail only when it has ended already.
+        // Both fail only if QEMU has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

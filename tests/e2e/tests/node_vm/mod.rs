@@ -1,9 +1,9 @@
-//! A node in a virtual machine, whose guests are microVMs on its kernel's own vsock, as in production. `nova_e2e::node_vm` plays the
-//! checks in there.
+//! Runs a node in a VM whose guests are nested microVMs using the kernel's vsock, as in production.
+//! `nova_tests::node_vm` runs the checks inside the VM.
 //!
 //! ```text
-//! QEMU, emulated: the node -> serial log -> results
-//!   QEMU in it, emulated again: x, service-a
+//! QEMU (emulated): the node -> serial log -> results
+//!   nested QEMU (emulated): x, service-a
 //! ```
 
 mod files;
@@ -24,7 +24,7 @@ fn guests_on_kernel_vsock() -> anyhow::Result<()> {
     check_all(node_vm::check_names().iter().map(|name| (name, check_result(name, &output))))
 }
 
-/// What the machine said.
+/// Check results and raw console output of the VM.
 struct VmOutput {
     checks: Vec<node_vm::CheckResult>,
     console: String,
@@ -33,13 +33,16 @@ struct VmOutput {
 fn run_vm() -> anyhow::Result<VmOutput> {
     let dir = tempfile::tempdir()?;
     let stage = Artifacts::from_env()?;
-    let stage =
-        &Artifacts { bins: stage.optimized.clone().context("no release build; run `cargo xtask test --all`")?, ..stage };
-    files::write_all(stage, dir.path()).context("the node's files")?;
+    let stage = &Artifacts {
+        bins: stage.optimized.clone().context("no release build; run `cargo xtask test --all`")?,
+        ..stage
+    };
+    files::write_all(stage, dir.path()).context("failed to write the node's files")?;
     let initrd = dir.path().join("initrd.cpio");
-    image::build(stage, dir.path(), &initrd).context("the machine's image")?;
+    image::build(stage, dir.path(), &initrd).context("failed to build the VM image")?;
     let console = machine::run(stage, &initrd, &dir.path().join("serial.log"))?;
-    // Others speak on the console too: a check's object ends its line, but need not begin it.
+    // Other processes also write to the console, so a check's JSON object ends its line but may not
+    // start it.
     let parse = |line: &str| serde_json::from_str(line.get(line.find("{\"check\":")?..)?).ok();
     Ok(VmOutput { checks: console.lines().filter_map(parse).collect(), console })
 }

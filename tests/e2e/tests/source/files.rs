@@ -1,22 +1,23 @@
-//! Arrows between the files of one crate: which file takes names out of which other one.
+//! Builds the import graph between the files of one crate.
 //!
-//! Handing a name on (`pub use`) is no arrow: whoever takes the name takes it from the file that defines it. A submodule may use
-//! what its parents define, since they are one room: the parent says what it is about, its submodules are the parts. So that
-//! is no arrow either, and a file's own tests and `main` are not read.
+//! A re-export (`pub use`) is not an edge: an import of that name points at the file that defines
+//! it. A submodule's use of items from its ancestors is not an edge either, because they form one
+//! unit. Test modules and `main` are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Source;
 
-/// File to the files that it uses, each with the names that it takes.
+/// Maps each file to the files it imports from, with one imported name per edge.
 pub(crate) type ImportGraph = BTreeMap<String, BTreeMap<String, String>>;
 
-/// The arrows between the files of a crate.
+/// Returns the import graph of a crate's files.
 pub(crate) fn import_graph(sources: &[Source]) -> ImportGraph {
-    // Programs beside a library are crates of their own.
+    // Binaries next to a library are separate crates.
     let is_lib = sources.iter().any(|source| source.module == "lib");
     let is_in_crate = |source: &&Source| source.module != "bin" && !(is_lib && source.module == "main");
-    let files: Files<'_> = sources.iter().filter(is_in_crate).map(|source| (source.module_path(), File::read(source))).collect();
+    let files: Files<'_> =
+        sources.iter().filter(is_in_crate).map(|source| (source.module_path(), File::read(source))).collect();
     let mut graph = ImportGraph::new();
     for (module, file) in &files {
         for path in file.used_paths(module) {
@@ -31,21 +32,21 @@ pub(crate) fn import_graph(sources: &[Source]) -> ImportGraph {
     graph
 }
 
-/// By module: `net`, `stream`.
+/// Files keyed by module path, such as `["net", "stream"]`.
 type Files<'a> = BTreeMap<&'a [String], File<'a>>;
 
 struct File<'a> {
     display_path: &'a str,
     tokens: Vec<&'a str>,
     paths: Vec<Path<'a>>,
-    /// Names of its submodules in files of their own.
+    /// Names of its out-of-line submodules.
     submodules: BTreeSet<&'a str>,
 }
 
-/// A path in the code: `crate::net::stream::Stream`.
+/// A path in the source, such as `crate::net::stream::Stream`.
 struct Path<'a> {
     names: Vec<&'a str>,
-    /// What a `use` calls it.
+    /// Name that a `use` binds the path to.
     binding: &'a str,
     kind: PathKind,
 }
@@ -60,11 +61,12 @@ enum PathKind {
 impl<'a> File<'a> {
     fn read(source: &'a Source) -> Self {
         let tokens = tokens(&source.code);
-        let submodules = tokens.windows(3).filter(|window| window[0] == "mod" && window[2] == ";").map(|window| window[1]);
+        let submodules =
+            tokens.windows(3).filter(|window| window[0] == "mod" && window[2] == ";").map(|window| window[1]);
         Self { display_path: &source.path, submodules: submodules.collect(), paths: paths(&tokens), tokens }
     }
 
-    /// Everything of its own crate that it takes, as paths from the crate's root.
+    /// Returns the crate-local items that this file uses, as paths from the crate root.
     fn used_paths(&self, module: &[String]) -> Vec<Vec<String>> {
         let mut found = Vec::new();
         for path in &self.paths {
@@ -73,7 +75,7 @@ impl<'a> File<'a> {
                 PathKind::Referenced => found.push(from_root),
                 PathKind::Reexported if !self.is_used_locally(path.binding) => {}
                 PathKind::Reexported | PathKind::Imported => {
-                    // Of an imported module it takes what it names of it.
+                    // For an imported module, count the items that are accessed through it.
                     let members =
                         self.paths.iter().filter(|other| other.names.len() > 1 && other.names[0] == path.binding);
                     let len_before = found.len();
@@ -98,7 +100,8 @@ impl<'a> File<'a> {
         self.tokens.windows(2).any(|window| kinds.contains(&window[0]) && window[1] == name)
     }
 
-    /// `None`: another crate's, or a name of this file.
+    /// Resolves `path` relative to the crate root. Returns `None` for paths into other crates and
+    /// for local names.
     fn absolute(&self, module: &[String], path: &Path<'_>) -> Option<Vec<String>> {
         let to_owned = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
         let (first, rest) = path.names.split_first()?;
@@ -114,7 +117,7 @@ impl<'a> File<'a> {
     }
 }
 
-/// The file that defines what a path names. What another file hands on is looked for where that takes it from.
+/// Returns the module that defines `path`, following re-exports.
 fn defining_module<'a>(files: &Files<'a>, path: &[String], visited: &mut BTreeSet<Vec<String>>) -> &'a [String] {
     let (module, file) = (0..=path.len())
         .rev()
@@ -161,7 +164,7 @@ fn paths<'a>(tokens: &[&'a str]) -> Vec<Path<'a>> {
     while pos < tokens.len() {
         let previous = pos.checked_sub(1).map_or("", |previous| tokens[previous]);
         if tokens[pos] == "use" {
-            // `pub use`, `pub(crate) use`.
+            // `pub use` or `pub(crate) use`.
             let kind = if ["pub", ")"].contains(&previous) { PathKind::Reexported } else { PathKind::Imported };
             pos = parse_path_tree(tokens, pos + 1, &[], kind, &mut found);
         } else if is_identifier(tokens[pos]) && ![".", "::"].contains(&previous) {
@@ -173,8 +176,14 @@ fn paths<'a>(tokens: &[&'a str]) -> Vec<Path<'a>> {
     found
 }
 
-/// Reads one path, or the group at its end, and says where it is over.
-fn parse_path_tree<'a>(tokens: &[&'a str], mut pos: usize, prefix: &[&'a str], kind: PathKind, found: &mut Vec<Path<'a>>) -> usize {
+/// Parses one path, including a trailing `{...}` group, and returns the index of the next token.
+fn parse_path_tree<'a>(
+    tokens: &[&'a str],
+    mut pos: usize,
+    prefix: &[&'a str],
+    kind: PathKind,
+    found: &mut Vec<Path<'a>>,
+) -> usize {
     let token = |pos: usize| tokens.get(pos).copied().unwrap_or_default();
     let mut names = prefix.to_vec();
     while is_identifier(token(pos)) || token(pos) == "*" {

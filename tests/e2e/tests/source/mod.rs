@@ -1,19 +1,20 @@
-//! Source files as the architecture test sees them: without comments, strings' contents aside, and without tests.
+//! Loads source files for the architecture tests, with comments and test modules stripped.
 
 pub(crate) mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// One file.
+/// A Rust source file.
 pub(crate) struct Source {
-    /// Path for messages.
+    /// Workspace-relative path.
     pub(crate) path: String,
-    /// Top-level module of its crate.
+    /// The top-level module that the file belongs to.
     pub(crate) module: String,
-    /// Its code.
+    /// Source text without comments and test modules.
     pub(crate) code: String,
-    /// Its module: `dial` for `src/dial.rs` and `src/dial/mod.rs`, `dial`, `http` for `src/dial/http.rs`, nothing for the root.
+    /// Module path segments: `["dial"]` for `src/dial.rs` and `src/dial/mod.rs`, `["dial", "http"]`
+    /// for `src/dial/http.rs`, and empty for the crate root.
     module_path: Vec<String>,
 }
 
@@ -27,12 +28,13 @@ impl Source {
         Self { path: path.to_owned(), module, code: strip_comments_and_tests(text), module_path }
     }
 
-    /// The names of its module.
+    /// Returns the segments of the file's module path.
     pub(crate) fn module_path(&self) -> &[String] {
         &self.module_path
     }
 
-    /// Whether this path begins with the file's module, or a part of it, and the rest stands in the file.
+    /// Returns whether `path` starts with this file's module path or with a type name, and its
+    /// remaining segments occur in the file.
     pub(crate) fn defines(&self, path: &[&str]) -> bool {
         let common_len = self.module_path.iter().zip(path).take_while(|(own, segment)| own == *segment).count();
         let is_own = common_len > 0 && common_len == self.module_path.len();
@@ -40,13 +42,14 @@ impl Source {
         (is_own || is_type) && path[common_len..].iter().all(|name| contains_token(&self.code, name))
     }
 
-    /// Top-level modules of the same crate that this file names.
+    /// Returns the top-level modules of the same crate that this file refers to.
     pub(crate) fn uses(&self) -> BTreeSet<String> {
         let to_root = "super::".repeat(self.module_path.len());
         let mut found = BTreeSet::new();
         for start in ["crate::", &to_root].into_iter().filter(|start| !start.is_empty()) {
             for (offset, _) in self.code.match_indices(start) {
-                if !self.code[..offset].ends_with(|before: char| before.is_alphanumeric() || before == '_' || before == ':')
+                if !self.code[..offset]
+                    .ends_with(|before: char| before.is_alphanumeric() || before == '_' || before == ':')
                 {
                     found.extend(first_segments(&self.code[offset + start.len()..]));
                 }
@@ -56,7 +59,8 @@ impl Source {
     }
 }
 
-/// The name at the start of `rest`, or all first names of a `{a::b, c}` group.
+/// Returns the module name at the start of `rest`, or the first segment of each path in a
+/// `{a::b, c}` group.
 fn first_segments(rest: &str) -> Vec<String> {
     let Some(group) = rest.strip_prefix('{') else { return leading_module_name(rest).into_iter().collect() };
     let (mut names, mut depth, mut at_path_start) = (Vec::new(), 0, true);
@@ -76,20 +80,22 @@ fn first_segments(rest: &str) -> Vec<String> {
     names
 }
 
-/// A module's name; types and constants of the crate root begin with a capital and are none.
+/// Returns the module name at the start of `text`. Capitalized names are types or constants of the
+/// crate root and are skipped.
 fn leading_module_name(text: &str) -> Option<String> {
     let name: String = text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
     name.starts_with(|first: char| first.is_ascii_lowercase()).then_some(name).filter(|name| name != "super")
 }
 
-/// Whether `token` stands in `code` as itself, not as the end of a longer name.
+/// Returns whether `token` occurs in `code` other than as the suffix of a longer identifier.
 pub(crate) fn contains_token(code: &str, token: &str) -> bool {
     code.match_indices(token)
         .any(|(offset, _)| !code[..offset].ends_with(|before: char| before.is_alphanumeric() || before == '_'))
 }
 
 fn strip_comments_and_tests(text: &str) -> String {
-    // Modules of tests in files of their own may be declared among others; those with a body end their file.
+    // An out-of-line test module may be declared anywhere. An inline one is the last item in its
+    // file.
     let (mut rest, mut code) = (text, String::new());
     while let Some((before, tests)) = rest.split_once("#[cfg(test)]\nmod ") {
         code.push_str(before);
@@ -99,7 +105,7 @@ fn strip_comments_and_tests(text: &str) -> String {
     code.lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
 }
 
-/// The sources of one crate, without what is compiled for tests only.
+/// Returns the non-test sources of the crate in `dir`.
 pub(crate) fn crate_sources(dir: &str) -> Vec<Source> {
     let mut sources = Vec::new();
     collect(&root().join(dir).join("src"), &mut sources);
@@ -108,49 +114,50 @@ pub(crate) fn crate_sources(dir: &str) -> Vec<Source> {
 }
 
 fn collect(dir: &Path, sources: &mut Vec<Source>) {
-    let mut paths: Vec<PathBuf> =
-        std::fs::read_dir(dir).expect("a folder").flatten().map(|entry| entry.path()).collect();
+    let mut paths: Vec<PathBuf> = std::fs::read_dir(dir).unwrap().flatten().map(|entry| entry.path()).collect();
     paths.sort();
     for path in paths {
-        let relative = path.strip_prefix(root()).expect("inside the workspace").display().to_string();
+        let relative = path.strip_prefix(root()).unwrap().display().to_string();
         if path.is_dir() {
             collect(&path, sources);
-        } else if relative.ends_with(".rs") && !relative.ends_with("/tests.rs") && !relative.contains("/tests/src/tests/") {
-            sources.push(Source::new(&relative, &std::fs::read_to_string(&path).expect("a source file")));
+        } else if relative.ends_with(".rs")
+            && !relative.ends_with("/tests.rs")
+            && !relative.contains("/tests/src/tests/")
+        {
+            sources.push(Source::new(&relative, &std::fs::read_to_string(&path).unwrap()));
         }
     }
 }
 
-/// The text of a document of the workspace.
+/// Reads a file by its workspace-relative path.
 pub(crate) fn document(path: &str) -> String {
-    std::fs::read_to_string(root().join(path)).expect("a document")
+    std::fs::read_to_string(root().join(path)).unwrap()
 }
 
-/// Names in `[dependencies]` of the crate in `folder`.
+/// Returns the names in the `[dependencies]` table of the crate in `dir`.
 pub(crate) fn dependencies(dir: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(root().join(dir).join("Cargo.toml")).expect("a manifest");
-    let manifest: toml::Table = text.parse().expect("TOML");
-    manifest["dependencies"].as_table().expect("a table").keys().cloned().collect()
+    let text = std::fs::read_to_string(root().join(dir).join("Cargo.toml")).unwrap();
+    let manifest: toml::Table = text.parse().unwrap();
+    manifest["dependencies"].as_table().unwrap().keys().cloned().collect()
 }
 
 /// Returns the text of every Rust file of the workspace members, including tests, by relative path.
 pub(crate) fn rust_files() -> BTreeMap<String, String> {
-    let manifest: toml::Table = document("Cargo.toml").parse().expect("TOML");
-    let members = manifest["workspace"]["members"].as_array().expect("members");
-    let mut pending: Vec<PathBuf> =
-        members.iter().map(|member| root().join(member.as_str().expect("a path"))).collect();
+    let manifest: toml::Table = document("Cargo.toml").parse().unwrap();
+    let members = manifest["workspace"]["members"].as_array().unwrap();
+    let mut pending: Vec<PathBuf> = members.iter().map(|member| root().join(member.as_str().unwrap())).collect();
     let mut files = BTreeMap::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
-            pending.extend(std::fs::read_dir(path).expect("a directory").map(|entry| entry.expect("an entry").path()));
+            pending.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let relative = path.strip_prefix(root()).expect("inside the workspace").display().to_string();
-            files.insert(relative, std::fs::read_to_string(path).expect("a source file"));
+            let relative = path.strip_prefix(root()).unwrap().display().to_string();
+            files.insert(relative, std::fs::read_to_string(path).unwrap());
         }
     }
     files
 }
 
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
 }

@@ -1,4 +1,4 @@
-//! `nova-admission` as the webhook of the real API server.
+//! Tests `nova-admission` as a webhook of a real API server.
 
 use std::path::Path;
 
@@ -16,12 +16,12 @@ use tempfile::TempDir;
 
 use super::{GROUP, app_pod};
 
-/// What this is called among the cases.
-pub(crate) const CASE: &str = "the webhook refuses on the real API server what no node would deliver";
-/// Where it listens on the node.
+/// Name of this test case.
+pub(crate) const CASE: &str = "the webhook rejects objects that no node could serve";
+/// Listen address of the webhook on the node.
 const ADDRESS: &str = "localhost:8443";
 const CONFIGURATION: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/nova-admission";
-/// Nothing is kept, but everybody is asked.
+/// A dry run persists nothing, but still runs admission.
 const PODS: &str = "/api/v1/namespaces/default/pods?dryRun=All";
 const POLICIES: &str = "/apis/config.aether.io/v1/namespaces/default/endpointpolicies?dryRun=All";
 
@@ -29,27 +29,34 @@ pub(crate) fn rejects_invalid_objects(node: &Node, stage: &Artifacts) -> anyhow:
     let _files = start_webhook(node, stage)?;
     let pod = |managed: &str, socket: &str, group| {
         let annotations = json!({ANNOTATION: socket});
-        json!({"metadata": {"name": "asked", "labels": {MANAGED_LABEL: managed}, "annotations": annotations}, "spec": app_pod(node, group)})
+        json!({"metadata": {"name": "candidate", "labels": {MANAGED_LABEL: managed}, "annotations": annotations}, "spec": app_pod(node, group)})
     };
-    // Until the API server knows where the webhook is, everything is accepted, and also when it answers late.
-    wait_for("refusals", TIMEOUT, || {
+    // Retry, because the API server accepts everything until it has loaded the webhook
+    // configuration, or if the webhook times out.
+    wait_for("the webhook rejects invalid objects", TIMEOUT, || {
         expect_rejected(node, PODS, &pod("true", "uds/app.sock", None), "securityContext.fsGroup")?;
         expect_rejected(node, PODS, &pod("true", "other/app.sock", Some(GROUP)), "no volume \"other\"")?;
-        expect_rejected(node, POLICIES, &policy("Service", &"f".repeat(MAX_FILE_NAME_LEN + 1)), &format!("may have {MAX_FILE_NAME_LEN}"))
+        expect_rejected(
+            node,
+            POLICIES,
+            &policy("Service", &"f".repeat(MAX_FILE_NAME_LEN + 1)),
+            &format!("the limit is {MAX_FILE_NAME_LEN}"),
+        )
     })?;
-    // This one is refused by the resource's own schema.
+    // The CRD's own schema rejects this one.
     expect_rejected(node, POLICIES, &policy("Pod", "app.sock"), "Unsupported value")?;
     for (collection, object) in [
         (PODS, pod("true", "uds/app.sock", Some(GROUP))),
         (PODS, pod("false", "other/app.sock", None)),
         (POLICIES, policy("Service", "app.sock")),
     ] {
-        node.request("POST", collection, Some(&object)).context("this should be accepted")?;
+        node.request("POST", collection, Some(&object)).context("valid object was rejected")?;
     }
     accepts_example(node)
 }
 
-/// Starts it with a certificate of its own, and tells the API server where it is. The files are needed for as long as it runs.
+/// Starts the webhook with a new certificate and registers it with the API server. The returned
+/// directory must outlive the webhook.
 fn start_webhook(node: &Node, stage: &Artifacts) -> anyhow::Result<TempDir> {
     let (ca, files) = (Ca::new("webhook CA", None)?, tempfile::tempdir()?);
     let file = files.path().join("certificate.pem");
@@ -61,7 +68,7 @@ fn start_webhook(node: &Node, stage: &Artifacts) -> anyhow::Result<TempDir> {
     )?;
     let mut configuration = node.request("GET", CONFIGURATION, None)?;
     for webhook in configuration["webhooks"].as_array_mut().into_iter().flatten() {
-        let path = webhook["clientConfig"]["service"]["path"].as_str().context("a path in the manifest")?;
+        let path = webhook["clientConfig"]["service"]["path"].as_str().context("webhook manifest has no path")?;
         let url = format!("https://{ADDRESS}{path}");
         webhook["clientConfig"] = json!({"url": url, "caBundle": STANDARD.encode(ca.certificate())});
     }
@@ -71,23 +78,24 @@ fn start_webhook(node: &Node, stage: &Artifacts) -> anyhow::Result<TempDir> {
 
 fn policy(kind: &str, file: &str) -> Value {
     json!({
-        "apiVersion": "config.aether.io/v1", "kind": "EndpointPolicy", "metadata": {"name": "asked"},
+        "apiVersion": "config.aether.io/v1", "kind": "EndpointPolicy", "metadata": {"name": "candidate"},
         "spec": {"targetRef": {"kind": kind, "name": "app"}, "udsSocket": format!("uds/{file}")},
     })
 }
 
 fn expect_rejected(node: &Node, collection: &str, object: &Value, expected: &str) -> anyhow::Result<()> {
     match node.request("POST", collection, Some(object)) {
-        Ok(_) => bail!("accepted, and not refused with {expected:?}"),
+        Ok(_) => bail!("object was accepted; expected rejection with {expected:?}"),
         Err(error) => {
             let text = format!("{error:#}");
-            ensure!(text.replace("\\\"", "\"").contains(expected), "refused, but not with {expected:?}: {text}");
+            ensure!(text.replace("\\\"", "\"").contains(expected), "rejection does not contain {expected:?}: {text}");
             Ok(())
         }
     }
 }
 
-/// What the documentation shows must be right. Its namespace gets its account from a controller.
+/// Checks that the documented example is accepted. Retries until a controller has created the
+/// namespace's service account.
 fn accepts_example(node: &Node) -> anyhow::Result<()> {
     node.request("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": "shop"}})))?;
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes/example.yaml");

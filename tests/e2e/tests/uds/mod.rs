@@ -1,7 +1,9 @@
-//! Delivery to Unix sockets on a real kubelet: the manifests, the driver, its broker, a supervisor that is not root, and callers.
+//! Tests Unix socket delivery on a real kubelet: the manifests, the CSI driver, its broker, a
+//! rootless supervisor and clients.
 //!
 //! ```text
-//! caller --mTLS--> nova-supervisor --asks--> nova-uds-csi (a DaemonSet's pod) --connects--> app's socket in its pod's folder
+//! client --mTLS--> nova-supervisor --request--> nova-uds-csi (DaemonSet) --connect--> app socket
+//! in the pod's directory
 //! ```
 
 mod admission;
@@ -22,11 +24,11 @@ use serde_json::{Value, json};
 
 use self::supervisor::{SOCKET, Supervisor};
 
-/// The group of the apps' sockets.
+/// Group that owns the app sockets.
 const GROUP: u32 = 2000;
 const EVENTS: &str = "/api/v1/namespaces/default/events";
 
-/// What all cases share.
+/// State shared by all cases.
 struct Fixture {
     node: Node,
     supervisor: Supervisor,
@@ -34,18 +36,18 @@ struct Fixture {
 
 type Case = fn(&mut Fixture) -> anyhow::Result<()>;
 
-/// In this order, on one node.
+/// Test cases, run in this order on one node.
 const CASES: [(&str, Case); 10] = [
-    ("the API server takes the manifests", accepts_manifests),
-    ("while no driver is there, a pod waits and its event names it", waits_for_driver),
-    ("the driver registers itself, and the pod that waited starts", registers_driver),
-    ("a caller reaches an app's Unix socket through a supervisor that is not root", serves_over_unix_socket),
-    ("in all mount namespaces no link in a pod's folder is followed", mounts_with_nosymfollow),
-    ("a pod without a group waits, and its event says what to write", requires_fs_group),
+    ("the API server accepts the manifests", accepts_manifests),
+    ("without the driver, a pod stays pending with an event that names it", waits_for_driver),
+    ("the driver registers and the pending pod starts", registers_driver),
+    ("a client reaches an app's Unix socket through a rootless supervisor", serves_over_unix_socket),
+    ("a pod's directory is mounted nosymfollow in every mount namespace", mounts_with_nosymfollow),
+    ("a pod without fsGroup stays pending with an event that gives the remedy", requires_fs_group),
     ("replacing the driver and restarting the kubelet lose no request", survives_restarts_without_loss),
-    ("a kubelet that does not reach the API refuses the driver, and apps are called all the same", survives_api_outage),
+    ("apps stay reachable when the kubelet cannot reach the API and rejects the driver", survives_api_outage),
     ("after a reboot the pod is served again", survives_reboot),
-    ("of a deleted pod nothing is left, also when the driver was away", cleans_up_deleted_pod),
+    ("a deleted pod is cleaned up, even if the driver was down", cleans_up_deleted_pod),
 ];
 
 #[test]
@@ -66,7 +68,8 @@ fn start(stage: &Artifacts) -> anyhow::Result<Fixture> {
     Ok(Fixture { supervisor: Supervisor::new(stage, site::BROKER)?, node: Node::start(stage, &network)? })
 }
 
-/// A pod as its author would write it: without any right, and with one volume of the driver, in which it serves. It prints its mounts.
+/// Returns a typical unprivileged pod that serves on a socket in one of the driver's volumes. It
+/// also prints its mounts.
 fn app_pod(node: &Node, group: Option<u32>) -> Value {
     let command = format!("cat /proc/mounts; exec nova-lab app --listen unix:/sockets/{SOCKET}");
     let mut pod = json!({
@@ -91,22 +94,28 @@ fn accepts_manifests(fixture: &mut Fixture) -> anyhow::Result<()> {
 
 fn waits_for_driver(fixture: &mut Fixture) -> anyhow::Result<()> {
     fixture.node.create_pod("first", app_pod(&fixture.node, Some(GROUP)))?;
-    stays_pending(&fixture.node, "first", &format!("driver name {DRIVER} not found in the list of registered CSI drivers"))
+    stays_pending(
+        &fixture.node,
+        "first",
+        &format!("driver name {DRIVER} not found in the list of registered CSI drivers"),
+    )
 }
 
-/// Waits until a pod's volume was refused with these words, and then again. The pod has no address yet: its network comes after its volumes.
+/// Waits until mounting the pod's volume has failed twice with `expected` in the message. The pod
+/// must have no address yet, because networking is set up after volumes.
 fn stays_pending(node: &Node, name: &str, expected: &str) -> anyhow::Result<()> {
-    wait_for(&format!("pod {name} is refused its volume twice"), TIMEOUT, || {
+    wait_for(&format!("mounting the volume of pod {name} fails twice"), TIMEOUT, || {
         let events = node.request("GET", &format!("{EVENTS}?fieldSelector=involvedObject.name={name}"), None)?;
         let is_match = |event: &&Value| {
-            event["reason"] == "FailedMount" && event["message"].as_str().is_some_and(|message| message.contains(expected))
+            event["reason"] == "FailedMount"
+                && event["message"].as_str().is_some_and(|message| message.contains(expected))
         };
         let events: Vec<&Value> = events["items"].as_array().into_iter().flatten().collect();
         let count: u64 = events.iter().copied().filter(is_match).filter_map(|event| event["count"].as_u64()).sum();
-        ensure!(count > 1, "{count} times in {events:#?}");
+        ensure!(count > 1, "{count} matching events in {events:#?}");
         Ok(())
     })?;
-    let status = node.pod(name)?.context("the pod")?["status"].take();
+    let status = node.pod(name)?.context("pod not found")?["status"].take();
     ensure!(status["phase"] == "Pending" && status["podIP"].is_null(), "{status}");
     Ok(())
 }
@@ -135,7 +144,8 @@ fn mounts_with_nosymfollow(fixture: &mut Fixture) -> anyhow::Result<()> {
         println!("{label} has {flags:?}");
         ensure!(matches!(flags.as_slice(), [flags] if flags.contains("nosymfollow")), "{label}: {flags:?}");
     }
-    // The runtime mounts the folder again for the app, with flags of its own. What holds for the file system stays.
+    // The container runtime remounts the directory for the app with its own mount flags. Filesystem
+    // options are preserved.
     let logs = node.logs("first")?;
     let app_mount = logs.lines().find(|line| line.contains(" /sockets tmpfs ")).with_context(|| logs.clone())?;
     for option in ["mode=2770", "gid=2000", "size=1024k", "nr_inodes=64"] {
@@ -144,7 +154,7 @@ fn mounts_with_nosymfollow(fixture: &mut Fixture) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The flags of what is mounted exactly there.
+/// Returns the mount flags if this `mountinfo` line is for `dir`.
 fn flags_at<'a>(line: &'a str, dir: &str) -> Option<&'a str> {
     let mut fields = line.split(' ').skip(4);
     (fields.next() == Some(dir)).then(|| fields.next()).flatten()
@@ -155,16 +165,17 @@ fn mounts(node: &Node, pid: &str) -> anyhow::Result<String> {
     fs::read_to_string(node.path(&file)).context(file)
 }
 
-/// The process of this name on the node.
+/// Returns the PID of the process named `name` on the node.
 fn find_pid(node: &Node, name: &str) -> anyhow::Result<String> {
     let processes = fs::read_dir(node.path("/proc"))?.flatten();
     let is_match = |path: &PathBuf| fs::read_to_string(path.join("comm")).is_ok_and(|comm| comm.trim_end() == name);
-    let found = processes.map(|entry| entry.path()).find(is_match).with_context(|| format!("no {name} runs"))?;
-    Ok(found.file_name().context("a process id")?.to_string_lossy().into_owned())
+    let found =
+        processes.map(|entry| entry.path()).find(is_match).with_context(|| format!("process {name} not found"))?;
+    Ok(found.file_name().context("path has no PID")?.to_string_lossy().into_owned())
 }
 
 fn uid(pod: &Value) -> anyhow::Result<String> {
-    pod["metadata"]["uid"].as_str().map(str::to_owned).context("the uid of the pod")
+    pod["metadata"]["uid"].as_str().map(str::to_owned).context("pod has no UID")
 }
 
 fn requires_fs_group(fixture: &mut Fixture) -> anyhow::Result<()> {
@@ -184,19 +195,23 @@ fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
         (restarted, load.join())
     });
     restarted?;
-    let outcome = outcome.map_err(|_| anyhow::anyhow!("a caller broke"))??;
-    println!("while the driver was replaced twice and the kubelet once: {outcome:?}");
+    let outcome = outcome.map_err(|_| anyhow::anyhow!("client thread panicked"))??;
+    println!("load during two driver replacements and a kubelet restart: {outcome:?}");
     ensure!(outcome.answered > 100 && outcome.lost() == 0, "{outcome:?}");
-    // The kubelet has asked again for what was mounted. A second mount on top of the first would keep the pod from ending.
+    // The restarted kubelet has republished the existing volume. A second mount stacked on the
+    // first would block the pod's termination.
     let (uid, table) = (uid(&pod)?, mounts(node, "1")?);
-    for mount_point in [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~csi/uds/mount")] {
+    for mount_point in
+        [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~csi/uds/mount")]
+    {
         let count = table.lines().filter(|line| flags_at(line, &mount_point).is_some()).count();
         ensure!(count == 1, "{count} mounts at {mount_point}:\n{table}");
     }
     Ok(())
 }
 
-/// Replaces the driver, then the kubelet, then the driver again. Each time a pod shows that volumes can still be made and removed.
+/// Replaces the driver, restarts the kubelet and replaces the driver again. A test pod checks that
+/// volumes can still be created and removed.
 fn restart_components(node: &Node) -> anyhow::Result<()> {
     let try_pod = || {
         node.create_pod("other", app_pod(node, Some(GROUP)))?;
@@ -213,18 +228,19 @@ fn restart_components(node: &Node) -> anyhow::Result<()> {
 fn survives_api_outage(fixture: &mut Fixture) -> anyhow::Result<()> {
     let (node, pod) = (&fixture.node, fixture.node.wait_running("first")?);
     let program = Artifacts::from_env()?.binary("nova-uds-csi");
-    let ready = || node.command(&program).arg("--ready").output().context("the driver is asked");
-    // The first address of services is in the certificate of the API server, and no interface has it yet.
+    let ready = || node.command(&program).arg("--ready").output().context("failed to query driver readiness");
+    // The first service IP is in the API server's certificate, but is not yet assigned to an
+    // interface.
     run(node.command("sed").args(["--in-place", "s/10.88.0.1/10.96.0.1/", "/run/kubernetes/kubelet.kubeconfig"]))?;
     node.restart_kubelet()?;
-    wait_for("the kubelet refuses the driver", TIMEOUT, || {
+    wait_for("the kubelet rejects the driver", TIMEOUT, || {
         let output = ready()?;
-        ensure!(String::from_utf8_lossy(&output.stdout).contains("the kubelet refuses the driver"), "{output:?}");
+        ensure!(String::from_utf8_lossy(&output.stdout).contains("the kubelet rejected the driver"), "{output:?}");
         Ok(())
     })?;
     fixture.supervisor.serve(node, &pod)?;
     run(node.command("ip").args(["address", "add", "10.96.0.1/32", "dev", "lo"]))?;
-    wait_for("the kubelet takes the driver in", TIMEOUT, || {
+    wait_for("the kubelet registers the driver", TIMEOUT, || {
         let output = ready()?;
         ensure!(output.status.success(), "{output:?}");
         Ok(())
@@ -234,7 +250,7 @@ fn survives_api_outage(fixture: &mut Fixture) -> anyhow::Result<()> {
 fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
     let container_id = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
     let before = fixture.node.wait_running("first")?;
-    // Of this one the next kubelet finds a volume on its disk that nobody has mounted.
+    // After the reboot, the kubelet finds this pod's volume on disk with nothing mounted on it.
     fixture.node.create_pod("forgotten", app_pod(&fixture.node, Some(GROUP)))?;
     let forgotten = uid(&fixture.node.wait_running("forgotten")?)?;
     fixture.node.request("DELETE", "/api/v1/namespaces/default/pods/forgotten?gracePeriodSeconds=0", None)?;
@@ -242,7 +258,7 @@ fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
     fixture.node.start_controllers()?;
     let after = wait_for("the pod runs again", TIMEOUT, || {
         let after = fixture.node.wait_running("first")?;
-        ensure!(container_id(&before) != container_id(&after), "the API shows the container of before");
+        ensure!(container_id(&before) != container_id(&after), "the API still shows the old container");
         Ok(after)
     })?;
     fixture.supervisor.start(&fixture.node)?;
@@ -252,19 +268,19 @@ fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
 
 fn cleans_up_deleted_pod(fixture: &mut Fixture) -> anyhow::Result<()> {
     let uid = uid(&fixture.node.wait_running("first")?)?;
-    ensure!(!leftovers(&fixture.node, &uid)?.is_empty(), "this test looks for the wrong things");
+    ensure!(!leftovers(&fixture.node, &uid)?.is_empty(), "leak detection is broken: found nothing for a running pod");
     site::replace_driver(&fixture.node, || fixture.node.delete_pod("first"))?;
     wait_for_cleanup(&fixture.node, &uid)
 }
 
 fn wait_for_cleanup(node: &Node, uid: &str) -> anyhow::Result<()> {
-    wait_for("nothing is left of the pod", TIMEOUT, || match leftovers(node, uid)? {
+    wait_for("the pod's directories and mounts are removed", TIMEOUT, || match leftovers(node, uid)? {
         remaining if remaining.is_empty() => Ok(()),
         remaining => bail!("{remaining:#?}"),
     })
 }
 
-/// Folders and mounts of a pod on the node.
+/// Returns the directories and mounts of a pod that exist on the node.
 fn leftovers(node: &Node, uid: &str) -> anyhow::Result<Vec<String>> {
     let dirs = [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}")];
     let table = mounts(node, "1")?;

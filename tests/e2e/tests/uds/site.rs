@@ -1,4 +1,5 @@
-//! What a site does with `deploy/kubernetes`: it applies the manifests, with its own images and the supervisor's user in them.
+//! Deploys `deploy/kubernetes` as an operator would: applies the manifests after filling in the
+//! images and the supervisor's user.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,18 +13,18 @@ use serde_json::{Value, json};
 
 use super::supervisor::USER;
 
-/// Where supervisors ask for sockets.
+/// Path of the broker socket.
 pub(crate) const BROKER: &str = "/run/aether/uds/broker.sock";
-/// The namespace that a site makes for the manifests.
+/// Namespace that the operator creates for the manifests.
 const NAMESPACE: &str = "nova-system";
-/// Objects of examples are not for every cluster.
+/// The example manifest, which is not part of a deployment.
 const EXAMPLE: &str = "example.yaml";
-/// The DaemonSet of the driver.
+/// Name of the driver's DaemonSet.
 const DAEMON_SET: &str = "nova-uds-csi";
-/// Where its pods are.
+/// API path of the driver's pods.
 const PODS: &str = "/api/v1/namespaces/kube-system/pods";
 
-/// Applies all manifests, in the order of their names. What they run starts with the controllers.
+/// Applies all manifests in file name order. Their pods start once the controllers are running.
 pub(crate) fn apply(node: &Node) -> anyhow::Result<()> {
     node.request("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": NAMESPACE}})))?;
     let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
@@ -34,7 +35,7 @@ pub(crate) fn apply(node: &Node) -> anyhow::Result<()> {
             if is_driver {
                 customize_driver_pod(node, &mut object["spec"]["template"]["spec"]);
             }
-            // Nothing else of what runs on nodes is needed here.
+            // The other DaemonSets are not needed here.
             if is_driver || kind != "DaemonSet" {
                 node.request("POST", &collection, Some(&object))?;
             }
@@ -64,7 +65,7 @@ fn customize_driver_pod(node: &Node, pod: &mut Value) {
     }
 }
 
-/// Waits until the kubelet has taken the driver in, as every scheduler and operator can see.
+/// Waits until the kubelet has registered the driver and listed it in the CSINode object.
 pub(crate) fn wait_registered(node: &Node) -> anyhow::Result<()> {
     wait_for("CSINode lists the driver", TIMEOUT, || {
         let found = node.request("GET", &format!("/apis/storage.k8s.io/v1/csinodes/{NODE_NAME}"), None)?;
@@ -73,16 +74,17 @@ pub(crate) fn wait_registered(node: &Node) -> anyhow::Result<()> {
     })
 }
 
-/// Deletes the driver's pod and waits for the one that its DaemonSet makes instead. `meanwhile` is done while there is none.
+/// Deletes the driver's pod and waits for the DaemonSet to replace it. `while_down` runs in
+/// between.
 pub(crate) fn replace_driver(node: &Node, while_down: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let old = driver_pods(node)?.pop().context("the driver has a pod")?;
-    let name = old["metadata"]["name"].as_str().context("a name")?;
+    let old = driver_pods(node)?.pop().context("the driver has no pod")?;
+    let name = old["metadata"]["name"].as_str().context("pod has no name")?;
     node.request("DELETE", &format!("{PODS}/{name}"), None)?;
     while_down()?;
-    wait_for("another pod of the driver", TIMEOUT, || {
+    wait_for("a new driver pod is running", TIMEOUT, || {
         let pods = driver_pods(node)?;
         let is_new = |pod: &&Value| pod["metadata"]["uid"] != old["metadata"]["uid"];
-        let new = pods.iter().find(is_new).context("there is none")?;
+        let new = pods.iter().find(is_new).context("no new pod")?;
         ensure!(new["status"]["containerStatuses"][0]["state"]["running"].is_object(), "{}", new["status"]);
         Ok(())
     })?;

@@ -1,4 +1,4 @@
-//! A supervisor on the Kubernetes node, as a user that is not root, and who calls the apps behind it.
+//! A rootless supervisor on the Kubernetes node, and clients for the apps behind it.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -18,14 +18,14 @@ use nova_e2e::programs::load::LoadOutcome;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Its user and group, which the broker of the node must know.
+/// UID and GID of the supervisor, which the broker must allow.
 pub(crate) const USER: u32 = 990;
-/// The socket of every app.
+/// File name of every app's socket.
 pub(crate) const SOCKET: &str = "app.sock";
-/// What callers ask for, and whom.
+/// Path and host of client requests.
 const PATH: &str = "/v1/orders/1";
 const HOST: &str = "app.t.nova";
-/// Seconds after which callers start anew, until they are told to stop.
+/// Length of one load round in seconds.
 const ROUND_SECS: &str = "3";
 
 const RULES: &str = r#"external_cas:
@@ -38,19 +38,19 @@ rules:
     http: { methods: [GET], paths: ["/v1/**"] }
 "#;
 
-/// Its files, which outlive a reboot of the node.
+/// The supervisor's files, which persist across node reboots.
 pub(crate) struct Supervisor {
     dir: TempDir,
     bins: PathBuf,
     broker: String,
-    /// Certificate and key of the CA of the workloads.
+    /// Certificate and key of the workload CA.
     ca_identity: String,
-    /// Chain and key of who calls.
+    /// Client certificate chain and key.
     client_identity: String,
 }
 
 impl Supervisor {
-    /// Writes its files. It reaches apps through this broker.
+    /// Writes the supervisor's files. It will reach apps through `broker`.
     pub(crate) fn new(stage: &Artifacts, broker: &str) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-uds-").tempdir()?;
         let (ca, client_ca) =
@@ -60,14 +60,21 @@ impl Supervisor {
         fs::write(path.join("roots.pem"), ca.certificate())?;
         fs::write(path.join("callers.pem"), client_ca.certificate())?;
         fs::write(path.join("rules.yaml"), RULES)?;
-        // Rules are about workloads, whichever pod runs them.
-        fs::write(path.join("endpoints.yaml"), endpoints("pod-of-later", "10.64.3.1"))?;
+        // Rules refer to workloads, so the pod UID is only a placeholder.
+        fs::write(path.join("endpoints.yaml"), endpoints("placeholder", "10.64.3.1"))?;
         publish_bundle(&stage.bins, path)?;
         chown(path, Some(USER), Some(USER))?;
-        Ok(Self { dir, bins: stage.bins.clone(), broker: broker.to_owned(), ca_identity: ca.identity(), client_identity })
+        Ok(Self {
+            dir,
+            bins: stage.bins.clone(),
+            broker: broker.to_owned(),
+            ca_identity: ca.identity(),
+            client_identity,
+        })
     }
 
-    /// Starts it on the node, where it sees what is mounted there and can mount nothing for others.
+    /// Starts the supervisor in a slave mount namespace, so that it sees the node's mounts but
+    /// cannot propagate its own.
     pub(crate) fn start(&self, node: &Node) -> anyhow::Result<()> {
         let handover = SecretPipe::new(&self.ca_identity)?;
         let dir = self.dir.path();
@@ -78,15 +85,15 @@ impl Supervisor {
         node.start_program("supervisor", namespace.into_iter().chain(program))
     }
 
-    /// Tells it where the app is, and waits until callers are answered.
+    /// Adds `pod` as an endpoint and waits until a request to it succeeds.
     pub(crate) fn serve(&self, node: &Node, pod: &Value) -> anyhow::Result<()> {
-        let uid = pod["metadata"]["uid"].as_str().context("the uid of the pod")?;
+        let uid = pod["metadata"]["uid"].as_str().context("pod has no UID")?;
         fs::write(self.dir.path().join("endpoints.yaml"), endpoints(uid, pod_ip(pod)?))?;
-        let result = wait_for("a caller is answered", TIMEOUT, || self.send_request(node, pod));
+        let result = wait_for("a request succeeds", TIMEOUT, || self.send_request(node, pod));
         result.with_context(|| {
             let log = fs::read_to_string(node.path("/var/log/supervisor")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            format!("the supervisor said:\n{}", lines[lines.len().saturating_sub(25)..].join("\n"))
+            format!("supervisor log:\n{}", lines[lines.len().saturating_sub(25)..].join("\n"))
         })
     }
 
@@ -94,12 +101,13 @@ impl Supervisor {
         let handover = SecretPipe::new(&self.client_identity)?;
         let mut client = node.command(self.bins.join("nova-lab"));
         client.args(["client", "--connect", &format!("{}:443", pod_ip(pod)?), "--sni", HOST, "--get", PATH]);
-        let outcome: client::ClientOutcome = serde_json::from_slice(&run(self.with_identity(&mut client, &handover))?.stdout)?;
+        let outcome: client::ClientOutcome =
+            serde_json::from_slice(&run(self.with_identity(&mut client, &handover))?.stdout)?;
         ensure!(outcome.status == Some(200) && outcome.body.contains("served_by"), "{outcome:?}");
         Ok(())
     }
 
-    /// Calls on kept connections, and tries nothing twice, until it is over.
+    /// Sends requests over keep-alive connections, without retries, until `stop` is set.
     pub(crate) fn run_load(&self, node: &Node, pod: &Value, stop: &AtomicBool) -> anyhow::Result<LoadOutcome> {
         let (to, url) = (format!("tcp:{}:443", pod_ip(pod)?), format!("https://{HOST}{PATH}"));
         let mut total = LoadOutcome::default();
@@ -119,9 +127,9 @@ impl Supervisor {
     }
 }
 
-/// The address of a pod, as the API shows it.
+/// Returns the pod's IP address from its status.
 fn pod_ip(pod: &Value) -> anyhow::Result<&str> {
-    pod["status"]["podIP"].as_str().context("the address of the pod")
+    pod["status"]["podIP"].as_str().context("pod has no IP address")
 }
 
 fn endpoints(pod: &str, ip: &str) -> String {
@@ -132,7 +140,7 @@ fn endpoints(pod: &str, ip: &str) -> String {
     )
 }
 
-/// One thread, so that callers who come later find the connections to the app that others have opened.
+/// Uses one worker thread, so that later clients reuse the pooled connections to the app.
 fn configuration(dir: &str, broker: &str, ca_fd: i32) -> String {
     format!(
         "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = 1\nuid = {USER}\ngid = {USER}\n\n\

@@ -1,4 +1,5 @@
-//! One virtual machine, from image to power-off. It has no device but a serial port: its vsock is the kernel's loopback.
+//! Builds and runs the test VM. Its only device is a serial port, and its vsock transport is the
+//! kernel's loopback.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,16 +12,16 @@ use nova_images::cpio::Archive;
 use nova_images::{ImageSpec, Machine, add_program};
 use serde::Deserialize;
 
-/// From the start of QEMU to its end; about 20 s beside a compiler.
+/// Limit on QEMU's run time. A run takes about 20 s on a loaded machine.
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 const MISSING_KERNEL: &str = "no guest kernel; run `cargo xtask test --ci`";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// What the guest loads: no transport but the loopback, so no CID leads anywhere else.
+/// Kernel modules to load. Loopback is the only transport, so no CID can reach outside the VM.
 const MODULES: [&str; 3] = ["vsock", "vmw_vsock_virtio_transport_common", "vsock_loopback"];
-/// Given to the relay by nova-init, and to the checks, which play the supervisor.
+/// Boot token shared by the relay (through nova-init) and the checks, which act as the supervisor.
 const TOKEN: &str = "a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5";
 
-/// What one check said.
+/// Result of one check.
 #[derive(Deserialize)]
 pub(crate) struct CheckResult {
     check: String,
@@ -28,36 +29,37 @@ pub(crate) struct CheckResult {
     pub(crate) detail: String,
 }
 
-/// What the machine said.
+/// Output of a VM run.
 pub(crate) struct VmOutput {
-    /// By name.
+    /// Results by check name.
     pub(crate) checks: BTreeMap<String, CheckResult>,
     pub(crate) serial: String,
     pub(crate) exit_summary: String,
 }
 
-/// Boots it and reads what it says.
+/// Boots the VM and parses its console output.
 pub(crate) fn run(stage: &Artifacts) -> VmOutput {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let initrd = dir.path().join("initrd.cpio");
     build_image(stage, &initrd);
     let serial = dir.path().join("serial.log");
     let start = Instant::now();
     let mut qemu = Qemu::start(stage.kernel.as_deref().expect(MISSING_KERNEL), &initrd, &serial);
     let exit_summary = qemu.wait(start + RUN_TIMEOUT);
-    let exit_summary = format!("the machine ran for {:.1} s and {exit_summary}", start.elapsed().as_secs_f64());
+    let exit_summary = format!("the VM ran for {:.1} s and {exit_summary}", start.elapsed().as_secs_f64());
     let text = fs::read(&serial).unwrap_or_default();
     let serial = String::from_utf8_lossy(&text).replace('\r', "");
     let checks = serial.lines().filter_map(parse).map(|check| (check.check.clone(), check)).collect();
     VmOutput { checks, serial, exit_summary }
 }
 
-/// The console is shared with everything that speaks in the guest: a check's object ends its line, but need not begin it.
+/// Parses a check result. Other guest processes share the console, so the JSON object ends its line
+/// but may not start it.
 fn parse(line: &str) -> Option<CheckResult> {
     serde_json::from_str(line.get(line.find("{\"check\":")?..)?).ok()
 }
 
-/// novalet's image for microVMs, and behind it what only this machine has.
+/// Writes the node agent's microVM image, followed by an archive with the test binaries.
 fn build_image(stage: &Artifacts, initrd: &Path) {
     let base = ImageSpec {
         bin_dir: stage.bins.clone(),
@@ -69,15 +71,16 @@ fn build_image(stage: &Artifacts, initrd: &Path) {
         extra_modules: vec!["vsock_loopback".into()],
         extra_files: Vec::new(),
     };
-    let base = base.build(&initrd.with_extension("base")).expect("the base image");
-    base.write_with_pod_segment(guest_json().as_bytes(), initrd).expect("the guest's configuration");
+    let base = base.build(&initrd.with_extension("base")).unwrap();
+    base.write_with_pod_segment(guest_json().as_bytes(), initrd).unwrap();
     let mut extra = Archive::default();
-    for (program, archive_path) in [("examples/vsock_check", "nova/vsock_check"), ("nova-supervisor", "nova/nova-supervisor")]
+    for (program, archive_path) in
+        [("examples/vsock_check", "nova/vsock_check"), ("nova-supervisor", "nova/nova-supervisor")]
     {
-        add_program(&mut extra, &stage.bins.join(program), archive_path).expect("a program that was built");
+        add_program(&mut extra, &stage.bins.join(program), archive_path).expect("test binary is not built");
     }
-    let mut file = fs::OpenOptions::new().append(true).open(initrd).expect("the image");
-    extra.write(&mut file).expect("written");
+    let mut file = fs::OpenOptions::new().append(true).open(initrd).unwrap();
+    extra.write(&mut file).unwrap();
 }
 
 fn guest_json() -> String {
@@ -94,13 +97,14 @@ fn guest_json() -> String {
     config.to_string()
 }
 
-/// A running QEMU. Dropping it kills it, and so does our own end.
+/// A running QEMU process, killed on drop or when the test process dies.
 struct Qemu(Child);
 
 impl Qemu {
     fn start(kernel: &Path, initrd: &Path, serial: &Path) -> Self {
-        // Under the emulator this machine type has nothing to calibrate the TSC against.
-        let cmdline = "console=ttyS0 panic=-1 quiet tsc_early_khz=2600000 nova.vsock_check -- --config /nova/guest.json";
+        // Under emulation, this machine type has no reference clock for TSC calibration.
+        let cmdline =
+            "console=ttyS0 panic=-1 quiet tsc_early_khz=2600000 nova.vsock_check -- --config /nova/guest.json";
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "qemu-system-x86_64", "-no-user-config", "-nodefaults", "-display", "none"])
             .args(["-no-reboot", "-nic", "none", "-accel", "tcg", "-cpu", "max", "-machine", "microvm"])
@@ -112,16 +116,16 @@ impl Qemu {
             .arg(initrd)
             .stdin(Stdio::null())
             .spawn();
-        Self(child.expect("setpriv and QEMU were found"))
+        Self(child.expect("failed to start QEMU through setpriv"))
     }
 
     fn wait(&mut self, deadline: Instant) -> String {
         loop {
             match self.0.try_wait() {
-                Ok(Some(status)) => return format!("QEMU ended with {status}"),
-                Ok(None) if Instant::now() >= deadline => return format!("was stopped after {RUN_TIMEOUT:?}"),
+                Ok(Some(status)) => return format!("QEMU exited with {status}"),
+                Ok(None) if Instant::now() >= deadline => return format!("was killed after {RUN_TIMEOUT:?}"),
                 Ok(None) => std::thread::sleep(POLL_INTERVAL),
-                Err(error) => return format!("cannot be waited for: {error}"),
+                Err(error) => return format!("waiting for QEMU failed: {error}"),
             }
         }
     }
@@ -129,7 +133,7 @@ impl Qemu {
 
 impl Drop for Qemu {
     fn drop(&mut self) {
-        // Both fail only when it has ended already.
+        // Both fail only if QEMU has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

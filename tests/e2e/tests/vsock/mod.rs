@@ -1,4 +1,5 @@
-//! The guest link over AF_VSOCK, in a virtual machine of its own: no test ever opens AF_VSOCK on the machine it runs on.
+//! Tests the guest link over `AF_VSOCK` inside a dedicated VM. No test opens `AF_VSOCK` sockets on
+//! the host.
 //!
 //! ```text
 //! nova-init, nova-relay, nova-supervisor, examples/vsock_check -> image -> QEMU, emulated -> serial log -> results
@@ -15,28 +16,28 @@ use crate::scenario::check_all;
 
 /// Listed here so that a check that did not run fails.
 const CHECKS: &[&str] = &[
-    "the supervisor's port can be taken only once",
-    "the relay's presence arrives as the peer's CID",
-    "a proxy connection arrives as the peer's CID and keeps half-close",
-    "a dependency connection names what it wants, not who wants it",
-    "a hello that names another workload is still the peer's",
-    "another endpoint's boot token is refused as the peer's",
-    "a hello that only the host may send is refused",
-    "bytes that are no hello are refused",
-    "a guest that says nothing is closed after two seconds",
-    "dialling the host by its other CID changes nobody's identity",
-    "a process cannot choose the CID that it dials from",
-    "a port that the guest does not declare is absent",
-    "a port on which the app does not listen is refused",
+    "the supervisor's port can be bound only once",
+    "a presence connection is identified by peer CID",
+    "a proxy connection is identified by peer CID and supports half-close",
+    "a dependency hello carries the target, not the source",
+    "a hello naming another workload is attributed to the peer",
+    "another endpoint's boot token is rejected and attributed to the peer",
+    "a host-only hello from a guest is rejected",
+    "a malformed hello is rejected",
+    "an incomplete hello times out after two seconds",
+    "connecting to the host CID does not change the peer identity",
+    "a process cannot choose its source CID",
+    "an undeclared port reports Absent",
+    "a port without a listener reports Refused",
     "a wrong boot token is denied",
-    "a relay closes a peer that is not its host",
-    "a guest that waits for its configuration takes none that is not its host's",
-    "a port on which no relay listens fails at once",
-    "a CID that no guest has fails at once",
-    "the server speaks first and 8 MiB go each way, then the end",
-    "the app ends its side first and still gets everything",
-    "200 connections at once are all served",
-    "the whole supervisor closes a CID that no endpoint has",
+    "the relay rejects a peer other than the host",
+    "an unconfigured guest accepts a configuration only from the host",
+    "connecting to a port without a relay fails immediately",
+    "connecting to an unknown CID fails immediately",
+    "a server-first stream carries 8 MiB each way, then EOF",
+    "the app receives all data after half-closing",
+    "200 concurrent connections are all served",
+    "the supervisor process closes connections from an unknown CID",
 ];
 
 #[test]

@@ -1,5 +1,7 @@
-//! Marks of the processes that outlive the agent: empty files whose names say which process it is. Records say more, but one that cannot be
-//! read names no process, and what it was about must not run on unseen.
+//! Marker files for processes that outlive the agent.
+//!
+//! A marker is an empty file whose name identifies the process. It lets the next agent find and
+//! stop a process even if the corresponding record is corrupt.
 
 mod strays;
 
@@ -8,23 +10,23 @@ use std::path::{Path, PathBuf};
 
 use super::ProcessRecord;
 
-/// The marks of a run dir.
+/// The directory of process markers.
 #[derive(Debug, Clone)]
 pub struct ProcessMarkers(PathBuf);
 
 impl ProcessMarkers {
-    /// Those in `run_dir`.
+    /// Returns the markers in `run_dir`.
     #[must_use]
     pub fn new(run_dir: &Path) -> Self {
         Self(run_dir.join("state/processes"))
     }
 
-    /// Marks a process, and says which file to remove when it has ended.
+    /// Creates a marker for `process` and returns its path, to be removed when the process exits.
     pub(super) fn create(&self, process: &ProcessRecord) -> PathBuf {
         let ProcessRecord { name, pid, started, .. } = process;
         let marker = self.0.join(format!("{name} {pid} {started}"));
         if let Err(error) = fs::create_dir_all(&self.0).and_then(|()| fs::write(&marker, "")) {
-            tracing::warn!(%error, "cannot write {}: mend it before this agent is started anew", marker.display());
+            tracing::warn!(%error, "failed to write {}: fix this before restarting the agent", marker.display());
         }
         marker
     }

@@ -1,4 +1,4 @@
-//! Processes that are marked and that nobody knows any more.
+//! Cleanup of marked processes that no record refers to.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,11 +9,12 @@ use futures_util::future::join_all;
 use super::{ProcessMarkers, parse_marker};
 use crate::children::{ManagedProcess, ProcessRecord};
 
-/// Time for what is ended: it may be a supervisor with connections.
+/// Grace period for a stray process, which may be a supervisor with open connections.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 impl ProcessMarkers {
-    /// Ends what an agent before us has started and no record names: one of them was damaged, or could not be written.
+    /// Stops all marked processes that are not in `known`. These exist when a previous agent's
+    /// record was corrupted or never written.
     pub(crate) async fn stop_strays(&self, known: &[ProcessRecord]) {
         let mut strays = Vec::new();
         for marker in fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path()) {
@@ -29,7 +30,7 @@ impl ProcessMarkers {
 
 async fn stop_stray(process: Option<ProcessRecord>, marker: PathBuf) {
     if let Some(mut managed) = process.and_then(|process| ManagedProcess::adopt(&process, GRACE_PERIOD)) {
-        tracing::warn!(pid = managed.pid(), "a {} that no readable record names is ended", managed.name());
+        tracing::warn!(pid = managed.pid(), "stopping stray {} process that has no readable record", managed.name());
         managed.stop().await;
     }
     let _ = fs::remove_file(marker);
@@ -47,22 +48,22 @@ mod tests {
 
     #[tokio::test]
     async fn stops_only_unrecorded_processes() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let markers = ProcessMarkers::new(dir.path());
         let start = || {
-            let child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("starts");
-            let process = ProcessRecord::from_pid("vhost-device", child.id(), PathBuf::from("its.log")).expect("it runs");
+            let child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+            let process = ProcessRecord::from_pid("vhost-device", child.id(), PathBuf::from("its.log")).unwrap();
             let marker = markers.create(&process);
             (child, process, marker)
         };
-        let has_exited = |child: &mut Child| child.try_wait().expect("a child").is_some();
+        let has_exited = |child: &mut Child| child.try_wait().unwrap().is_some();
         let ((mut recorded, process, recorded_marker), (mut stray, _, stray_marker)) = (start(), start());
         markers.stop_strays(std::slice::from_ref(&process)).await;
         assert!(has_exited(&mut stray) && !has_exited(&mut recorded));
         assert!(recorded_marker.exists() && !stray_marker.exists());
-        recorded.kill().expect("killed");
-        recorded.wait().expect("reaped");
+        recorded.kill().unwrap();
+        recorded.wait().unwrap();
         markers.stop_strays(&[process]).await;
-        assert!(!recorded_marker.exists(), "nothing is left to find");
+        assert!(!recorded_marker.exists(), "stale marker must be removed");
     }
 }

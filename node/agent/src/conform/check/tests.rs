@@ -1,4 +1,4 @@
-//! An agent that keeps all rules, and one for each that breaks it.
+//! Checker tests: one conforming agent, and a violation of each rule.
 
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::endpoint_update::Op;
@@ -10,7 +10,7 @@ use super::*;
 const COOLDOWN: Duration = Duration::from_secs(1);
 const NONE: [Rule; 0] = [];
 
-/// An agent whose every word the test decides.
+/// A scripted node agent.
 struct FakeAgent {
     checker: Checker,
     revision: u64,
@@ -18,7 +18,7 @@ struct FakeAgent {
 }
 
 impl FakeAgent {
-    /// Slot 0 is connected and knows that there are no pods.
+    /// Starts with slot 0 connected and an empty snapshot sent.
     fn new() -> Self {
         let checker = Checker::new(Expectations { cooldown: COOLDOWN, dedicated: String::new() });
         let mut agent = Self { checker, revision: 0, at: Duration::ZERO };
@@ -52,17 +52,18 @@ impl FakeAgent {
 
     fn report_phase(&mut self, endpoint: &Endpoint, phase: Phase) {
         let (pod_uid, generation) = (endpoint.pod_uid.clone(), endpoint.generation);
-        self.checker.on_status(0, &EndpointStatus { pod_uid, generation, phase: phase as i32, ..EndpointStatus::default() });
+        self.checker
+            .on_status(0, &EndpointStatus { pod_uid, generation, phase: phase as i32, ..EndpointStatus::default() });
     }
 
-    /// Takes a pod to READY as it should be.
+    /// Moves a pod to READY following the protocol.
     fn serve(&mut self, endpoint: &Endpoint) {
         self.upsert(endpoint);
         self.report_phase(endpoint, Phase::Healthy);
         self.upsert(&in_state(endpoint, State::Ready));
     }
 
-    /// The broken rules.
+    /// Returns the violated rules.
     fn violations(&self) -> Vec<Rule> {
         let verdicts = self.checker.verdicts().into_iter();
         verdicts.filter(|verdict| verdict.outcome == Outcome::Broken).map(|verdict| verdict.rule).collect()
@@ -146,7 +147,7 @@ fn detects_ip_reuse_during_cooldown() {
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));
     agent.upsert(&pod("b", 1));
-    assert_eq!(agent.violations(), [Rule::AddressRests], "two have it at once");
+    assert_eq!(agent.violations(), [Rule::AddressRests], "two pods hold the address at once");
 }
 
 #[test]
@@ -181,7 +182,7 @@ fn detects_duplicate_or_misordered_updates() {
     assert_eq!(agent.violations(), [Rule::NothingTwice]);
     let mut agent = FakeAgent::new();
     agent.snapshot(Vec::new());
-    assert_eq!(agent.violations(), [Rule::NothingTwice], "nothing is new in it");
+    assert_eq!(agent.violations(), [Rule::NothingTwice], "the snapshot changes nothing");
     let mut agent = FakeAgent::new();
     agent.revision = 0;
     agent.upsert(&pod("a", 1));
@@ -207,9 +208,9 @@ fn detects_restart_on_reconnect() {
 fn checks_live_slots_only_when_settled() {
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));
-    assert!(agent.checker.is_settled(false) && !agent.checker.is_settled(true), "it waits for READY");
+    assert!(agent.checker.is_settled(false) && !agent.checker.is_settled(true), "the pod is still pending");
     agent.checker.on_connect(1);
-    assert!(!agent.checker.is_settled(false), "the second one has heard nothing");
+    assert!(!agent.checker.is_settled(false), "slot 1 has received no update");
     assert_eq!(agent.violations(), NONE);
     agent.checker.check_live_slots();
     assert_eq!(agent.violations(), [Rule::LiveSlots]);
@@ -222,6 +223,6 @@ fn reports_invalid_endpoint_reasons() {
     agent.upsert(&Endpoint { isolation: "dedicated".into(), workload_ip: "10.64.3.22".into(), ..pod("b", 1) });
     assert_eq!(agent.violations(), [Rule::WholeEndpoints, Rule::OwnEndpoints]);
     let verdicts = agent.checker.verdicts();
-    let observed = &verdicts.iter().find(|verdict| verdict.rule == Rule::WholeEndpoints).expect("judged").seen;
+    let observed = &verdicts.iter().find(|verdict| verdict.rule == Rule::WholeEndpoints).unwrap().seen;
     assert!(observed.contains("bad_token: ") && observed.contains("bad_ip: "), "{observed}");
 }

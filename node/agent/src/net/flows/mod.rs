@@ -1,7 +1,8 @@
-//! The flows of the node's addresses in Open vSwitch, where `--ovs-bridge` names one: the templates of `deploy/ovs`, filled in and given to
-//! `ovs-ofctl`, each file as a whole or not at all.
+//! Manages the Open vSwitch flows for the node's addresses when `--ovs-bridge` is set. The flow
+//! templates are filled in and applied atomically with `ovs-ofctl --bundle`.
 //!
-//! A flow's cookie names the address that it is for, so that exactly the flows of one pod can be changed, removed and read back.
+//! Each flow's cookie encodes its address, so that exactly one pod's flows can be modified, deleted
+//! or listed.
 
 mod network;
 mod watch;
@@ -26,50 +27,56 @@ const READY_FLOWS: &str = include_str!("../../../../../deploy/ovs/ready.flows");
 const DRAINING_FLOWS: &str = include_str!("../../../../../deploy/ovs/draining.flows");
 const REMOVE_FLOWS: &str = include_str!("../../../../../deploy/ovs/gone.flows");
 
-/// Upper half of our cookies; the lower half is the address. That of the node's own flows is 0.0.0.0.
+/// Upper half of the agent's cookies. The lower half is the IPv4 address, or 0.0.0.0 for node-wide
+/// flows.
 const COOKIE_PREFIX: u64 = 0x6e6f_7661 << 32;
-/// Where the switch remembers connections of workloads: apart from what others on the bridge let it remember.
+/// Conntrack zone for workload connections, separate from those of other users of the bridge.
 const CONNTRACK_ZONE: &str = "28271";
-/// Seconds that the switch gets for an answer.
+/// Timeout argument for the OVS tools, in seconds.
 const TIMEOUT_ARG: &str = "--timeout=10";
 
-/// Options for a node whose workloads are behind Open vSwitch.
+/// Options for nodes whose workloads are behind Open vSwitch.
 #[derive(Debug, Clone, Args)]
 pub struct SwitchOptions {
-    /// Workload bridge of Open vSwitch, by name or by the path of its management socket: workloads get the flows of deploy/ovs there.
+    /// Open vSwitch bridge on which to install workload flows
+    ///
+    /// Either the bridge's name or the path of its management socket.
     #[arg(long = "ovs-bridge", value_name = "BRIDGE", requires = "gateway_mac", requires = "resolver")]
     pub bridge: Option<String>,
-    /// Port of that bridge to the supervisor's network namespace.
+    /// Bridge port that leads to the supervisor's network namespace
     #[arg(long = "ovs-supervisor-port", value_name = "PORT", default_value = "sup")]
     pub supervisor_port: String,
-    /// Port of that bridge to the VPC.
+    /// Bridge port that leads to the VPC
     #[arg(long = "ovs-vpc-port", value_name = "PORT", default_value = "patch-vpc")]
     pub vpc_port: String,
-    /// Hardware address of the VPC's gateway, as the switch answers ARP for it.
+    /// MAC address of the VPC gateway, used in the switch's ARP replies
     #[arg(long = "ovs-gateway-mac", value_name = "MAC", requires = "bridge")]
     pub gateway_mac: Option<String>,
-    /// The VPC's resolver: all that the supervisor's own address may reach.
+    /// VPC resolver, the only host the supervisor's own address may reach
     #[arg(long = "ovs-resolver", value_name = "IP", requires = "bridge")]
     pub resolver: Option<Ipv4Addr>,
-    /// First management address of the dedicated supervisors that this agent starts: each has a network namespace and a port of the bridge
-    /// to itself, and the next address. The VPC must lead them to this node, and nobody else may have them.
+    /// First management address for agent-started dedicated supervisors
+    ///
+    /// Each gets the next address, its own network namespace and its own bridge port. The VPC must
+    /// route these addresses to this node and not use them elsewhere.
     #[arg(long = "ovs-dedicated-ip", value_name = "IP", requires = "bridge")]
     pub dedicated_ip: Option<Ipv4Addr>,
 }
 
-/// What comes in to a workload through the switch. What goes out is open in each.
+/// The inbound traffic that the switch allows to a workload. Outbound traffic is allowed in every
+/// mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IngressMode {
-    /// Replies to what its app called.
+    /// Only replies to the app's own connections.
     Replies,
-    /// Everybody.
+    /// All traffic.
     All,
-    /// Connections that are open, and replies.
+    /// Established connections and replies.
     Established,
 }
 
 impl IngressMode {
-    /// What the history says of it.
+    /// Returns the history event for entering this mode.
     #[must_use]
     pub fn step(self) -> Step {
         match self {
@@ -88,7 +95,7 @@ impl IngressMode {
     }
 }
 
-/// A port of the bridge to a supervisor, and what is behind it.
+/// A bridge port that leads to a supervisor, with the supervisor's addresses.
 #[derive(Debug)]
 struct SupervisorPort {
     name: String,
@@ -96,48 +103,48 @@ struct SupervisorPort {
     management: Ipv4Addr,
 }
 
-/// Why the switch does not have the flows that it should have.
+/// An error updating the switch.
 #[derive(Debug, thiserror::Error)]
 pub enum FlowError {
-    /// A program is missing or ended early.
+    /// A tool could not be run.
     #[error("cannot run {0}: install openvswitch-switch, iproute2, util-linux and ethtool")]
     Spawn(&'static str, #[source] io::Error),
-    /// A program failed.
-    #[error("{0} says: {1}; see that ovs-vswitchd runs and that bridge and ports are named as in the options --ovs-*")]
-    CommandFailed(&'static str, String),
-    /// The supervisor's namespace is not set up.
+    /// A tool exited with an error.
     #[error(
-        "the supervisor's network namespace reaches {0} over no gateway: give it its address and a default route first"
+        "{0} failed: {1}; check that ovs-vswitchd is running and that the bridge and ports match the --ovs-* options"
     )]
+    CommandFailed(&'static str, String),
+    /// The supervisor's network namespace has no gateway.
+    #[error("the supervisor's network namespace has no gateway to {0}: configure its address and default route first")]
     NoGateway(Ipv4Addr),
-    /// There are no templates for it.
-    #[error("{0} is no IPv4 address: only such have flows in deploy/ovs")]
+    /// The flow templates support only IPv4.
+    #[error("{0} is not an IPv4 address: the flows in deploy/ovs support only IPv4")]
     NotIpv4(IpAddr),
-    /// Its flows are what keeps a supervisor's port closed.
-    #[error("{0} is a supervisor's own address: give workloads and --ovs-dedicated-ip others")]
+    /// The address belongs to a supervisor, whose flows keep its port restricted.
+    #[error("{0} is a supervisor's own address: use different addresses for workloads and --ovs-dedicated-ip")]
     ReservedAddress(Ipv4Addr),
 }
 
-/// The bridge, and what is the same in all of its flows.
+/// Manages the agent's flows on one bridge.
 #[derive(Debug)]
 pub struct FlowManager {
     bridge: String,
-    /// The port to the supervisors that workloads share.
+    /// Port of the shared supervisors.
     shared: SupervisorPort,
-    /// Placeholders of the templates that have one value on this node.
+    /// Node-wide values of template placeholders.
     values: Vec<(&'static str, String)>,
-    /// Networks that are being removed, or could not be.
+    /// Networks that are being removed, or whose removal failed.
     closing: Mutex<BTreeSet<DedicatedNetwork>>,
-    /// Told when the switch has lost the flows of pods.
+    /// Signalled when the switch has lost the pods' flows.
     flows_lost: tokio::sync::watch::Sender<()>,
 }
 
 impl FlowManager {
-    /// Adds the node's own flows and removes those of others than `kept`, pods that are placed and dedicated supervisors that go on, if a
-    /// bridge is named at all. `namespace` is the shared supervisor's, as in `/run/netns`; ours without it.
+    /// Installs the node-wide flows and removes stale flows and networks. Returns `None` if no
+    /// bridge is configured.
     ///
-    /// # Errors
-    /// When that namespace has no gateway yet, or the switch refuses.
+    /// `retained` holds the addresses of placed pods and adopted dedicated supervisors. `namespace`
+    /// is the path of the shared supervisor's network namespace and defaults to the agent's.
     pub async fn open(
         options: &SwitchOptions,
         namespace: Option<&Path>,
@@ -168,7 +175,8 @@ impl FlowManager {
                 flows.close_network(network).await?;
             }
         }
-        // First: an agent of an earlier version has them among the node's, which are replaced then.
+        // Apply these first. Older agents installed them as node-wide flows, which the next line
+        // replaces.
         flows.apply(SUPERVISOR_FLOWS, &flows.shared, flows.shared.management).await?;
         flows.apply(NODE_FLOWS, &flows.shared, Ipv4Addr::UNSPECIFIED).await?;
         for ip in flows.installed_addresses().await? {
@@ -179,20 +187,23 @@ impl FlowManager {
         Ok(Some(flows))
     }
 
-    /// Lets `passage` come in to `ip`, by the port of its supervisor, which is the shared one without a network of its `own`.
-    /// [`Passage::Replies`] is first: the others only change what it made.
+    /// Atomically sets the inbound traffic allowed to `ip`, through the port of `network` or else
+    /// the shared port.
     ///
-    /// # Errors
-    /// When the switch refuses; all is as before then.
-    pub async fn set_ingress(&self, ip: IpAddr, network: Option<DedicatedNetwork>, mode: IngressMode) -> Result<(), FlowError> {
+    /// [`IngressMode::Replies`] must be applied first, because the other modes only modify its
+    /// flows.
+    pub async fn set_ingress(
+        &self,
+        ip: IpAddr,
+        network: Option<DedicatedNetwork>,
+        mode: IngressMode,
+    ) -> Result<(), FlowError> {
         let port = network.map(DedicatedNetwork::port);
         self.apply(mode.template(), port.as_ref().unwrap_or(&self.shared), self.check_workload_ip(ip)?).await
     }
 
-    /// Removes all flows of `ip`, and what the switch remembers of its connections: no reply to this workload gets to the next one.
-    ///
-    /// # Errors
-    /// When the switch refuses.
+    /// Removes all flows and conntrack entries of `ip`, so that replies to this workload cannot
+    /// reach the address's next owner.
     pub async fn remove(&self, ip: IpAddr) -> Result<(), FlowError> {
         let ip = self.check_workload_ip(ip)?;
         self.apply(REMOVE_FLOWS, &self.shared, ip).await?;
@@ -203,17 +214,20 @@ impl FlowManager {
         Ok(())
     }
 
-    /// `ip`, unless it is a supervisor's or the node's: without the flows that such a cookie names, a port is open to everything.
+    /// Checks that `ip` is not a supervisor's or the node's address. Removing the flows with such a
+    /// cookie would leave a port open to all traffic.
     fn check_workload_ip(&self, ip: IpAddr) -> Result<Ipv4Addr, FlowError> {
         let ip = require_ipv4(ip)?;
-        let is_reserved = ip.is_unspecified() || ip == self.shared.management || DedicatedNetwork(ip).namespace().exists();
+        let is_reserved =
+            ip.is_unspecified() || ip == self.shared.management || DedicatedNetwork(ip).namespace().exists();
         if is_reserved { Err(FlowError::ReservedAddress(ip)) } else { Ok(ip) }
     }
 
-    /// The addresses that have flows of ours.
+    /// Returns the addresses that have flows installed by the agent.
     async fn installed_addresses(&self) -> Result<BTreeSet<Ipv4Addr>, FlowError> {
         let cookie_filter = format!("cookie={COOKIE_PREFIX:#x}/0xffffffff00000000");
-        let dump = run("ovs-ofctl", &[TIMEOUT_ARG, "--no-stats", "dump-flows", &self.bridge, &cookie_filter], "").await?;
+        let dump =
+            run("ovs-ofctl", &[TIMEOUT_ARG, "--no-stats", "dump-flows", &self.bridge, &cookie_filter], "").await?;
         Ok(dump.lines().filter_map(flow_address).collect())
     }
 
@@ -235,7 +249,8 @@ impl FlowManager {
     }
 }
 
-/// How `ovs-vsctl` finds a bridge that was named: its database is beside its management socket. Both are words for a shell.
+/// Returns the shell-quoted `--db` option and bridge name for `ovs-vsctl`. If `bridge` is a socket
+/// path, the database is assumed to be in the same directory.
 fn vsctl_args(bridge: &str) -> (String, String) {
     match bridge.rsplit_once('/') {
         Some((dir, socket)) => {
@@ -245,7 +260,7 @@ fn vsctl_args(bridge: &str) -> (String, String) {
     }
 }
 
-/// One word for a shell, whatever is in it.
+/// Quotes `word` as a single shell word.
 fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
@@ -257,7 +272,8 @@ fn require_ipv4(ip: IpAddr) -> Result<Ipv4Addr, FlowError> {
     }
 }
 
-/// Whose flow a line of `dump-flows` is.
+/// Returns the address encoded in the cookie of a `dump-flows` line, if the agent installed the
+/// flow.
 fn flow_address(line: &str) -> Option<Ipv4Addr> {
     let (_, cookie) = line.split_once("cookie=0x")?;
     let cookie = u64::from_str_radix(cookie.split(',').next()?, 16).ok()?;
@@ -302,7 +318,9 @@ mod tests {
     fn rejects_reserved_workload_ips() {
         let flows = flows();
         for reserved in [flows.shared.management, Ipv4Addr::UNSPECIFIED] {
-            assert!(matches!(flows.check_workload_ip(reserved.into()), Err(FlowError::ReservedAddress(ip)) if ip == reserved));
+            assert!(
+                matches!(flows.check_workload_ip(reserved.into()), Err(FlowError::ReservedAddress(ip)) if ip == reserved)
+            );
         }
         assert!(flows.check_workload_ip(Ipv4Addr::new(10, 64, 3, 21).into()).is_ok());
     }
@@ -310,7 +328,10 @@ mod tests {
     #[test]
     fn ignores_foreign_flows() {
         assert_eq!(flow_address(" cookie=0x0, priority=0 actions=NORMAL"), None);
-        assert_eq!(flow_address(" cookie=0x6e6f76610a400315, table=1, priority=200"), Some(Ipv4Addr::new(10, 64, 3, 21)));
-        assert!(require_ipv4("fd00::1".parse().expect("an address")).is_err());
+        assert_eq!(
+            flow_address(" cookie=0x6e6f76610a400315, table=1, priority=200"),
+            Some(Ipv4Addr::new(10, 64, 3, 21))
+        );
+        assert!(require_ipv4("fd00::1".parse().unwrap()).is_err());
     }
 }

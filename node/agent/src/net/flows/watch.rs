@@ -1,5 +1,6 @@
-//! A switch that has crashed comes back without flows, and forwards everything then. What belongs to ports is added again here, and what
-//! belongs to a pod by that pod's task.
+//! Restores flows after a switch crash, which leaves it with no flows and forwarding everything.
+//!
+//! Node and port flows are restored here. Each pod's task restores its own.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -11,16 +12,16 @@ use tokio::sync::watch;
 use super::network::namespaces;
 use super::{FlowError, FlowManager, NODE_FLOWS, SUPERVISOR_FLOWS};
 
-/// How often the switch is asked.
+/// Interval between checks of the switch.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl FlowManager {
-    /// Changes when the flows of pods are lost.
+    /// Returns a receiver that is notified when the pods' flows have been lost.
     pub(crate) fn subscribe_flow_loss(&self) -> watch::Receiver<()> {
         self.flows_lost.subscribe()
     }
 
-    /// Sees to it that the switch has the flows of its ports, for ever.
+    /// Periodically restores missing node and port flows. Never returns.
     pub(crate) async fn reconcile_forever(self: Arc<Self>) -> Infallible {
         let mut was_failing = false;
         loop {
@@ -29,7 +30,7 @@ impl FlowManager {
             if let Err(error) = &restored
                 && !was_failing
             {
-                tracing::warn!(%error, "nobody knows whether the switch has its flows");
+                tracing::warn!(%error, "failed to reconcile OVS flows");
             }
             was_failing = restored.is_err();
         }
@@ -39,7 +40,8 @@ impl FlowManager {
         let installed = self.installed_addresses().await?;
         for network in namespaces().filter(|network| !installed.contains(&network.0)) {
             if !self.closing().contains(&network) {
-                // One that is being made has no port yet, and gets its flows with it.
+                // This fails for a network still being created, which gets its flows along with its
+                // port.
                 let _ = self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await;
             }
         }
@@ -48,7 +50,7 @@ impl FlowManager {
         }
         if !installed.contains(&Ipv4Addr::UNSPECIFIED) {
             self.apply(NODE_FLOWS, &self.shared, Ipv4Addr::UNSPECIFIED).await?;
-            tracing::warn!("the switch had lost its flows: they are added again");
+            tracing::warn!("the switch lost its flows, reinstalling them");
             self.flows_lost.send_replace(());
         }
         Ok(())

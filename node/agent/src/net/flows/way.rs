@@ -1,4 +1,4 @@
-//! How the shared supervisor's namespace reaches the VPC, and how programs are asked for it.
+//! Discovers the shared supervisor's route to the VPC, and runs external network tools.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::FlowError;
 
-/// How a supervisor's namespace reaches the VPC.
+/// The route from a supervisor's network namespace to the VPC.
 pub(super) struct VpcRoute {
     pub(super) gateway: Ipv4Addr,
     pub(super) source: Ipv4Addr,
@@ -19,7 +19,7 @@ pub(super) struct VpcRoute {
     pub(super) mtu: u32,
 }
 
-/// What `ip route get` says.
+/// JSON output of `ip route get`.
 #[derive(Deserialize)]
 struct Route {
     gateway: Option<Ipv4Addr>,
@@ -27,7 +27,7 @@ struct Route {
     dev: String,
 }
 
-/// What `ip link show` says.
+/// JSON output of `ip link show`.
 #[derive(Deserialize)]
 struct Link {
     address: String,
@@ -37,14 +37,15 @@ struct Link {
 impl VpcRoute {
     pub(super) async fn discover(namespace: Option<&Path>, resolver: Ipv4Addr) -> Result<Self, FlowError> {
         let no_gateway = || FlowError::NoGateway(resolver);
-        let route: Route = query_ip(namespace, &["route", "get", &resolver.to_string()]).await?.ok_or_else(no_gateway)?;
+        let route: Route =
+            query_ip(namespace, &["route", "get", &resolver.to_string()]).await?.ok_or_else(no_gateway)?;
         let link: Link = query_ip(namespace, &["link", "show", "dev", &route.dev]).await?.ok_or_else(no_gateway)?;
         let gateway = route.gateway.ok_or_else(no_gateway)?;
         Ok(Self { gateway, source: route.prefsrc, mac: link.address, mtu: link.mtu })
     }
 }
 
-/// The first thing that `ip` tells.
+/// Runs `ip -json` in `namespace` and returns the first result.
 async fn query_ip<T: DeserializeOwned>(namespace: Option<&Path>, args: &[&str]) -> Result<Option<T>, FlowError> {
     let output = match namespace.map(|path| format!("--net={}", path.display())) {
         Some(net) => run("nsenter", &[[net.as_str(), "ip", "-json"].as_slice(), args].concat(), "").await?,
@@ -59,7 +60,7 @@ pub(super) async fn run(program: &'static str, arguments: &[&str], input: &str) 
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(spawn_error)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that does not read to the end says why.
+        // If the program exits early, its stderr explains why.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
     let output = child.wait_with_output().await.map_err(spawn_error)?;

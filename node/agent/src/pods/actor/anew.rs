@@ -1,4 +1,4 @@
-//! What makes a boot end, so that another one takes its place.
+//! Decides when a change to the desired state requires restarting the guest.
 
 use nova_proto::control::State;
 
@@ -6,18 +6,21 @@ use super::PodInstance;
 use crate::generation::changed_immutable_field;
 use crate::placement::Placement;
 use crate::pods::endpoint::endpoint;
-use crate::pods::{Node, DesiredState};
+use crate::pods::{DesiredState, Node};
 
 impl PodInstance {
-    /// Whether `next` has another address or another supervisor, so that this one must let go of all before.
+    /// Returns whether `next` changes the address or supervisor, in which case all node resources
+    /// must be released first.
     pub(super) fn relocates(&self, next: &Placement) -> bool {
         let current = &self.placement;
         current.endpoint.ip != next.endpoint.ip || current.dedicated_workload() != next.dedicated_workload()
     }
 
-    /// Whether the guest must start anew. Supervisors take no boot back from DRAINING, nor from READY to PENDING.
+    /// Returns whether the guest must restart. Within one generation, supervisors reject
+    /// transitions out of `DRAINING` and from `READY` to `PENDING`.
     pub(super) fn is_stale(&self, desired: &DesiredState, node: &Node) -> bool {
-        let is_regression = self.published_state == State::Ready && desired.placement.endpoint.state == nova_model::State::Pending;
+        let is_regression =
+            self.published_state == State::Ready && desired.placement.endpoint.state == nova_model::State::Pending;
         is_regression
             || self.published_state == State::Draining
             || self.restarts != desired.restarts
@@ -26,7 +29,8 @@ impl PodInstance {
             || self.changes_immutable_field(&desired.placement, node)
     }
 
-    /// Whether supervisors take `next` only as a newer generation, for example because its identity is another one.
+    /// Returns whether `next` changes a field that is immutable within a generation, such as the
+    /// identity.
     fn changes_immutable_field(&self, next: &Placement, node: &Node) -> bool {
         let to_endpoint = |placement: &Placement| {
             let (backend, socket) = (node.backend(placement), node.delivery.resolve(placement));

@@ -1,4 +1,4 @@
-//! Before a guest is cut off, its app is asked to end: what it has not finished is lost with it.
+//! Graceful app shutdown before the guest is stopped, so that unfinished work is not lost.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -17,16 +17,21 @@ use super::{PodActor, PodInstance};
 use crate::placement::Placement;
 use crate::pods::{Goal, Node};
 
-/// For the guest to hear it. Where no app has started yet, nobody listens, and that is known at once.
+/// Time allowed to deliver the stop request. If no app has started, the connection fails
+/// immediately.
 const STOP_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// For the guest to end then: nova-init kills an app after 10 s, and a machine takes a moment to switch itself off.
+/// Time allowed for the guest to exit. nova-init kills the app after 10 s, and the VM then needs a
+/// moment to power off.
 const GUEST_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl PodActor {
-    /// Returns when the guest has ended, or will not by itself, or when nobody may wait for it any more.
+    /// Asks the app to stop and waits until the guest exits, the wait times out or the pod is
+    /// killed.
     pub(super) async fn shutdown_app(&mut self) {
-        // Whoever has started another guest ends its apps.
-        let Some(instance) = self.instance.as_ref().filter(|instance| !instance.guest.pids().is_empty()) else { return };
+        // Apps in externally started guests are stopped by their runtime.
+        let Some(instance) = self.instance.as_ref().filter(|instance| !instance.guest.pids().is_empty()) else {
+            return;
+        };
         let node = Arc::clone(&self.node);
         let grace_period = async {
             if request_stop(&node, instance).await {
@@ -39,12 +44,12 @@ impl PodActor {
             _ = self.desired_rx.wait_for(|desired| desired.goal == Goal::Killed) => {}
             () = grace_period => {}
         }
-        // An order that came meanwhile must be seen by the loop above us.
+        // The main loop must still see any change that `wait_for` consumed.
         self.desired_rx.mark_changed();
     }
 }
 
-/// Whether the guest has heard it.
+/// Sends the stop request and returns whether the guest received it.
 async fn request_stop(node: &Node, instance: &PodInstance) -> bool {
     let Some((address, _socket_fd)) = guest_address(node, &instance.placement) else { return false };
     let port = address.port(STOP_PORT);
@@ -52,8 +57,11 @@ async fn request_stop(node: &Node, instance: &PodInstance) -> bool {
     matches!(timeout(STOP_REQUEST_TIMEOUT, request).await, Ok(Ok(_)))
 }
 
-/// Where the guest is. Supervisor and VMM can write the folder of its socket, and a link there would lead us to sockets that only we may
-/// open: so it is found without following any, and the place is good for as long as what was found is open.
+/// Resolves the guest's vsock address without following symlinks.
+///
+/// The supervisor and the VMM can write to the socket's directory, and a planted symlink could
+/// redirect the agent to privileged sockets. The address is valid while the returned descriptor
+/// stays open.
 fn guest_address(node: &Node, placement: &Placement) -> Option<(GuestLocation, Option<OwnedFd>)> {
     if let Some(cid) = node.children.cids.get(placement.pod_uid()) {
         return Some((GuestLocation::Vsock { cid }, None));

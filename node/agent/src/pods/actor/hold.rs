@@ -1,4 +1,4 @@
-//! What the node holds for a pod, endpoint, route and address, and the order in which it is given back.
+//! Acquires a pod's route, and releases its endpoint, route and address in the right order.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::history::Step;
 use crate::net::routes::RouteError;
 use crate::pods::{Goal, Phase};
 
-/// From `SVID_READY` on.
+/// Phases from `SVID_READY` onwards.
 pub(super) const PHASES_WITH_SVID: [control::Phase; 5] = [
     control::Phase::SvidReady,
     control::Phase::Listening,
@@ -21,16 +21,24 @@ pub(super) const PHASES_WITH_SVID: [control::Phase; 5] = [
 ];
 
 impl PodActor {
-    /// Adds the route once a supervisor holds the SVID: from then on the pod may call out.
+    /// Adds the route once a supervisor holds the SVID, after which the pod may make outbound
+    /// calls.
     pub(super) async fn ensure_route(&mut self) {
-        let Some(resources) = self.resources.filter(|resources| !resources.routed && self.instance.is_some()) else { return };
+        let Some(resources) = self.resources.filter(|resources| !resources.routed && self.instance.is_some()) else {
+            return;
+        };
         if !self.node.table.any_reached(&self.uid(), resources.generation, &PHASES_WITH_SVID) {
             return;
         }
         let network = self.node.supervisors.network_of_pod(&self.uid());
         match self.node.routes.add(resources.address, network).await {
             Ok(false) => {}
-            Ok(true) => self.node.history.record(&self.uid(), resources.generation, Step::RouteAdded, resources.address.to_string()),
+            Ok(true) => self.node.history.record(
+                &self.uid(),
+                resources.generation,
+                Step::RouteAdded,
+                resources.address.to_string(),
+            ),
             Err(error) => return self.record_route_error(resources, &error),
         }
         self.resources = Some(PodResources { routed: true, ..resources });
@@ -60,7 +68,8 @@ impl PodActor {
         self.set_status(Phase::Stopped, generation, "");
     }
 
-    /// Drains, lets the app end, stops the guest and, when the pod does not come straight back, forgets endpoint and address.
+    /// Drains the endpoint, shuts down the app and stops the guest. If `release_resources` is set,
+    /// also removes the endpoint and releases the address.
     pub(super) async fn stop_instance(&mut self, goal: Goal, release_resources: bool) {
         if goal != Goal::Killed {
             self.drain().await;
@@ -79,7 +88,8 @@ impl PodActor {
         }
     }
 
-    /// Forgets the endpoint, and then its flows and its route: a route that goes first would black-hole live connections.
+    /// Removes the endpoint, then its flows and route. Removing the route first would black-hole
+    /// live connections.
     pub(super) async fn unregister(&mut self) {
         let Some(resources) = self.resources else { return };
         let uid = self.uid();
@@ -97,7 +107,9 @@ impl PodActor {
         let network = self.node.supervisors.network_of_pod(&uid);
         match self.node.routes.remove(resources.address, network).await {
             Ok(false) => {}
-            Ok(true) => self.node.history.record(&uid, resources.generation, Step::RouteRemoved, resources.address.to_string()),
+            Ok(true) => {
+                self.node.history.record(&uid, resources.generation, Step::RouteRemoved, resources.address.to_string())
+            }
             Err(error) => self.record_route_error(resources, &error),
         }
     }
@@ -134,7 +146,7 @@ impl PodActor {
                 () = tokio::time::sleep_until(deadline) => break Step::DrainTimedOut,
             }
         };
-        // An order that came meanwhile must be seen by the loop above us.
+        // The main loop must still see any change that `wait_for` consumed.
         self.desired_rx.mark_changed();
         node.history.record(&uid, generation, step, "");
     }

@@ -1,26 +1,34 @@
-//! What of a boot outlives the agent.
+//! Persists pod instances and resumes them after an agent restart.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{PodActor, PodResources, PodInstance};
+use super::{PodActor, PodInstance, PodResources};
 use crate::children::BootRecord;
 use crate::pods::{Node, Phase};
 
-/// Supervisors that have lost an agent call the next one after 5 s at the latest.
+/// Time allowed for supervisors to reconnect after an agent restart. Their backoff is capped at 5
+/// s.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl PodActor {
-    /// Goes on with the guest that an agent before us has started, if there is one.
+    /// Resumes the guest adopted from a previous agent process, if any.
     pub(super) fn resume(&mut self) {
         let adopted = self.node.adopted().remove(&self.uid());
         let Some(mut adopted) = adopted else { return };
         self.node.guests.resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement.socket_file);
         let (generation, address) = (adopted.generation, adopted.placement.endpoint.ip);
         let inherited = self.node.flows.is_some();
-        // Its flows are added again: the switch may have lost them.
-        let resources = PodResources { generation, address, routed: adopted.routed, flow_mode: None, inherited, flow_update_failed: false };
+        // Reinstall the flows, since the switch may have lost them.
+        let resources = PodResources {
+            generation,
+            address,
+            routed: adopted.routed,
+            flow_mode: None,
+            inherited,
+            flow_update_failed: false,
+        };
         self.resources = Some(resources);
         self.instance = Some(PodInstance {
             placement: adopted.placement,
@@ -32,11 +40,11 @@ impl PodActor {
             reconnect_deadline: Instant::now() + RECONNECT_TIMEOUT,
             supervisor_started: false,
         });
-        self.set_status(Phase::Pending, generation, "taken over; waiting for a supervisor");
+        self.set_status(Phase::Pending, generation, "adopted; waiting for a supervisor");
     }
 
-    /// Sees to it that a guest which was taken over has its own supervisor. If that cannot start, somebody may mend it meanwhile, so it is
-    /// tried again and again.
+    /// Ensures that an adopted guest's dedicated supervisor is running. Failures are retried
+    /// indefinitely, since an operator may fix the cause.
     pub(super) async fn ensure_supervisor(&mut self) {
         let Some(instance) = self.instance.as_mut().filter(|instance| !instance.supervisor_started) else { return };
         match self.node.ensure_supervisor(&instance.placement).await {
@@ -47,7 +55,8 @@ impl PodActor {
 }
 
 impl Node {
-    /// Writes down what the next agent must know of a boot. This comes before supervisors are told, so that nobody goes back to less.
+    /// Persists the instance for the next agent process. Call this before publishing to
+    /// supervisors, so that a restarted agent never publishes an older state.
     pub(super) fn persist_instance(&self, instance: &PodInstance, routed: bool) {
         let pod_uid = instance.placement.pod_uid();
         self.children.pods.update(pod_uid, |pod| {

@@ -1,13 +1,16 @@
-//! One task per pod walks it through its life:
+//! The per-pod task that drives the pod lifecycle.
 //!
 //! ```text
-//! address -> folders -> guest -> PENDING -(HEALTHY)-> READY -(SERVING)-> running
-//! running -> DRAINING -(DRAINED by every slot, or time)-> app ends -> remove -> guest stopped -> folders gone -> address rests
-//! restart: DRAINING -> app ends -> guest stopped -> guest -> PENDING with a higher generation; the address is kept
+//! start:   lease IP -> directories -> guest -> PENDING -(HEALTHY)-> READY -(SERVING)-> running
+//! stop:    DRAINING -(all slots DRAINED, or timeout)-> app exits -> remove -> stop guest ->
+//! cleanup -> IP cooldown
+//! restart: DRAINING -> app exits -> stop guest -> new guest -> PENDING with a higher generation
+//! and the same IP
 //! ```
 //!
-//! The supervisor never learns that a pod is ready before it has proven that it can reach it, and a guest is never
-//! stopped while a supervisor may still hold connections to it, unless the drain time is over.
+//! A pod is marked ready only after a supervisor has shown that it can reach it. A guest is not
+//! stopped while a supervisor may still have connections to it, unless the drain timeout has
+//! elapsed.
 
 mod anew;
 mod farewell;
@@ -24,7 +27,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::endpoint::endpoint;
-use super::{SandboxAssignment, Goal, Node, Phase, PodStatus, DesiredState};
+use super::{DesiredState, Goal, Node, Phase, PodStatus, SandboxAssignment};
 use crate::failure::{FailureReason, MissingProfileError};
 use crate::guest::{BootSpec, Guest, PodDirs};
 use crate::history::Step;
@@ -35,20 +38,20 @@ pub(super) struct PodActor {
     node: Arc<Node>,
     desired_rx: watch::Receiver<DesiredState>,
     acks: watch::Receiver<u64>,
-    /// Tells when the switch has lost the pod's flows.
+    /// Notified when the switch has lost the pod's flows.
     flow_losses: Option<watch::Receiver<()>>,
     status: watch::Sender<PodStatus>,
     dirs: PodDirs,
     instance: Option<PodInstance>,
-    /// What the node holds for the pod, also between two boots.
+    /// Node resources held for the pod, which persist across guest restarts.
     resources: Option<PodResources>,
-    /// The order that failed: not tried again until there is another one.
+    /// The desired state that last failed. It is not retried until the desired state changes.
     failed: Option<DesiredState>,
-    /// The last order to enter a sandbox that was followed.
+    /// The last sandbox assignment that was acted on.
     last_sandbox: Option<SandboxAssignment>,
 }
 
-/// One boot of the pod.
+/// The state of one boot of the pod's guest.
 struct PodInstance {
     placement: Placement,
     restarts: u64,
@@ -56,23 +59,24 @@ struct PodInstance {
     token: [u8; 16],
     guest: Guest,
     published_state: State,
-    /// By when its supervisors are connected, if they can be: those of an agent before us call this one first.
+    /// Deadline for supervisors to connect. After adoption they first have to reconnect to this
+    /// agent process.
     reconnect_deadline: Instant,
-    /// Whether the supervisor that we start for it was started, or none is to be.
+    /// Whether the pod's managed supervisor has been started, or none is needed.
     supervisor_started: bool,
 }
 
-/// An endpoint in the table, and the address in it.
+/// A pod's endpoint table entry, IP address, route and flows.
 #[derive(Clone, Copy)]
 struct PodResources {
     generation: u64,
     address: IpAddr,
     routed: bool,
-    /// What the switch lets in, where there is one.
+    /// The traffic that OVS admits, if there is a switch.
     flow_mode: Option<IngressMode>,
-    /// Whether an agent before us may have given it flows.
+    /// Whether a previous agent process may have installed flows.
     inherited: bool,
-    /// Whether the switch refused more than that.
+    /// Whether the last flow update failed and must be retried.
     flow_update_failed: bool,
 }
 
@@ -85,7 +89,18 @@ impl PodActor {
     ) -> Self {
         let acks = node.table.changes();
         let flow_losses = node.flows.as_ref().map(|flows| flows.subscribe_flow_loss());
-        Self { node, desired_rx, acks, flow_losses, status, dirs, instance: None, resources: None, failed: None, last_sandbox: None }
+        Self {
+            node,
+            desired_rx,
+            acks,
+            flow_losses,
+            status,
+            dirs,
+            instance: None,
+            resources: None,
+            failed: None,
+            last_sandbox: None,
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -100,7 +115,8 @@ impl PodActor {
                 self.reconcile_up(&desired).await;
             } else {
                 self.reconcile_down(desired.goal).await;
-                // No await between this look and the return: an order that brings the pod back is seen, or finds no task.
+                // There is no await between this check and the return, so a concurrent revival is
+                // either seen here or finds the task finished.
                 if matches!(self.desired_rx.borrow().goal, Goal::Removed | Goal::Killed) {
                     self.node.children.on_pod_removed(&self.uid());
                     self.node.delivery.forget(&self.uid());
@@ -111,7 +127,7 @@ impl PodActor {
         }
     }
 
-    /// One step towards what is wanted; waiting for answers happens outside.
+    /// Takes one step towards the desired running state. The caller waits for acknowledgements.
     async fn reconcile_up(&mut self, desired: &DesiredState) {
         if self.failed.is_some() {
             return;
@@ -121,7 +137,7 @@ impl PodActor {
             let relocating = self.instance.as_ref().is_some_and(|instance| instance.relocates(&desired.placement));
             self.stop_instance(desired.goal, relocating).await;
             if relocating {
-                // What one supervisor leaves there is not for the next.
+                // Files left by one supervisor must not be visible to the next.
                 self.dirs.remove(true);
             }
             self.desired_rx.mark_changed();
@@ -131,7 +147,11 @@ impl PodActor {
             let needs_sandbox = self.node.guests.needs_sandbox() && !desired.placement.is_container();
             if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
                 let generation = self.status.borrow().generation;
-                return self.set_status(Phase::Starting, generation, "waiting for `nova-agent sandbox` to name its sandbox");
+                return self.set_status(
+                    Phase::Starting,
+                    generation,
+                    "waiting for `nova-agent sandbox` to assign a sandbox",
+                );
             }
             self.start(desired).await;
         }
@@ -169,32 +189,50 @@ impl PodActor {
         }
         let published_state = State::Unspecified;
         let (restarts, reconnect_deadline) = (desired.restarts, Instant::now());
-        self.instance = Some(PodInstance { placement, restarts, generation, token, guest, published_state, reconnect_deadline, supervisor_started: true });
+        self.instance = Some(PodInstance {
+            placement,
+            restarts,
+            generation,
+            token,
+            guest,
+            published_state,
+            reconnect_deadline,
+            supervisor_started: true,
+        });
         self.publish(State::Pending, Step::Pending);
         let configured = match &mut self.instance {
             Some(instance) => instance.guest.configure().await,
             None => Ok(()),
         };
         if let Err(error) = configured {
-            // Whose word would a drain wait for? Nobody knows what runs in there.
+            // Skip the drain: the guest is in an unknown state and nothing would acknowledge it.
             self.stop_instance(Goal::Killed, true).await;
             return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string());
         }
         self.set_status(Phase::Pending, generation, "waiting for a supervisor to reach the guest");
     }
 
-    /// Takes the pod's address; gives up, and says no, when the order changes meanwhile.
+    /// Leases the pod's IP address. Returns `false` if the desired state changes while waiting.
     async fn acquire_address(&mut self, placement: &Placement, generation: u64) -> bool {
         let node = Arc::clone(&self.node);
         let (ip, uid) = (placement.endpoint.ip, placement.pod_uid());
-        // Between two boots the table still has the former generation, which goes if this one fails.
-        let initial = PodResources { generation, address: ip, routed: false, flow_mode: None, inherited: false, flow_update_failed: false };
-        self.resources = Some(PodResources { address: ip, flow_update_failed: false, ..self.resources.unwrap_or(initial) });
+        // During a restart the table still holds the previous generation, which is removed if this
+        // boot fails.
+        let initial = PodResources {
+            generation,
+            address: ip,
+            routed: false,
+            flow_mode: None,
+            inherited: false,
+            flow_update_failed: false,
+        };
+        self.resources =
+            Some(PodResources { address: ip, flow_update_failed: false, ..self.resources.unwrap_or(initial) });
         if node.ipam.try_acquire(ip, uid).is_ok() {
             return true;
         }
         node.history.record(placement.pod_uid(), generation, Step::WaitingForIp, placement.endpoint.ip.to_string());
-        self.set_status(Phase::WaitingForIp, generation, "the address is another pod's, or rests after one");
+        self.set_status(Phase::WaitingForIp, generation, "address is held by another pod or in cooldown");
         tokio::select! {
             () = node.ipam.acquire(ip, uid) => true,
             _ = self.desired_rx.changed() => {
@@ -213,7 +251,8 @@ impl PodActor {
     ) -> anyhow::Result<Guest> {
         let (uid, children) = (placement.pod_uid(), &self.node.children);
         if let Some(flows) = &self.node.flows {
-            // Nothing comes in that was meant for the last one with this address, whatever became of it.
+            // Clear leftover flows so that traffic for the address's previous holder cannot reach
+            // this pod.
             flows.remove(placement.endpoint.ip).await?;
         }
         children.on_guest_start(uid, generation);
@@ -221,12 +260,15 @@ impl PodActor {
         let cid = self.node.guests.needs_cid().then(|| children.cids.allocate(uid)).transpose();
         let cid = cid.map_err(anyhow::Error::msg)?;
         self.node.ensure_supervisor(placement).await.map_err(anyhow::Error::msg)?;
-        // Only now is it certain whose group they get.
+        // The group of the directories is only known once the supervisor is running.
         self.dirs = self.node.dirs(placement);
         self.dirs.create(&placement.socket_file, vmm_user)?;
         if let Some(syscalls) = &self.node.syscalls {
-            // Now: its supervisor makes a socket in the pod's folder, which the guest will ask for.
-            syscalls.admit(placement, generation, &token, &self.node.backend(placement)).map_err(MissingProfileError)?;
+            // Register before boot, so that the syscall supervisor creates its socket in the pod's
+            // directory before the guest connects.
+            syscalls
+                .admit(placement, generation, &token, &self.node.backend(placement))
+                .map_err(MissingProfileError)?;
         }
         self.node.history.record(uid, generation, Step::FoldersMade, "");
         let ports = &self.node.link_ports(placement);
@@ -240,19 +282,20 @@ impl PodActor {
         Ok(guest)
     }
 
-    /// Tells the supervisor what the answers so far allow.
+    /// Advances the published endpoint state as far as the acknowledgements allow.
     fn advance(&mut self, desired: &DesiredState) {
         let Some(instance) = &mut self.instance else { return };
         let changed = instance.placement != desired.placement;
         instance.placement = desired.placement.clone();
-        let (uid, generation, published_state) = (instance.placement.pod_uid().to_owned(), instance.generation, instance.published_state);
+        let (uid, generation, published_state) =
+            (instance.placement.pod_uid().to_owned(), instance.generation, instance.published_state);
         let table = Arc::clone(&self.node.table);
         let reached = |phases: &[control::Phase]| table.any_reached(&uid, generation, phases);
         if desired.placement.endpoint.state == nova_model::State::Pending {
             if changed {
                 self.publish(State::Pending, Step::Pending);
             }
-            return self.set_status(Phase::Pending, generation, "placed as pending");
+            return self.set_status(Phase::Pending, generation, "placement state is pending");
         }
         match published_state {
             State::Pending if self.is_open() && reached(&[control::Phase::Healthy, control::Phase::Serving]) => {
@@ -268,7 +311,8 @@ impl PodActor {
         }
     }
 
-    /// READY is our order, SERVING is the proof. A running pod stays so while a supervisor is away or restarts.
+    /// Marks the pod running once a supervisor confirms `READY` with `SERVING`. The pod stays
+    /// running while a supervisor is disconnected or restarting.
     fn update_running(&self, uid: &str, generation: u64, is_serving: bool) {
         let was_running = self.status.borrow().phase == Phase::Running;
         if is_serving && !was_running {
@@ -277,7 +321,7 @@ impl PodActor {
         }
     }
 
-    /// Waits for another order, an answer, or the guest's unexpected end.
+    /// Waits for a desired state change, an acknowledgement, a retry or an unexpected guest exit.
     async fn wait(&mut self) {
         let guest_exit = async {
             match &self.instance {
@@ -304,8 +348,10 @@ impl PodActor {
         let Some(instance) = &mut self.instance else { return };
         instance.published_state = state;
         self.node.persist_instance(instance, self.resources.is_some_and(|resources| resources.routed));
-        let (backend, socket) = (self.node.backend(&instance.placement), self.node.delivery.resolve(&instance.placement));
-        let entry = endpoint(&instance.placement, instance.generation, &instance.token, state, &backend, socket.as_ref());
+        let (backend, socket) =
+            (self.node.backend(&instance.placement), self.node.delivery.resolve(&instance.placement));
+        let entry =
+            endpoint(&instance.placement, instance.generation, &instance.token, state, &backend, socket.as_ref());
         self.node.table.upsert(entry);
         self.status.send_modify(|status| status.socket = socket);
         self.node.history.record(instance.placement.pod_uid(), instance.generation, step, "");
@@ -313,7 +359,7 @@ impl PodActor {
 
     fn fail(&mut self, desired: &DesiredState, generation: u64, failure: FailureReason, cause: &str) {
         self.node.history.record(desired.placement.pod_uid(), generation, Step::Failed, cause);
-        let remedy = format!("{cause}; then `nova-agent restart {}`", desired.placement.pod_uid());
+        let remedy = format!("{cause}; then run `nova-agent restart {}`", desired.placement.pod_uid());
         self.set_status(Phase::Failed, generation, &remedy);
         self.status.send_modify(|status| status.failure = Some(failure));
         self.failed = Some(desired.clone());

@@ -1,4 +1,5 @@
-//! What comes in to a pod through the switch, where there is one: nothing, replies, everybody, open connections, nothing.
+//! Moves a pod's OVS flows through their lifecycle: none, replies only, all traffic, established
+//! connections only, none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +13,12 @@ use crate::history::Step;
 use crate::net::flows::IngressMode;
 use crate::placement::Placement;
 
-/// What was refused is tried again after this time.
+/// Delay before retrying a failed flow update or supervisor start.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl PodActor {
-    /// Lets in whom the endpoint may have by now. A pod that nobody could call is not told READY: see [`Self::is_open`].
+    /// Admits as much traffic as the endpoint's phase allows. `READY` is published only once
+    /// [`Self::is_open`] holds.
     pub(super) async fn update_flows(&mut self, desired: &Placement) {
         let Some(instance) = &self.instance else { return };
         let (uid, table) = (self.uid(), Arc::clone(&self.node.table));
@@ -32,10 +34,10 @@ impl PodActor {
         }
     }
 
-    /// Keeps new callers out while the open connections end.
+    /// Blocks new inbound connections while established ones drain.
     pub(super) async fn block_new_connections(&mut self) {
         if self.resources.is_some_and(|resources| resources.inherited && resources.flow_mode.is_none()) {
-            // The switch may have lost what the next step changes.
+            // The switch may have lost the flows that the next step modifies.
             self.set_flow_mode(IngressMode::Replies).await;
         }
         if self.resources.is_some_and(|resources| resources.flow_mode.is_some()) {
@@ -43,12 +45,13 @@ impl PodActor {
         }
     }
 
-    /// Whether callers get through to the pod.
+    /// Returns whether inbound connections can reach the pod.
     pub(super) fn is_open(&self) -> bool {
-        self.node.flows.is_none() || self.resources.is_some_and(|resources| resources.flow_mode == Some(IngressMode::All))
+        self.node.flows.is_none()
+            || self.resources.is_some_and(|resources| resources.flow_mode == Some(IngressMode::All))
     }
 
-    /// Removes the pod's flows. What cannot be removed now must go before the address is used again: `boot` sees to it.
+    /// Removes the pod's flows. If this fails, `boot` removes them before the address is reused.
     pub(super) async fn remove_flows(&mut self, resources: PodResources) -> PodResources {
         let node = Arc::clone(&self.node);
         let has_flows = resources.flow_mode.is_some() || resources.inherited;
@@ -63,12 +66,12 @@ impl PodActor {
         resources
     }
 
-    /// Ends when what was refused should be tried again, such as a flow by the switch.
+    /// Resolves after the retry delay if `needs_retry` is set, and never otherwise.
     pub(super) async fn retry_delay(needs_retry: bool) {
         if needs_retry { tokio::time::sleep(RETRY_DELAY).await } else { std::future::pending().await }
     }
 
-    /// Ends when the switch has lost the pod's flows.
+    /// Resolves when the switch has lost the pod's flows.
     pub(super) async fn flows_lost(losses: &mut Option<watch::Receiver<()>>) {
         let Some(losses) = losses else { return std::future::pending().await };
         if losses.changed().await.is_err() {
@@ -76,7 +79,7 @@ impl PodActor {
         }
     }
 
-    /// The next step adds the flows again.
+    /// Marks the flows as missing so that the next reconciliation reinstalls them.
     pub(super) fn invalidate_flows(&mut self) {
         self.resources = self.resources.map(|resources| PodResources { flow_mode: None, inherited: true, ..resources });
     }
@@ -90,7 +93,7 @@ impl PodActor {
         let result = flows.set_ingress(resources.address, network, flow_mode).await;
         match &result {
             Ok(()) => node.history.record(&uid, resources.generation, flow_mode.step(), resources.address.to_string()),
-            // Once, and not each time that it is tried again.
+            // Report only the first failure, not every retry.
             Err(error) if !resources.flow_update_failed => {
                 node.history.record(&uid, resources.generation, Step::Failed, error.to_string());
                 self.status.send_modify(|status| status.reason = error.to_string());

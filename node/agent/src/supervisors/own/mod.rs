@@ -1,4 +1,5 @@
-//! Supervisors of one workload each, as long as the workload has pods here.
+//! Dedicated supervisors. Each serves one workload and runs while that workload has pods on the
+//! node.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -18,39 +19,39 @@ use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, lock};
 use crate::children::IdRange;
 use crate::dedicated::{self, DedicatedInstance, SecretSources};
 use crate::launch::vacate_uid;
-use crate::net::flows::{FlowManager, DedicatedNetwork};
+use crate::net::flows::{DedicatedNetwork, FlowManager};
 use crate::table::EndpointTable;
 use crate::{folders, sockets};
 
-/// Instances that may be there without users of their own.
+/// Highest instance index when no UID range is configured.
 const MAX_INSTANCE_INDEX: u32 = 1000;
 
-/// What is the same for all of them, and which there are.
+/// Configuration and state of the managed dedicated supervisors.
 #[derive(Debug)]
 pub struct DedicatedSupervisors {
-    /// Their configuration, but for what is each one's own.
+    /// Path of the configuration template.
     pub template: PathBuf,
-    /// A folder of folders, one for each.
+    /// Parent of the per-workload directories.
     pub dir: PathBuf,
-    /// Their users and groups; none: ours.
+    /// UID and GID range, or `None` to run as the agent's user.
     pub users: Option<IdRange>,
-    /// The first of their ports.
+    /// Start of the link port range.
     pub first_port: u32,
-    /// The switch that gives each a network of its own, and the first of their addresses; none: they are where the shared one is.
+    /// The switch that provides per-instance networks, and the first management address. If `None`,
+    /// instances use the shared supervisor's network.
     pub switch: Option<(Arc<FlowManager>, Ipv4Addr)>,
-    /// Folder of the pods' sockets.
+    /// Parent of the pods' socket directories.
     pub guest_root: PathBuf,
-    /// Where the agent has their SVIDs and credentials from.
+    /// Sources of the SVIDs and credentials that the agent serves to instances.
     pub sources: SecretSources,
-    /// What they are told.
+    /// The endpoint table served to instances.
     pub table: Arc<EndpointTable>,
-    /// Those that run or shall, and who needs them.
     pub state: Mutex<DedicatedState>,
-    /// Held while some stop, or one starts.
+    /// Held shared while stopping instances and exclusively while starting one.
     pub lifecycle_lock: RwLock<()>,
 }
 
-/// What changes.
+/// Allocations, pod assignments and running instances.
 #[derive(Debug, Default)]
 pub struct DedicatedState {
     allocations: BTreeMap<WorkloadId, Allocation>,
@@ -59,16 +60,16 @@ pub struct DedicatedState {
     running: BTreeMap<WorkloadId, (ManagedSupervisor, AgentSocketTask)>,
 }
 
-/// What nobody has beside a supervisor.
+/// The resources reserved for one instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Allocation {
-    /// Its ports and its network follow from this.
+    /// Determines the instance's ports and network.
     index: u32,
-    /// None: it runs as we do.
+    /// Dedicated UID, or `None` to run as the agent's user.
     user: Option<u32>,
 }
 
-/// The socket of an instance is served as long as this is there.
+/// The task that serves an instance's agent socket. Aborted on drop.
 #[derive(Debug)]
 struct AgentSocketTask(JoinHandle<()>);
 
@@ -79,7 +80,8 @@ impl Drop for AgentSocketTask {
 }
 
 impl DedicatedSupervisors {
-    /// Who the supervisor of a workload is, if there is one. It stays the same as long as a pod needs it, also under the next agent.
+    /// Returns the instance allocated to a workload. It is stable while any pod needs it, including
+    /// across agent restarts.
     pub(super) fn lookup(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
         let allocation = lock(&self.state).allocations.get(workload).copied()?;
         Some(self.instance(workload, allocation))
@@ -96,7 +98,7 @@ impl DedicatedSupervisors {
         (DedicatedInstance { workload: workload.clone(), uid, gid, socket }, ports)
     }
 
-    /// The user that goes with a number, unless the supervisor has one from an agent before us.
+    /// Returns the default UID for an index. An adopted supervisor may have a different one.
     fn uid_for(&self, index: u32) -> Option<u32> {
         Some(self.users?.first + index)
     }
@@ -105,12 +107,12 @@ impl DedicatedSupervisors {
         self.users.is_some_and(|users| users.contains(user))
     }
 
-    /// Whether the supervisor of some workload has this user.
+    /// Returns whether `user` is allocated to any workload.
     fn is_allocated(&self, user: u32) -> bool {
         lock(&self.state).allocations.values().any(|allocation| allocation.user == Some(user))
     }
 
-    /// Whether what runs as this user may be ended.
+    /// Returns whether `user` is in range and unallocated, so that its processes may be killed.
     fn is_free(&self, user: u32) -> bool {
         self.is_in_range(user) && !self.is_allocated(user)
     }
@@ -125,7 +127,7 @@ impl DedicatedSupervisors {
         self.network(allocation.index).map(|(_, net)| net)
     }
 
-    /// The workload whose supervisor a pod needs.
+    /// Returns the workload whose supervisor a pod is assigned to.
     pub(super) fn assigned_workload(&self, pod_uid: &str) -> Option<WorkloadId> {
         lock(&self.state).assignments.get(pod_uid).cloned()
     }
@@ -135,7 +137,9 @@ impl DedicatedSupervisors {
         if let Some(allocation) = existing {
             let out_of_range = allocation.user.filter(|user| !self.is_in_range(*user));
             return out_of_range.map_or(Ok(allocation), |user| {
-                Err(format!("its supervisor runs as user {user}: widen --dedicated-users, or remove its pods"))
+                Err(format!(
+                    "supervisor runs as user {user}, outside the range: widen --dedicated-users, or remove its pods"
+                ))
             });
         }
         let allocation = self.next_allocation()?;
@@ -152,19 +156,26 @@ impl DedicatedSupervisors {
             state.allocations.values().any(|other| other.index == index || user.is_some() && other.user == user)
         };
         let index = IdRange { first: 0, last }.next_free(state.last_index, is_allocated);
-        let index = index.ok_or("every user for dedicated supervisors is taken: widen --dedicated-users")?;
-        // Also if it turns out that nobody can have it now: the next try is for another one.
+        let index = index.ok_or("no free UID for a dedicated supervisor: widen --dedicated-users")?;
+        // Advance even if this allocation turns out to be unusable, so that a retry picks another.
         state.last_index = Some(index);
         Ok(Allocation { index, user: self.uid_for(index) })
     }
 
-    /// Sees to it that nobody is left of the workloads that had this user before, nor of the last supervisor of this one.
-    async fn vacate(&self, workload: &WorkloadId, allocation: Allocation, launcher: &SupervisorLauncher) -> Result<(), String> {
+    /// Kills leftover processes of the allocated UID and of this workload's previous supervisor,
+    /// and reclaims their directories.
+    async fn vacate(
+        &self,
+        workload: &WorkloadId,
+        allocation: Allocation,
+        launcher: &SupervisorLauncher,
+    ) -> Result<(), String> {
         let private_dir = self.dir.join(workload.as_str()).join(PRIVATE_DIR);
         let previous_owner = handover::owner(&private_dir);
-        let reclaim_error = |error: io::Error| format!("cannot take back folders in {}: {error}", self.dir.display());
+        let reclaim_error = |error: io::Error| format!("cannot reclaim directories in {}: {error}", self.dir.display());
         if previous_owner.is_some_and(|user| self.is_allocated(user)) {
-            // The supervisor of another workload, which goes on.
+            // That UID now belongs to another workload's running supervisor, so only revoke its
+            // access.
             handover::lock_down(&private_dir).map_err(reclaim_error)?;
         }
         for user in allocation.user.into_iter().chain(previous_owner.filter(|user| self.is_free(*user))) {
@@ -174,24 +185,29 @@ impl DedicatedSupervisors {
         Ok(())
     }
 
-    /// Those of a former agent keep their numbers, which their guests know, and the users as whom they run.
+    /// Restores the allocations of a previous agent process. Guests depend on the ports, and
+    /// running supervisors keep their UIDs.
     pub(super) fn restore(&self, records: &BTreeMap<String, SupervisorRecord>) {
         let allocations = records.iter().filter_map(|(name, record)| {
             let index = record.number?;
-            Some((WorkloadId::new(name.as_str()).ok()?, Allocation { index, user: record.user.or(self.uid_for(index)) }))
+            Some((
+                WorkloadId::new(name.as_str()).ok()?,
+                Allocation { index, user: record.user.or(self.uid_for(index)) },
+            ))
         });
         let mut state = lock(&self.state);
         state.allocations.extend(allocations);
-        // Whoever comes next gets none of theirs, so that a user is used again as late as possible.
+        // Continue after the highest index, to reuse UIDs as late as possible.
         state.last_index = state.allocations.values().map(|allocation| allocation.index).max();
     }
 
-    /// Whether a pod needs the supervisor of this name.
+    /// Returns whether any pod needs the named supervisor.
     pub(super) fn is_needed(&self, name: &str) -> bool {
         lock(&self.state).assignments.values().any(|workload| workload.as_str() == name)
     }
 
-    /// A supervisor of a former agent has ended, and so does what it has left behind, unless another workload has its user by now.
+    /// Releases the resources of a stopped orphan. Its leftover processes are killed unless the UID
+    /// has been reassigned.
     pub(super) async fn release(&self, name: &str, record: &SupervisorRecord, launcher: &SupervisorLauncher) {
         lock(&self.state).allocations.retain(|workload, _| workload.as_str() != name);
         launcher.kill_leftovers(name, record.user.filter(|user| self.is_free(*user))).await;
@@ -200,7 +216,7 @@ impl DedicatedSupervisors {
         }
     }
 
-    /// Notes what a pod needs from now on, and ends the supervisor that no pod needs any more.
+    /// Updates a pod's assignment, and stops its previous supervisor if no other pod needs it.
     pub(super) async fn reassign(&self, pod_uid: &str, workload: Option<&WorkloadId>) {
         if let Some(running) = self.take_unneeded(pod_uid, workload) {
             running.stop().await;
@@ -216,12 +232,12 @@ impl DedicatedSupervisors {
         if state.assignments.values().any(|assigned| *assigned == previous) {
             return None;
         }
-        // Also of one that could not be started.
+        // Release the allocation even if the supervisor never started.
         state.allocations.remove(&previous);
         state.running.remove(&previous).map(|(running, _socket_task)| running)
     }
 
-    /// Starts the supervisor of a workload, unless it runs.
+    /// Starts the workload's supervisor unless it is already running.
     pub(super) async fn ensure_running(
         &self,
         workload: &WorkloadId,
@@ -236,24 +252,38 @@ impl DedicatedSupervisors {
         let network = self.network(allocation.index);
         let config = self.prepare(&instance, ports, network.as_ref().map(|(_, net)| net.0))?;
         let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid).map_err(error_chain)?;
-        // The last step that can fail: whoever has a network has a supervisor, with which it goes.
+        // This must be the last fallible step, because a network is only removed along with its
+        // supervisor.
         if let Some((flows, net)) = &network {
             flows.open_network(*net, instance.gid).await.map_err(|error| error.to_string())?;
         }
         let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
         let socket_task = AgentSocketTask(tokio::spawn(server));
-        launcher.records.update(workload.as_str(), |record| (record.number, record.user) = (Some(allocation.index), allocation.user));
-        let running =
-            ManagedSupervisor::new(launcher, workload.to_string(), workload.to_string(), config, network, allocation.user, take_orphan());
+        launcher.records.update(workload.as_str(), |record| {
+            (record.number, record.user) = (Some(allocation.index), allocation.user)
+        });
+        let running = ManagedSupervisor::new(
+            launcher,
+            workload.to_string(),
+            workload.to_string(),
+            config,
+            network,
+            allocation.user,
+            take_orphan(),
+        );
         lock(&self.state).running.insert(workload.clone(), (running, socket_task));
         Ok(())
     }
 
-    /// Makes the folders of an instance and writes its configuration.
-    fn prepare(&self, instance: &DedicatedInstance, ports: SupervisorPorts, address: Option<Ipv4Addr>) -> Result<PathBuf, String> {
-        let template = fs::read_to_string(&self.template).map_err(|error| {
-            format!("cannot read {}: {error}; name it with --dedicated-config", self.template.display())
-        })?;
+    /// Creates an instance's directories and writes its configuration.
+    fn prepare(
+        &self,
+        instance: &DedicatedInstance,
+        ports: SupervisorPorts,
+        address: Option<Ipv4Addr>,
+    ) -> Result<PathBuf, String> {
+        let template = fs::read_to_string(&self.template)
+            .map_err(|error| format!("cannot read {}: {error}; check --dedicated-config", self.template.display()))?;
         let dir = self.dir.join(instance.workload.as_str());
         let private_dir = dir.join(PRIVATE_DIR);
         let params = InstanceParams {
@@ -265,11 +295,12 @@ impl DedicatedSupervisors {
             runs_as: self.users.map(|_| (instance.uid, instance.gid)),
             has_credentials: self.sources.credentials.is_some(),
         };
-        let text = config::render(&template, &params)
-            .map_err(|error| format!("{}: {error}", self.template.display()))?;
+        let text =
+            config::render(&template, &params).map_err(|error| format!("{}: {error}", self.template.display()))?;
         let config = dir.join("supervisor.toml");
         let write = || {
-            // Each instance passes through both; what is there already is the operator's to set.
+            // Instances must be able to traverse both levels. An existing directory keeps the
+            // operator's permissions.
             if !self.dir.exists() {
                 folders::create(&self.dir, 0o755, None, None)?;
             }
@@ -291,7 +322,7 @@ impl DedicatedSupervisors {
     }
 }
 
-/// An error with its causes.
+/// Formats an error with its source chain.
 fn error_chain(error: sockets::SocketError) -> String {
     format!("{:#}", anyhow::Error::from(error))
 }

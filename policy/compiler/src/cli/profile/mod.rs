@@ -1,4 +1,4 @@
-//! `nova-policy profile`: system calls and programs of an app, from the log of what it did to a signed file.
+//! The `profile` command: turns an app's recorded syscalls and programs into a signed profile.
 
 mod release;
 mod sources;
@@ -13,17 +13,19 @@ use super::{EXIT_HELD, EXIT_REJECTED, files};
 
 #[derive(Subcommand)]
 pub(super) enum ProfileCommand {
-    /// Propose a profile that allows what the audit log shows of an app
+    /// Propose a profile from an app's audit log
     Propose(sources::ProposeArgs),
-    /// Read the seccomp profile of OCI, Docker or the Security Profiles Operator
+    /// Import an OCI, Docker or Security Profiles Operator profile
     Import(sources::ImportArgs),
-    /// Write the seccomp part for container runtimes
+    /// Export a profile's seccomp rules for container runtimes
     Export(sources::ExportArgs),
-    /// List what a profile allows that the live one does not, and who must approve it: exit 0 nobody, 3 somebody
+    /// List changes from the live profile and their required approvers
+    ///
+    /// Exits with 0 if no approval is needed, and with 3 otherwise.
     Diff {
-        /// The profile
+        /// Path of the new profile
         file: PathBuf,
-        /// The live one, signed or not; without it everything is new
+        /// Live profile, signed or not; if omitted, everything counts as new
         #[arg(long)]
         from: Option<PathBuf>,
         /// Print JSON
@@ -32,24 +34,25 @@ pub(super) enum ProfileCommand {
     },
     /// Approve a profile with your key
     Approve(release::ApproveArgs),
-    /// Sign a profile whose changes are approved, for nodes
+    /// Sign an approved profile for deployment to nodes
     Sign(release::SignArgs),
-    /// Check a signed profile as a node does: exit 2 when it is refused
+    /// Verify a signed profile as a node would; exits with 2 if rejected
     Verify {
-        /// The signed file
+        /// Path of the signed profile
         file: PathBuf,
-        /// Keys that may sign: {kid: [algorithm, PEM]}
+        /// File of trusted signing keys: {kid: [algorithm, PEM]}
         #[arg(long)]
         keys: PathBuf,
     },
-    /// Print the JSON schema of profiles, for editors
+    /// Print the JSON Schema of profiles, for editors
     Schema,
 }
 
-/// Runs a command. What a profile is refused for is printed as JSON, with exit code 2.
+/// Runs a subcommand. A [`ProfileError`] is printed as JSON and results in exit code 2.
 pub(super) fn run(command: ProfileCommand) -> anyhow::Result<ExitCode> {
     // The standard output of these commands is usually redirected to a file, where an error would go unnoticed.
-    let prints_profile = matches!(command, ProfileCommand::Propose(_) | ProfileCommand::Import(_) | ProfileCommand::Export(_));
+    let prints_profile =
+        matches!(command, ProfileCommand::Propose(_) | ProfileCommand::Import(_) | ProfileCommand::Export(_));
     let result = match command {
         ProfileCommand::Propose(propose) => sources::propose(propose),
         ProfileCommand::Import(import) => sources::import(import),
@@ -97,14 +100,14 @@ fn diff(file: &Path, from: Option<&Path>, json: bool) -> anyhow::Result<ExitCode
     Ok(if held { ExitCode::from(EXIT_HELD) } else { ExitCode::SUCCESS })
 }
 
-/// For people: the risks first, each with its reason; then the rest of what is new, and what is gone.
+/// Prints risky additions with their reasons first, then other additions, then removals.
 fn print_changes(next: &nova_profile::Profile, changes: &[Change]) {
     let with_role = |role| changes.iter().filter(move |change| change.role() == role);
     let (risks, plain, removed) = (Some(Role::Security), Some(Role::Owner), None);
     println!("{} of tenant {}, {}, serial {}", next.workload, next.tenant, next.image, next.serial);
     for (role, title) in [
-        (risks, "new, and a risk: security must approve"),
-        (plain, "new: the app's owner must approve"),
+        (risks, "risky additions: security must approve"),
+        (plain, "additions: the app's owner must approve"),
         (removed, "no longer allowed"),
     ] {
         if with_role(role).next().is_some() {
@@ -121,11 +124,12 @@ fn print_changes(next: &nova_profile::Profile, changes: &[Change]) {
         }
     }
     if changes.iter().all(|change| change.role().is_none()) {
-        println!("\nnothing new: it can be signed without an approval");
+        println!("\nno additions: the profile can be signed without approval");
     }
 }
 
-/// Names of calls without a risk need no line each.
+/// Returns `true` for syscall changes that have no risk to explain and are printed as a compact
+/// list.
 fn is_plain_call(change: &Change) -> bool {
     change.kind == nova_profile::ChangeKind::Call && (change.risk.is_empty() || !change.added)
 }
@@ -145,7 +149,7 @@ fn print_wrapped(names: &[&str]) {
     }
 }
 
-/// Reads a profile, also out of a signed file: what it says is looked at, not trusted.
+/// Reads a profile from a plain or signed file, without verifying any signature.
 fn read_profile(path: &Path) -> anyhow::Result<nova_profile::Profile> {
     let text = files::read(path)?;
     let inner = serde_json::from_slice::<serde_json::Value>(&text).ok();

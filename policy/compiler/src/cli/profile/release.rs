@@ -1,4 +1,4 @@
-//! From a profile that somebody looked at to the file that nodes take.
+//! The `profile approve`, `profile sign` and `profile verify` commands.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -14,66 +14,68 @@ use crate::cli::files;
 
 #[derive(Args)]
 pub(in crate::cli) struct ApproveArgs {
-    /// The profile
+    /// Path of the profile
     file: PathBuf,
-    /// In which role
+    /// Role in which to approve
     #[arg(long, value_enum)]
     role: RoleArg,
-    /// Your PKCS#8 PEM key, mode 0600
+    /// Your private key file (PKCS#8 PEM, mode 0600)
     #[arg(long)]
     key: PathBuf,
-    /// Its id in the file of approvers
+    /// ID of your key in the approvers file
     #[arg(long)]
     key_id: String,
-    /// Where to write the approval; - is standard output
+    /// File to write the approval to, or - for standard output
     #[arg(short, long)]
     output: PathBuf,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 enum RoleArg {
-    /// You answer for the app
+    /// Approve as the app's owner
     Owner,
-    /// You answer for security
+    /// Approve as the security reviewer
     Security,
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct SignArgs {
-    /// The profile
+    /// Path of the profile
     file: PathBuf,
-    /// The signed profile that it replaces: what that one allows needs no approval again
+    /// Signed profile being replaced; its grants need no new approval
     #[arg(long, requires = "keys")]
     from: Option<PathBuf>,
-    /// Keys that may have signed --from: {kid: [algorithm, PEM]}
+    /// Keys trusted to have signed --from: {kid: [algorithm, PEM]}
     #[arg(long)]
     keys: Option<PathBuf>,
-    /// Hash of a profile that was revoked: --from may not build on it; may be repeated
+    /// Hash of a revoked profile; may be repeated
+    ///
+    /// Signing fails if --from is that profile or derives from it.
     #[arg(long, value_name = "SHA256", value_parser = parse_sha256)]
     revoked: Vec<String>,
-    /// What `approve` wrote; may be repeated
+    /// Approval file written by `approve`; may be repeated
     #[arg(long)]
     approval: Vec<PathBuf>,
-    /// Keys of owners: {kid: [algorithm, PEM]}
+    /// Keys of app owners: {kid: [algorithm, PEM]}
     #[arg(long)]
     owners: Option<PathBuf>,
-    /// Keys of those who answer for security: {kid: [algorithm, PEM]}
+    /// Keys of security reviewers: {kid: [algorithm, PEM]}
     #[arg(long)]
     security: Option<PathBuf>,
-    /// The release's PKCS#8 PEM key, mode 0600
+    /// Release signing key file (PKCS#8 PEM, mode 0600)
     #[arg(long)]
     key: PathBuf,
-    /// Its id in the keys of nodes
+    /// ID of the release key in the nodes' keys file
     #[arg(long)]
     key_id: String,
-    /// Where to write the signed profile; - is standard output
+    /// File to write the signed profile to, or - for standard output
     #[arg(short, long)]
     output: PathBuf,
 }
 
-/// A hash in another form would be that of no profile, and so revoke nothing.
+/// Requires a canonical SHA-256. Any other form would match no profile and silently revoke nothing.
 fn parse_sha256(text: &str) -> Result<String, String> {
-    let remedy = "write the hash that `nova-policy profile verify` prints, 64 of 0-9 and a-f";
+    let remedy = "use the hash that `nova-policy profile verify` prints, 64 of 0-9 and a-f";
     if is_sha256(text) { Ok(text.to_owned()) } else { Err(remedy.to_owned()) }
 }
 
@@ -95,7 +97,8 @@ pub(super) fn sign(sign: &SignArgs) -> anyhow::Result<ExitCode> {
         None => None,
     };
     check_not_revoked(live.as_ref(), &sign.revoked)?;
-    let approvals: Vec<Approval> = sign.approval.iter().map(|path| read_approval(path)).collect::<anyhow::Result<_>>()?;
+    let approvals: Vec<Approval> =
+        sign.approval.iter().map(|path| read_approval(path)).collect::<anyhow::Result<_>>()?;
     let (owners, security) = (read_keys(sign.owners.as_deref())?, read_keys(sign.security.as_deref())?);
     let approvers = ApproverKeys { owners: &owners, security: &security };
     let key = SigningKey::from_file(&sign.key)?;
@@ -104,12 +107,14 @@ pub(super) fn sign(sign: &SignArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What was approved for a revoked profile must be approved again.
+/// Fails if `live` is revoked or derives from a revoked profile, whose grants must be approved
+/// again.
 fn check_not_revoked(live: Option<&VerifiedProfile>, revoked: &[String]) -> Result<(), ProfileError> {
-    let derives_from = |hash: &&String| live.is_some_and(|live| live.sha256 == **hash || live.ancestors.contains(*hash));
+    let derives_from =
+        |hash: &&String| live.is_some_and(|live| live.sha256 == **hash || live.ancestors.contains(*hash));
     revoked.iter().find(derives_from).map_or(Ok(()), |hash| {
         let remedy = "sign without --from, with approvals for everything";
-        Err(ProfileError::Mismatch(format!("--from is revoked, or builds on what is ({hash}): {remedy}")))
+        Err(ProfileError::Mismatch(format!("--from is revoked or derives from a revoked profile ({hash}): {remedy}")))
     })
 }
 
@@ -129,7 +134,7 @@ fn read_approval(path: &Path) -> anyhow::Result<Approval> {
     serde_json::from_str(&files::read_text(path)?).with_context(remedy)
 }
 
-/// No file: nobody.
+/// Reads a keys file. Without one, no key is trusted.
 fn read_keys(path: Option<&Path>) -> anyhow::Result<VerifyKeys> {
     path.map_or_else(|| Ok(VerifyKeys::default()), |path| Ok(VerifyKeys::from_json(&files::read_text(path)?)?))
 }

@@ -1,11 +1,11 @@
-//! Where profiles come from, and where else they can go.
+//! The `profile propose`, `profile import` and `profile export` commands.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use nova_profile::{NovaExtension, ImportedSeccomp, Proposal, ProposalOptions, VERSION};
+use nova_profile::{ImportedSeccomp, NovaExtension, Proposal, ProposalOptions, VERSION};
 use nova_proto::ids::{ImageDigest, TenantId, WorkloadId};
 
 use super::read_profile;
@@ -13,58 +13,62 @@ use crate::cli::files;
 
 #[derive(Args)]
 pub(in crate::cli) struct ProposeArgs {
-    /// Audit log of the syscall supervisor, or a piece of it
+    /// Audit log of the syscall supervisor, or an excerpt of it
     #[arg(long)]
     log: PathBuf,
-    /// Tenant of the app; required if the log has the workload in several tenants
+    /// Tenant of the app
+    ///
+    /// Required if the log contains the workload in several tenants.
     #[arg(long)]
     tenant: Option<TenantId>,
-    /// The app
+    /// Workload ID of the app
     #[arg(long)]
     workload: WorkloadId,
-    /// Digest of its image, sha256:...; without it the one in the log
+    /// Image digest (sha256:...); defaults to the one in the log
     #[arg(long)]
     image: Option<ImageDigest>,
-    /// The profile to add to, signed or not; without it a new one is made
+    /// Profile to extend, signed or not; by default, starts a new one
     #[arg(long)]
     from: Option<PathBuf>,
-    /// Its serial, when nodes have seen a higher one than that of --from; without it the next one
+    /// Serial of the proposal; defaults to the next one
+    ///
+    /// Set this if nodes have seen a higher serial than that of --from.
     #[arg(long)]
     serial: Option<u64>,
-    /// Where to write the proposal; standard output when absent
+    /// File to write the proposal to, or - for standard output
     #[arg(short, long, default_value = "-")]
     output: PathBuf,
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct ImportArgs {
-    /// JSON or YAML
+    /// Profile to import, as JSON or YAML
     file: PathBuf,
-    /// Name of the profile to import from a YAML file with several
+    /// Profile to select from a YAML file that contains several
     #[arg(long)]
     name: Option<String>,
     /// Tenant of the app
     #[arg(long)]
     tenant: TenantId,
-    /// The app
+    /// Workload ID of the app
     #[arg(long)]
     workload: WorkloadId,
-    /// Digest of its image, sha256:...
+    /// Digest of the app's image (sha256:...)
     #[arg(long)]
     image: ImageDigest,
-    /// Where to write the profile; standard output when absent
+    /// File to write the profile to, or - for standard output
     #[arg(short, long, default_value = "-")]
     output: PathBuf,
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct ExportArgs {
-    /// The profile, signed or not
+    /// Path of the profile, signed or not
     file: PathBuf,
-    /// For whom
+    /// Output format
     #[arg(long, value_enum, default_value = "oci")]
     format: ExportFormat,
-    /// Where to write it; standard output when absent
+    /// Output file, or - for standard output
     #[arg(short, long, default_value = "-")]
     output: PathBuf,
 }
@@ -75,15 +79,14 @@ enum ExportFormat {
     Oci,
     /// `docker run --security-opt seccomp=FILE`
     Docker,
-    /// `SeccompProfile` of the Security Profiles Operator
+    /// `SeccompProfile` resource of the Security Profiles Operator
     Spo,
 }
 
 pub(super) fn propose(propose: ProposeArgs) -> anyhow::Result<ExitCode> {
     let from = propose.from.as_deref().map(read_profile).transpose()?;
     let options = ProposalOptions { tenant: propose.tenant, workload: propose.workload, image: propose.image, from };
-    let Proposal { mut profile, skipped, warnings } =
-        nova_profile::propose(&files::read_text(&propose.log)?, options)?;
+    let Proposal { mut profile, skipped, warnings } = nova_profile::propose(&files::read_text(&propose.log)?, options)?;
     profile.serial = propose.serial.unwrap_or(profile.serial);
     for warning in warnings {
         eprintln!("nova-policy: warning: {}", warning.replace('\n', "\n  "));
@@ -99,7 +102,8 @@ pub(super) fn import(import: ImportArgs) -> anyhow::Result<ExitCode> {
     let nova = NovaExtension::default();
     let profile = nova_profile::Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova };
     eprintln!(
-        "nova-policy: no program can start yet: record the app, and add what it starts with `profile propose --from`"
+        "nova-policy: the profile allows no programs yet: record the app, then add them with `profile \
+         propose --from`"
     );
     write_profile(&import.output, &profile, &skipped)
 }
@@ -110,17 +114,23 @@ pub(super) fn export(export: &ExportArgs) -> anyhow::Result<ExitCode> {
         ExportFormat::Oci | ExportFormat::Docker => nova_profile::export_oci(&profile)?,
         ExportFormat::Spo => nova_profile::export_spo(&profile)?,
     };
-    // Without it runtimes load the filter first, and then make calls that the app does not need.
-    eprintln!("nova-policy: start the container with no-new-privileges, or it does not start under this profile");
+    // Without no-new-privileges, runtimes install the filter early and then make syscalls that the
+    // profile does not allow.
+    eprintln!("nova-policy: run the container with no-new-privileges, or it will fail to start under this profile");
     files::write(&export.output, text.as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// What has no place in the profile is said beside it, so that nobody misses it. Names in it may be anybody's.
-fn write_profile(output: &Path, profile: &nova_profile::Profile, skipped: &BTreeSet<String>) -> anyhow::Result<ExitCode> {
+/// Writes the profile and lists skipped entries on stderr. Their names are untrusted, so
+/// unprintable characters are replaced.
+fn write_profile(
+    output: &Path,
+    profile: &nova_profile::Profile,
+    skipped: &BTreeSet<String>,
+) -> anyhow::Result<ExitCode> {
     for entry in skipped {
         let sanitized = entry.replace(|c: char| !nova_profile::is_printable_char(c), "?");
-        eprintln!("nova-policy: left out: {sanitized}");
+        eprintln!("nova-policy: skipped: {sanitized}");
     }
     files::write(output, profile.to_json().as_bytes())?;
     Ok(ExitCode::SUCCESS)

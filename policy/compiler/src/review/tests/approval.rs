@@ -1,4 +1,4 @@
-//! Who may approve, and for what an approval counts.
+//! Tests for creating and verifying bundle approvals.
 
 use super::*;
 
@@ -17,8 +17,8 @@ impl RiskyChange {
     }
 
     fn comparison(&self) -> Comparison {
-        let open = |bytes: &[u8]| dangerous_unverified(bytes).expect("a bundle");
-        compare(&open(&self.live), &open(&self.next), None).expect("comparable")
+        let open = |bytes: &[u8]| dangerous_unverified(bytes).unwrap();
+        compare(&open(&self.live), &open(&self.next), None).unwrap()
     }
 }
 
@@ -27,16 +27,17 @@ fn rejects_self_approval() {
     let change = RiskyChange::new();
     let comparison = change.comparison();
     assert!(comparison.needs_approval());
-    for id in ["author", "somebody-else"] {
+    for id in ["author", "alias"] {
         let result = approve(&comparison, &change.next, &change.author.key, id);
         assert!(matches!(result, Err(ApprovalError::SelfApproval(_))), "{id}: {result:?}");
     }
-    // With another key, but under the author's id; and with the author's key in the approvers file under another id.
+    // Also rejected: another key under the author's ID, and the author's key listed under another
+    // ID.
     let other = signer("other");
     assert!(matches!(approve(&comparison, &change.next, &other.key, "author"), Err(ApprovalError::SelfApproval(_))));
-    let approval = approve(&comparison, &change.next, &other.key, "other").expect("approved");
-    let public: BTreeMap<String, Value> = serde_json::from_str(&change.author.keys.to_json()).expect("keys");
-    let relabeled = VerifyKeys::from_json(&json!({"other": public["author"]}).to_string()).expect("keys");
+    let approval = approve(&comparison, &change.next, &other.key, "other").unwrap();
+    let public: BTreeMap<String, Value> = serde_json::from_str(&change.author.keys.to_json()).unwrap();
+    let relabeled = VerifyKeys::from_json(&json!({"other": public["author"]}).to_string()).unwrap();
     assert!(matches!(check(&approval, &comparison, &change.next, &relabeled), Err(ApprovalError::SelfApproval(_))));
     assert!(!change.author.pem.is_empty());
 }
@@ -45,8 +46,8 @@ fn rejects_self_approval() {
 fn binds_approval_to_one_change() {
     let change = RiskyChange::new();
     let (comparison, other) = (change.comparison(), signer("other"));
-    let approval = approve(&comparison, &change.next, &other.key, "other").expect("approved");
-    let approved = check(&approval, &comparison, &change.next, &other.keys).expect("it counts");
+    let approval = approve(&comparison, &change.next, &other.key, "other").unwrap();
+    let approved = check(&approval, &comparison, &change.next, &other.keys).unwrap();
     assert_eq!(approved.by, "other");
 
     let reason = |approval: &Approval, comparison: &Comparison, keys: &VerifyKeys| {
@@ -61,9 +62,9 @@ fn binds_approval_to_one_change() {
     let mut riskier = comparison.clone();
     riskier.risks[0].after.push('!');
     assert_eq!(reason(&approval, &riskier, &other.keys), Err("other_risks"));
-    assert_eq!(reason(&approval, &comparison, &signer("nobody").keys), Err("unknown_approver"));
+    assert_eq!(reason(&approval, &comparison, &signer("unknown").keys), Err("unknown_approver"));
     assert_eq!(reason(&approval, &comparison, &signer("other").keys), Err("bad_signature"));
-    // Saying in the file what would fit does not help.
+    // Editing the unsigned fields to match does not help.
     let edited = Approval { live_serial: 7, ..approval.clone() };
     assert_eq!(reason(&edited, &moved, &other.keys), Err("bad_signature"));
     for jws in ["", "..", "e30..AAAA", "a.b.c"] {

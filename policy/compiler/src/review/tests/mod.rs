@@ -1,6 +1,6 @@
-//! The review of pairs of bundles that differ in one thing.
+//! Fixtures for reviewing two bundles that differ in one respect.
 
-#![allow(clippy::panic, reason = "a test that cannot go on")]
+#![allow(clippy::panic, reason = "tests abort by panicking")]
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ endpoints:
     ports: [{name: https, port: 443, mode: mtls, protocol: http}]
 ";
 
-/// Rules that are in both bundles.
+/// Rules common to both bundles.
 const BASE: &str = "
 external_cas: [{name: partner-ca, pem_file: partner.pem}]
 credentials:
@@ -54,7 +54,7 @@ rules:
   - {id: by-label, tenant: t, from: {labels: {app: raw}}, to: {workload: service-a, port: raw}}
 ";
 
-/// A bundle to be made: the base, and what differs.
+/// The sources of a test bundle.
 #[derive(Clone)]
 struct BundleSpec {
     rules: String,
@@ -67,23 +67,24 @@ fn unchanged() -> BundleSpec {
     BundleSpec { rules: BASE.to_owned(), workloads: WORKLOADS.to_owned(), change: |_| {}, rego: REGO.to_owned() }
 }
 
-/// The base with one text of the rules replaced.
+/// Returns the base with one substring of the rules replaced.
 fn edit(from: &str, to: &str) -> BundleSpec {
     unchanged().edit(from, to)
 }
 
-/// The base with one more rule.
+/// Returns the base with `rule` appended.
 fn with_rule(rule: &str) -> BundleSpec {
     unchanged().with_rule(rule)
 }
 
-/// The base with one text of the workloads replaced.
+/// Returns the base with one substring of the workloads replaced.
 fn edit_workloads(from: &str, to: &str) -> BundleSpec {
     assert!(WORKLOADS.contains(from), "{from:?} is not in the workloads");
     BundleSpec { workloads: WORKLOADS.replacen(from, to, 1), ..unchanged() }
 }
 
-/// The base with its compiled data changed, as no compiler would.
+/// Returns the base with its compiled data edited directly, in ways that the compiler would not
+/// produce.
 fn edit_data(change: fn(&mut Value)) -> BundleSpec {
     BundleSpec { change, ..unchanged() }
 }
@@ -100,7 +101,7 @@ impl BundleSpec {
         self
     }
 
-    /// One more rule in front of all others.
+    /// Prepends `rule`.
     fn with_first_rule(self, rule: &str) -> Self {
         self.edit("\nrules:\n", &format!("\nrules:\n  - {rule}\n"))
     }
@@ -114,8 +115,8 @@ impl BundleSpec {
 
     fn data(&self) -> Value {
         let mut data = match testing::data(&self.rules, &self.workloads, "node-1") {
-            Ok(data) => serde_json::to_value(data).expect("data has a JSON form"),
-            Err(report) => panic!("the fixture has mistakes:\n{report}"),
+            Ok(data) => serde_json::to_value(data).unwrap(),
+            Err(report) => panic!("invalid fixture:\n{report}"),
         };
         (self.change)(&mut data);
         data
@@ -134,10 +135,10 @@ struct Signer {
 }
 
 fn signer(id: &'static str) -> Signer {
-    let pair = KeyPair::es256().expect("a key");
+    let pair = KeyPair::es256().unwrap();
     let mut keys = VerifyKeys::default();
     keys.insert(id, pair.algorithm, &pair.public_pem);
-    Signer { key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key"), keys, pem: pair.private_pem, id }
+    Signer { key: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(), keys, pem: pair.private_pem, id }
 }
 
 fn pack_bundle(data: &Value, rego: &str, serial: u64, signer: &Signer) -> Vec<u8> {
@@ -149,18 +150,18 @@ fn pack_bundle(data: &Value, rego: &str, serial: u64, signer: &Signer) -> Vec<u8
         ("nova/authz.rego".to_owned(), rego.as_bytes().to_vec()),
     ]);
     let claims = Claims { key_id: signer.id, scope: "node-1", issued_at: 1, expires: Some(4_000_000_000) };
-    build(&files, &signer.key, &claims).expect("a bundle")
+    build(&files, &signer.key, &claims).unwrap()
 }
 
 fn load_bundle(data: &Value, rego: &str, serial: u64) -> VerifiedBundle {
-    dangerous_unverified(&pack_bundle(data, rego, serial, &signer("author"))).expect("a bundle")
+    dangerous_unverified(&pack_bundle(data, rego, serial, &signer("author"))).unwrap()
 }
 
-/// What the review says about the step from `live` to `next`.
+/// Returns the risks of replacing `live` with `next`.
 fn risks(live: &BundleSpec, next: &BundleSpec, in_use: Option<&str>) -> Vec<Risk> {
-    let in_use = in_use.map(|text| InUse::parse(text).expect("in use"));
+    let in_use = in_use.map(|text| InUse::parse(text).unwrap());
     let (live, next) = (load_bundle(&live.data(), &live.rego, 5), load_bundle(&next.data(), &next.rego, 6));
-    compare(&live, &next, in_use.as_ref()).expect("comparable").risks
+    compare(&live, &next, in_use.as_ref()).unwrap().risks
 }
 
 fn kinds(live: &BundleSpec, next: &BundleSpec) -> Vec<&'static str> {

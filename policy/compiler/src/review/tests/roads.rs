@@ -1,4 +1,5 @@
-//! Other roads to the same end, each once found open or likely to be tried, and changes that are none.
+//! Attempts to bypass the review, both past bugs and likely attacks, and changes that have no
+//! effect.
 
 use super::*;
 
@@ -10,9 +11,12 @@ fn external_rule(host: &str, extra: &str) -> String {
 #[test]
 fn ignores_rule_order_and_ids() {
     assert!(kinds(&unchanged(), &unchanged()).is_empty());
-    assert!(kinds(&unchanged(), &edit("id: x-out,", "id: x-outside,")).is_empty(), "a new name for the same grant");
-    let line = BASE.lines().find(|line| line.contains("x-to-a")).expect("there").trim_start_matches("  - ");
-    assert!(kinds(&unchanged(), &unchanged().without_rule("x-to-a").with_rule(line)).is_empty(), "the order of alike rules");
+    assert!(kinds(&unchanged(), &edit("id: x-out,", "id: x-outside,")).is_empty(), "same grant under a new ID");
+    let line = BASE.lines().find(|line| line.contains("x-to-a")).unwrap().trim_start_matches("  - ");
+    assert!(
+        kinds(&unchanged(), &unchanged().without_rule("x-to-a").with_rule(line)).is_empty(),
+        "equivalent rules in a different order"
+    );
 }
 
 #[test]
@@ -42,11 +46,11 @@ fn flags_removed_condition_beside_open_rule() {
         format!("{{id: open, tenant: t, from: {{workload: x{extra}}}, to: {{workload: service-a, port: https}}}}")
     };
     let narrow = |from: &str| with_rule(&open(from));
-    // x-to-a has no condition, but it grants no bytes.
+    // x-to-a has no condition, but it does not grant opaque TCP.
     assert_eq!(kinds(&narrow(", cidr: 10.64.3.0/24"), &narrow("")), ["wider_range"]);
     let posts = |from: &str| {
         let rule = open(from);
-        with_rule(&format!("{}, http: {{methods: [POST], paths: [/a]}}}}", rule.strip_suffix('}').expect("a map")))
+        with_rule(&format!("{}, http: {{methods: [POST], paths: [/a]}}}}", rule.strip_suffix('}').unwrap()))
     };
     assert_eq!(kinds(&posts(", cidr: 10.64.3.0/24"), &posts("")), ["wider_range"]);
 }
@@ -71,10 +75,13 @@ fn flags_audit_pair_exposed_by_removed_rule() {
     let (both, one) = (with_rule(&exact).with_rule(&wildcard), with_rule(&exact));
     assert_eq!(kind_names(&risks(&both, &one, Some(""))), ["audit_on"]);
     assert_eq!(kind_names(&risks(&one, &both, Some(""))), ["wildcard_host", "audit_off"]);
-    // The other way round: the enforced rule is the exact one.
+    // The reverse case: the exact rule is enforced.
     let exact = external_rule("www.example.org", "http: {methods: [GET], paths: [/a]}");
     let wildcard = external_rule("*.example.org", "http: {methods: [GET], paths: [/b]}, audit: true");
-    assert_eq!(kind_names(&risks(&with_rule(&exact).with_rule(&wildcard), &with_rule(&wildcard), Some(""))), ["audit_on"]);
+    assert_eq!(
+        kind_names(&risks(&with_rule(&exact).with_rule(&wildcard), &with_rule(&wildcard), Some(""))),
+        ["audit_on"]
+    );
 }
 
 #[test]
@@ -90,17 +97,21 @@ fn compares_credentials_of_overlapping_hosts() {
     let charge = external_rule("api.example.com", "http: {methods: [GET], paths: [/v1/x]}, credential: stripe-live");
     let wildcard = |paths: &str| external_rule("*.example.com", &format!("http: {{methods: [GET], paths: [{paths}]}}"));
     let rules = |paths: &str| unchanged().with_first_rule(&charge).with_first_rule(&wildcard(paths));
-    // A wildcard that stands first takes the request, and with it the credential.
+    // A wildcard rule ranked first wins the request, and so determines the credential.
     assert_eq!(kinds(&rules("/status"), &rules("/status, /v1/x")), ["credential_changed"]);
     assert_eq!(kinds(&rules("/status, /v1/x"), &rules("/status")), ["credential_changed"]);
     assert!(kinds(&rules("/status"), &rules("/status, /other")).is_empty());
-    // A host below a wildcard that gets one.
+    // A host covered by a wildcard gains a credential.
     let with_subdomain = |extra: &str| {
-        unchanged()
-            .with_first_rule(&wildcard("/status"))
-            .with_first_rule(&external_rule("api.example.com", &format!("http: {{methods: [GET], paths: [/v1/x]}}{extra}")))
+        unchanged().with_first_rule(&wildcard("/status")).with_first_rule(&external_rule(
+            "api.example.com",
+            &format!("http: {{methods: [GET], paths: [/v1/x]}}{extra}"),
+        ))
     };
-    assert_eq!(kinds(&unchanged().with_first_rule(&wildcard("/status")), &with_subdomain(", credential: stripe-live")), ["credential_changed"]);
+    assert_eq!(
+        kinds(&unchanged().with_first_rule(&wildcard("/status")), &with_subdomain(", credential: stripe-live")),
+        ["credential_changed"]
+    );
     assert!(kinds(&unchanged().with_first_rule(&wildcard("/status")), &with_subdomain("")).is_empty());
 }
 
@@ -118,7 +129,11 @@ fn compares_targets_of_overlapping_hosts() {
         (", via: corp", "", "route_changed"),
         (", addresses: [10.1.0.0/16]", "", "wider_range"),
     ] {
-        assert_eq!(kinds(&with_rule(&wildcard), &with_rule(&wildcard).with_first_rule(&exact(to, after))), [expected], "{to}{after}");
+        assert_eq!(
+            kinds(&with_rule(&wildcard), &with_rule(&wildcard).with_first_rule(&exact(to, after))),
+            [expected],
+            "{to}{after}"
+        );
     }
     assert!(kinds(&with_rule(&wildcard), &with_rule(&wildcard).with_first_rule(&exact("", ""))).is_empty());
 }
@@ -129,15 +144,21 @@ fn flags_newly_accepted_encoded_slash() {
     let exact = |paths: &str| external_rule("www.example.org", &format!("http: {{methods: [GET], paths: [{paths}]}}"));
     let slash = |rule: String| rule.replace("]}}", "], encoded_slash: true}}");
     let added = ["encoded_slash_added"];
-    // Below a wildcard host that accepts none, and above an exact one that does.
+    // Under a wildcard host that accepts no encoded slash, and above an exact host that does.
     assert_eq!(
-        kinds(&with_rule(&wildcard("'/**'")), &with_rule(&wildcard("'/**'")).with_rule(&slash(exact("/a%2Fb").replace("www", "w2")))),
+        kinds(
+            &with_rule(&wildcard("'/**'")),
+            &with_rule(&wildcard("'/**'")).with_rule(&slash(exact("/a%2Fb").replace("www", "w2")))
+        ),
         added
     );
-    assert_eq!(kinds(&with_rule(&wildcard("'/**'")), &with_rule(&wildcard("'/**'")).with_first_rule(&slash(exact("'/**'")))), added);
+    assert_eq!(
+        kinds(&with_rule(&wildcard("'/**'")), &with_rule(&wildcard("'/**'")).with_first_rule(&slash(exact("'/**'")))),
+        added
+    );
     let below = with_rule(&wildcard("/a")).with_rule(&slash(exact("/b")));
     assert_eq!(kinds(&below, &with_rule(&slash(wildcard("/a"))).with_rule(&slash(exact("/b")))), added);
-    // Under a new name, and beside a rule that grants bytes, which never granted such a request.
+    // Under a new ID, and next to an opaque TCP rule, which never granted such a request.
     assert_eq!(kinds(&with_rule(&exact("/a")), &with_rule(&slash(exact("/a")).replace("id: r-", "id: q-"))), added);
     let to_a = |extra: &str| {
         format!("{{id: new, tenant: t, from: {{workload: x}}, to: {{workload: service-a, port: https}}{extra}}}")
@@ -145,11 +166,11 @@ fn flags_newly_accepted_encoded_slash() {
     let bytes = || with_rule(&to_a("").replace("id: new", "id: bytes"));
     let open = to_a(", http: {methods: [GET], paths: [/b%2Fc], encoded_slash: true}");
     assert_eq!(kinds(&bytes(), &bytes().with_rule(&open)), added);
-    // A rule that accepts some such paths does not stand for others.
+    // Accepting encoded slashes on some paths does not cover other paths.
     let some = with_rule(&exact("'/a/**'")).with_rule(&slash(exact("'/b/**'")).replace("id: r-", "id: q-"));
     let all = with_rule(&slash(exact("'/a/**'"))).with_rule(&slash(exact("'/b/**'")).replace("id: r-", "id: q-"));
     assert_eq!(kinds(&some, &all), added);
-    // What is there already, in a wider rule or a wider pair, is nothing new; and less of it neither.
+    // Neither a grant already covered by a wider rule or pair nor a narrower grant is a risk.
     let wide = with_rule(&slash(wildcard("'/**'")));
     assert!(kinds(&wide, &with_rule(&slash(wildcard("'/**'"))).with_rule(&slash(exact("/a%2Fb")))).is_empty());
     assert!(kinds(&all, &some).is_empty());
@@ -159,15 +180,20 @@ fn flags_newly_accepted_encoded_slash() {
 #[test]
 fn flags_credential_change_via_encoded_slash() {
     let charge = |extra: &str| {
-        external_rule("api.example.com", &format!("http: {{methods: [GET], paths: ['/s/*']{extra}}}, credential: stripe-live"))
+        external_rule(
+            "api.example.com",
+            &format!("http: {{methods: [GET], paths: ['/s/*']{extra}}}, credential: stripe-live"),
+        )
     };
     let plain = |extra: &str| {
         let rule = external_rule("api.example.com", &format!("http: {{methods: [GET], paths: ['/s/*']{extra}}}"));
         rule.replace("id: r-", "id: first-")
     };
     let slash = ", encoded_slash: true";
-    let base = |first: &str, second: &str| unchanged().without_rule("x-out").with_rule(&plain(first)).with_rule(&charge(second));
-    // The first rule takes all but such paths; then it takes them too.
+    let base = |first: &str, second: &str| {
+        unchanged().without_rule("x-out").with_rule(&plain(first)).with_rule(&charge(second))
+    };
+    // The first rule initially wins every path without an encoded slash, then wins those too.
     assert_eq!(kinds(&base("", slash), &base(slash, slash)), ["credential_changed"]);
     assert!(kinds(&base("", slash), &base("", "")).is_empty());
 }
@@ -187,7 +213,8 @@ fn flags_private_range_moved_between_rules() {
 
 #[test]
 fn flags_mid_segment_prefix_as_unknown() {
-    let live = edit_data(|nova| nova["egress"]["x"]["exact"]["api.example.com:443"][0]["segs_prefix"] = json!([["*", "b"]]));
+    let live =
+        edit_data(|nova| nova["egress"]["x"]["exact"]["api.example.com:443"][0]["segs_prefix"] = json!([["*", "b"]]));
     let next = edit_data(|nova| {
         nova["egress"]["x"]["exact"]["api.example.com:443"][0]["segs_prefix"] = json!([["*", "b"]]);
         nova["egress"]["x"]["exact"]["api.example.com:443"][0]["prefix"] = json!(["/a/b"]);
@@ -198,7 +225,7 @@ fn flags_mid_segment_prefix_as_unknown() {
 #[test]
 fn derives_usage_from_pairs_and_allowed_calls() {
     let next = unchanged().without_rule("x-to-raw");
-    assert_eq!(kinds(&unchanged(), &next), ["rule_removed"], "without a list everything counts as used");
+    assert_eq!(kinds(&unchanged(), &next), ["rule_removed"], "without a usage list, every rule counts as used");
     let input =
         r#"{"direction":"egress","phase":"opaque","source":"x","dest_host":"service-a.t.nova","dest_port":5432}"#;
     for (in_use, expect_held) in [
@@ -223,7 +250,7 @@ fn counts_remote_callers_in_any_trust_domain() {
     let findings = risks(&live, &next, Some(call));
     let shown: Vec<_> = findings.iter().map(|risk| (risk.kind, risk.pair.as_str(), risk.rule.as_str())).collect();
     assert_eq!(shown, [(Kind::RuleRemoved, "x -> service-a:https", "x-to-a")]);
-    // A CA that speaks for others says nothing about ours.
+    // An identity issued by an external CA is not evidence that one of our workloads uses the rule.
     let foreign = call.replace(r#""peer_ca":"spiffe""#, r#""peer_ca":"partner-ca""#);
     assert!(risks(&live, &next, Some(&foreign)).is_empty());
 }
@@ -233,9 +260,9 @@ fn skips_truncated_audit_records() {
     let event = r#"{"verdict":"allow","input":{"direction":"egress","phase":"opaque","source":"x","dest_host":"service-a.t.nova","dest_port":5432}}"#;
     let truncated = &event[..event.len() / 2];
     let log = format!("{event}\n{truncated}\n{event}\n{truncated}");
-    assert_eq!(InUse::parse(&log).expect("a log").truncated_lines(), 2);
+    assert_eq!(InUse::parse(&log).unwrap().truncated_lines(), 2);
     assert_eq!(kind_names(&risks(&unchanged(), &unchanged().without_rule("x-to-raw"), Some(&log))), ["rule_removed"]);
-    assert!(InUse::parse(truncated).is_err(), "a list that says nothing");
+    assert!(InUse::parse(truncated).is_err(), "a list without a complete record must be rejected");
 }
 
 #[test]
@@ -251,8 +278,8 @@ fn flags_unknown_members() {
     let mut next = base_data();
     next["surprise"] = json!({"a": 1});
     let result = compare(&load_bundle(&base_data(), REGO, 5), &load_bundle(&next, REGO, 6), None);
-    assert!(matches!(result, Err(ReviewError::Load(_))), "no node would load it");
-    // What a newer build of the review's neighbours would load: the comparison itself must see it.
+    assert!(matches!(result, Err(ReviewError::Load(_))), "the bundle must fail to load");
+    // A newer loader might accept these members, so the comparison itself must detect them.
     for (pointer, value) in [
         ("/egress/x/exact/api.example.com:443/0/surprise", json!(true)),
         ("/surprise", json!(1)),
@@ -260,10 +287,10 @@ fn flags_unknown_members() {
         ("/targets/x/x-out/0/surprise", json!(1)),
     ] {
         let (mut changed, parts): (Value, Vec<&str>) = (base_data(), pointer.rsplitn(2, '/').collect());
-        changed.pointer_mut(parts[1]).expect("there")[parts[0]] = value;
+        changed.pointer_mut(parts[1]).unwrap()[parts[0]] = value;
         let flatten_data = |data: &Value| {
             let text = json!({"nova": data}).to_string();
-            flat::flatten(&nova_bundle::canonical::Json::parse(text.as_bytes()).expect("JSON"))
+            flat::flatten(&nova_bundle::canonical::Json::parse(text.as_bytes()).unwrap())
         };
         let (before, after) = (flatten_data(&base_data()), flatten_data(&changed));
         let mut findings = nova_engine::risk::RiskSet::default();

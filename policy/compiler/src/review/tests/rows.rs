@@ -1,5 +1,5 @@
-//! One table: for each kind of risk a bundle that differs from the live one in that one thing and is held, and a near miss
-//! that publishes.
+//! Table-driven tests. Each risk kind has a bundle that differs from the live one in that respect
+//! only and is held for approval, and a near miss that can be published.
 
 use super::*;
 
@@ -8,10 +8,10 @@ struct Case {
     description: &'static str,
     live: BundleSpec,
     risky: BundleSpec,
-    /// What is live before the near miss.
+    /// The live bundle that the near miss is compared with.
     near_miss_live: BundleSpec,
     near_miss: BundleSpec,
-    /// What is in use; everything when absent.
+    /// The usage list. `None` treats every rule as used.
     in_use: Option<&'static str>,
 }
 
@@ -20,12 +20,12 @@ fn case(kind: Kind, description: &'static str, risky: BundleSpec, near_miss: Bun
 }
 
 impl Case {
-    /// Another live bundle than the base.
+    /// Replaces the live bundle for both comparisons.
     fn with_live(self, live: BundleSpec) -> Self {
         Self { live: live.clone(), near_miss_live: live, ..self }
     }
 
-    /// Another live bundle for the near miss alone.
+    /// Replaces the live bundle for the near miss only.
     fn with_near_miss_live(self, near_miss_live: BundleSpec) -> Self {
         Self { near_miss_live, ..self }
     }
@@ -35,27 +35,27 @@ impl Case {
     }
 }
 
-/// A rule from `y` to a port of service-a.
+/// Returns a rule from `y` to a port of service-a.
 fn y_to(port: &str, extra: &str) -> String {
     format!("{{id: new, tenant: t, from: {{workload: y}}, to: {{workload: service-a, port: {port}}}{extra}}}")
 }
 
-/// A rule from `x` to a host outside.
+/// Returns a rule from `x` to an external host.
 fn x_to(host: &str, extra: &str) -> String {
     format!("{{id: new, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}{extra}}}")
 }
 
-/// The base with something behind `http` of the rule to a host outside.
+/// Returns the base bundle with `extra` appended to the external rule, after its `http` block.
 fn with_rule_options(extra: &str) -> BundleSpec {
     edit("paths: [/status]}", &format!("paths: [/status]}}{extra}"))
 }
 
-/// The base with something more about that host.
+/// Returns the base bundle with `extra` appended to the external rule's `to`.
 fn with_host_options(extra: &str) -> BundleSpec {
     edit("external: api.example.com, port: 443", &format!("external: api.example.com, port: 443{extra}"))
 }
 
-/// The base with a condition on where the caller of service-a comes from.
+/// Returns the base bundle with a source CIDR condition on the rule from `x` to service-a.
 fn with_source_cidr(cidr: &str) -> BundleSpec {
     let rule = |extra: &str| format!("from: {{workload: x{extra}}}, to: {{workload: service-a, port: https}}");
     edit(&rule(""), &rule(&format!(", cidr: {cidr}")))
@@ -66,7 +66,7 @@ const ENCODED_SLASH: &str = ", http: {methods: [GET], paths: [/a%2Fb], encoded_s
 const CHARGES: &str = ", http: {methods: [POST], paths: [/v1/charges]}";
 const WEBSOCKET: &str = ", upgrade: [websocket]";
 const ORDERS: &str = "paths: [/v1/orders]}}";
-/// The options that `literal_paths` implies.
+/// Returns the base bundle with the options that `literal_paths` implies.
 fn ambiguous_paths() -> BundleSpec {
     edit("paths: [/status]", "paths: [/status], encoded_slash: true, encoded_percent: true, empty_segments: true")
 }
@@ -91,7 +91,7 @@ fn requests() -> Vec<Case> {
     };
     let open = || edit(", http: {methods: [GET], paths: [/v1/orders]}}", "}");
     vec![
-        case(Kind::WildcardHost, "a host under it", with_rule(&x_to(wildcard, STATUS)), with_rule(&x_to("www.example.org", STATUS))),
+        case(Kind::WildcardHost, "an exact host under the wildcard", with_rule(&x_to(wildcard, STATUS)), with_rule(&x_to("www.example.org", STATUS))),
         case(
             Kind::WildcardPath,
             "one more path",
@@ -100,21 +100,21 @@ fn requests() -> Vec<Case> {
         ),
         case(
             Kind::WildcardPath,
-            "a wildcard within one that is there",
+            "a wildcard covered by an existing one",
             edit(ORDERS, "paths: ['/v1/*/detail', '/v2/**']}}"),
             edit(ORDERS, "paths: ['/v1/*/detail', '/v1/**']}}"),
         )
         .with_live(edit(ORDERS, "paths: ['/v1/**']}}")),
         case(
             Kind::WildcardPath,
-            "a wildcard that is there for a method that writes, for one that reads",
+            "an existing wildcard extended to a read method",
             edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [POST], paths: [/v1/a, '/v1/**']")),
             edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [HEAD], paths: ['/v1/**']")),
         )
         .with_live(edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [POST], paths: [/v1/a]"))),
         case(
             Kind::NewWriteMethod,
-            "one more method that reads",
+            "an additional read method",
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, DELETE], paths: [/v1/orders]"),
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, HEAD], paths: [/v1/orders]"),
         ),
@@ -127,7 +127,7 @@ fn requests() -> Vec<Case> {
         ),
         case(
             Kind::UpgradeAdded,
-            "an upgrade that goes",
+            "a removed upgrade",
             with_rule_options(WEBSOCKET).with_rule(&x_to("www.example.org", &format!("{STATUS}{WEBSOCKET}"))),
             unchanged(),
         )
@@ -140,33 +140,33 @@ fn requests() -> Vec<Case> {
         ),
         case(
             Kind::EncodedSlashAdded,
-            "one that goes",
+            "a removed option",
             with_rule(&y_to("https", ENCODED_SLASH)),
             unchanged(),
         )
         .with_near_miss_live(edit(ORDERS, "paths: [/v1/orders], encoded_slash: true}}")),
         case(
             Kind::EncodedPercentAdded,
-            "a rule that takes them",
+            "the option set to false",
             edit(ORDERS, "paths: [/v1/orders], encoded_percent: true}}"),
             edit(ORDERS, "paths: [/v1/orders], encoded_percent: false}}"),
         ),
         case(
             Kind::EmptySegmentsAdded,
-            "a rule that takes them",
+            "the option set to false",
             edit(ORDERS, "paths: [/v1/orders], empty_segments: true}}"),
             edit(ORDERS, "paths: [/v1/orders], empty_segments: false}}"),
         ),
         case(
             Kind::LiteralPathsAdded,
-            "a rule that takes them",
+            "the implied options, unchanged",
             edit("paths: [/status]", "paths: [/status], literal_paths: true"),
             ambiguous_paths(),
         )
         .with_live(ambiguous_paths()),
         case(
             Kind::HttpBlockDropped,
-            "a block on a pair that is open",
+            "an http block on a pair that is already open",
             open(),
             open().with_rule(&x_to_a("methods: [POST], paths: ['/**']")),
         )
@@ -175,7 +175,7 @@ fn requests() -> Vec<Case> {
             .in_use("x -> service-a:raw"),
         case(
             Kind::RuleRemoved,
-            "a rule that no call was seen of",
+            "a rule without recorded calls",
             unchanged().without_rule("x-to-raw"),
             unchanged().without_rule("lb"),
         )
@@ -186,9 +186,10 @@ fn requests() -> Vec<Case> {
 fn audit_and_credentials() -> Vec<Case> {
     let audit = || edit(ORDERS, "paths: [/v1/orders]}, audit: true}");
     let with_credential = |name: &str| with_rule_options(&format!(", credential: {name}"));
-    // Two rules that both grant /status; only one of them brings the credential along.
+    // Both rules grant /status, but only one injects the credential.
     let plain = || with_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
-    let swapped = || unchanged().with_first_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
+    let swapped =
+        || unchanged().with_first_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
     vec![
         case(
             Kind::NewExternalCredential,
@@ -204,18 +205,18 @@ fn audit_and_credentials() -> Vec<Case> {
             with_rule(&y_to("https", &format!("{STATUS}, audit: true"))),
             with_rule(&y_to("https", STATUS)),
         ),
-        case(Kind::CredentialChanged, "one more path with the same", with_credential("stripe-test"), with_credential("stripe-live").edit("[/status]", "[/status, /b]"))
+        case(Kind::CredentialChanged, "one more path with the same credential", with_credential("stripe-test"), with_credential("stripe-live").edit("[/status]", "[/status, /b]"))
             .with_live(with_credential("stripe-live")),
         case(
             Kind::CredentialDefinition,
-            "one that nothing names",
+            "an unreferenced credential",
             with_credential("stripe-live").edit("owner: security", "owner: payments"),
             with_credential("stripe-live").edit("stripe-test, form: bearer", "stripe-test, form: basic"),
         )
         .with_live(with_credential("stripe-live")),
         case(
             Kind::RuleOrder,
-            "rules that carry the same",
+            "reordered rules with the same effect",
             swapped(),
             plain().without_rule("x-to-far").with_rule("{id: x-to-far, tenant: t, from: {workload: x}, to: {workload: far, port: https}, http: {methods: [GET], paths: [/f]}}"),
         )
@@ -231,7 +232,12 @@ fn destinations() -> Vec<Case> {
             with_rule_options(", tls: none"),
             with_rule(&x_to("www.example.org", &format!("{STATUS}, tls: none"))),
         ),
-        case(Kind::TlsChanged, "another path", with_rule_options(", tls: intercept"), edit("[/status]", "[/status, /b]")),
+        case(
+            Kind::TlsChanged,
+            "another path",
+            with_rule_options(", tls: intercept"),
+            edit("[/status]", "[/status, /b]"),
+        ),
         case(
             Kind::CaChanged,
             "a new host with that CA",
@@ -244,7 +250,7 @@ fn destinations() -> Vec<Case> {
             edit_data(|nova| nova["external_cas"]["partner-ca"][0] = json!("AAAA")),
             unchanged(),
         )
-        .with_live(edit_data(|nova| nova["external_cas"]["partner-ca"].as_array_mut().expect("a list").push(json!("QUJD")))),
+        .with_live(edit_data(|nova| nova["external_cas"]["partner-ca"].as_array_mut().unwrap().push(json!("QUJD")))),
         case(
             Kind::RouteChanged,
             "a new host through that proxy",
@@ -261,7 +267,7 @@ fn destinations() -> Vec<Case> {
         .with_live(with_host_options(", via: corp")),
         case(
             Kind::WiderRange,
-            "a range within one that is there",
+            "a range covered by an existing one",
             with_host_options(", addresses: [10.0.0.0/8]"),
             with_host_options(", addresses: [10.1.2.0/24]"),
         )
@@ -289,7 +295,7 @@ fn destinations() -> Vec<Case> {
             "another address of the same callee",
             edit_data(|nova| {
                 let moved = nova.to_string().replace("spiffe://n/t/t/w/far", "spiffe://n/t/t/w/other");
-                *nova = serde_json::from_str(&moved).expect("JSON as before");
+                *nova = serde_json::from_str(&moved).unwrap();
             }),
             edit_workloads("workload_ip: 10.64.4.21", "workload_ip: 10.64.4.22"),
         ),
@@ -310,18 +316,19 @@ fn workloads_and_callers() -> Vec<Case> {
         ),
         case(
             Kind::IdentityChanged,
-            "a new workload with its own",
+            "a new workload with its own identity",
             edit_data(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/x"})),
             edit_data(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/w"})),
         ),
         case(
             Kind::WiderRange,
-            "a narrower one that is not in use",
+            "a narrower range that is not in use",
             edit("10.64.0.0/16", "10.0.0.0/8"),
             edit("10.64.0.0/16", "10.64.3.0/24"),
         )
         .in_use(""),
-        case(Kind::WiderRange, "a narrower condition", unchanged(), with_source_cidr("10.64.3.0/24")).with_live(with_source_cidr("10.64.0.0/16")),
+        case(Kind::WiderRange, "a narrower condition", unchanged(), with_source_cidr("10.64.3.0/24"))
+            .with_live(with_source_cidr("10.64.0.0/16")),
         case(
             Kind::WiderPeer,
             "a narrower prefix that is not in use",
@@ -336,10 +343,15 @@ fn workloads_and_callers() -> Vec<Case> {
             token().edit("[/t]", "[/t, /b]"),
         )
         .with_live(token()),
-        case(Kind::PolicyCode, "the same code again", BundleSpec { rego: format!("{REGO}\n# other\n"), ..unchanged() }, unchanged()),
+        case(
+            Kind::PolicyCode,
+            "the same code again",
+            BundleSpec { rego: format!("{REGO}\n# other\n"), ..unchanged() },
+            unchanged(),
+        ),
         case(
             Kind::SchemaChanged,
-            "a definition that nothing names, in the same layout",
+            "an unreferenced definition under the same schema",
             unchanged(),
             edit_data(|nova| {
                 nova["credentials"] = json!({"k": {"form": "bearer", "hosts": ["a.example.com"], "owner": "o"}})
@@ -348,7 +360,9 @@ fn workloads_and_callers() -> Vec<Case> {
         .with_live(edit_data(|nova| nova["schema"] = json!(0)))
         .with_near_miss_live(unchanged()),
         case(Kind::UnknownDifference, "a member that narrows", unchanged(), with_source_cidr("10.64.0.0/16"))
-            .with_live(edit_data(|nova| nova["egress"]["x"]["exact"]["api.example.com:443"][0]["surprise"] = json!(true)))
+            .with_live(edit_data(|nova| {
+                nova["egress"]["x"]["exact"]["api.example.com:443"][0]["surprise"] = json!(true)
+            }))
             .with_near_miss_live(unchanged()),
     ]
 }

@@ -1,7 +1,7 @@
-//! The engine for bundles with `policy.wasm`: OPA's own compiler turned the Rego into WebAssembly, wasmtime runs it.
+//! Runs a bundle's `policy.wasm`, compiled from Rego by OPA, on wasmtime.
 //!
-//! Code is shared by all threads; every machine has its own memory with its own copy of the data. Three limits hold
-//! whatever the module does: fuel (instructions), time, and memory.
+//! Compiled code is shared by all threads, while each instance has its own memory and copy of the
+//! data. Fuel, time and memory limits apply regardless of the module's behaviour.
 
 use std::pin::pin;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -14,24 +14,25 @@ use opa_wasm::{DefaultContext, Runtime};
 use serde::{Deserialize, Serialize};
 use wasmtime::{Config, Module, Store, StoreLimits, StoreLimitsBuilder};
 
-use super::{Engine, LoadError, EngineInstance, EVALUATION_TIMEOUT, WASM_ENTRY_POINT, WASM_FILE};
+use super::{EVALUATION_TIMEOUT, Engine, EngineInstance, LoadError, WASM_ENTRY_POINT, WASM_FILE};
 use crate::decision::Decision;
 use crate::input::Input;
 
-/// Largest module, in bytes; OPA's compiler makes a sixth of a megabyte of our Rego.
+/// Maximum module size. OPA compiles the built-in policy to about 170 kB.
 const MAX_MODULE_BYTES: usize = 4 * 1024 * 1024;
-/// Instructions of one decision, as wasmtime counts them, some 50 ms: enough for whatever regorus decides within its own budget.
+/// wasmtime fuel for one decision (about 50 ms). Enough for any input that regorus decides within
+/// its own limit.
 const DECISION_FUEL: u64 = 250_000_000;
-/// Instructions between two looks at the clock. Most decisions end before the first one.
+/// Fuel consumed between timeout checks. Most decisions finish before the first check.
 const YIELD_INTERVAL_FUEL: u64 = 1_000_000;
-/// Instructions and time for reading the data into a machine's memory.
+/// Fuel and time limits for loading the data into an instance.
 const LOAD_FUEL: u64 = 20_000_000_000;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
-/// Memory of a machine: this much, and so many bytes for every byte of data (measured: 12 to 13).
+/// Memory limit of an instance: a base amount, plus a multiple of the data size (measured: 12 to
+/// 13).
 const MEMORY_BASE: usize = 32 * 1024 * 1024;
 const MEMORY_PER_BYTE: usize = 24;
 
-/// Code and data of one bundle.
 pub(super) struct WasmEngine {
     module: Module,
     data: String,
@@ -43,7 +44,7 @@ impl WasmEngine {
             entry.entrypoint == WASM_ENTRY_POINT && entry.module.trim_start_matches('/') == WASM_FILE
         };
         if !manifest.wasm.iter().any(is_entry_point) {
-            let message = format!("the manifest does not say that {WASM_FILE} has the entry point {WASM_ENTRY_POINT}");
+            let message = format!("manifest does not list entry point {WASM_ENTRY_POINT} for {WASM_FILE}");
             return Err(LoadError::Compile(message));
         }
         Ok(Self { module: compile(wasm)?, data })
@@ -60,33 +61,34 @@ impl Engine for WasmEngine {
         let limits = StoreLimitsBuilder::new().memory_size(memory).memories(1).instances(1).tables(1).build();
         let mut store = Store::new(self.module.engine(), limits);
         store.limiter(|limits| limits);
-        let fuelled = store.set_fuel(LOAD_FUEL).and_then(|()| store.fuel_async_yield_interval(Some(YIELD_INTERVAL_FUEL)));
+        let fuelled =
+            store.set_fuel(LOAD_FUEL).and_then(|()| store.fuel_async_yield_interval(Some(YIELD_INTERVAL_FUEL)));
         fuelled.map_err(|error| LoadError::Compile(error.to_string()))?;
         let data: serde_json::Value =
             serde_json::from_str(&self.data).map_err(|error| LoadError::Data(error.to_string()))?;
         let start = async {
             let runtime = Runtime::new(&mut store, &self.module).await?;
-            anyhow::ensure!(
-                runtime.entrypoints().contains(WASM_ENTRY_POINT),
-                "it has no entry point {WASM_ENTRY_POINT}"
-            );
+            anyhow::ensure!(runtime.entrypoints().contains(WASM_ENTRY_POINT), "missing entry point {WASM_ENTRY_POINT}");
             runtime.with_data(&mut store, &data).await
         };
-        let started =
-            poll_with_timeout(LOAD_TIMEOUT, start).ok_or_else(|| LoadError::Compile("it takes too long to start".to_owned()))?;
+        let started = poll_with_timeout(LOAD_TIMEOUT, start)
+            .ok_or_else(|| LoadError::Compile("Wasm instantiation timed out".to_owned()))?;
         let policy = started.map_err(|error| LoadError::Compile(format!("{WASM_FILE}: {error:#}")))?;
         Ok(Box::new(WasmInstance { store, policy }))
     }
 }
 
-/// The module of the last bundle, by its hash: all bundles of one release carry the same one, and compiling it takes a
-/// tenth of a second.
+/// The most recently compiled module and its hash. All bundles of a release carry the same module,
+/// which takes about 100 ms to compile.
 static MODULE_CACHE: Mutex<Option<(Vec<u8>, Module)>> = Mutex::new(None);
 
 fn compile(wasm: &[u8]) -> Result<Module, LoadError> {
     static ENGINE: OnceLock<Result<wasmtime::Engine, String>> = OnceLock::new();
     if wasm.len() > MAX_MODULE_BYTES {
-        return Err(LoadError::Compile(format!("{WASM_FILE} has {} bytes, at most {MAX_MODULE_BYTES} are read", wasm.len())));
+        return Err(LoadError::Compile(format!(
+            "{WASM_FILE} is {} bytes, over the limit of {MAX_MODULE_BYTES}",
+            wasm.len()
+        )));
     }
     let engine = ENGINE.get_or_init(|| {
         let mut config = Config::new();
@@ -99,7 +101,7 @@ fn compile(wasm: &[u8]) -> Result<Module, LoadError> {
     if let Some((_, module)) = cache.as_ref().filter(|(cached_hash, _)| *cached_hash == hash) {
         return Ok(module.clone());
     }
-    // `from_binary`, so that no text form of WebAssembly is ever read.
+    // Use `from_binary` so that the WebAssembly text format is never parsed.
     let module =
         Module::from_binary(engine, wasm).map_err(|error| LoadError::Compile(format!("{WASM_FILE}: {error:#}")))?;
     *cache = Some((hash, module.clone()));
@@ -111,7 +113,6 @@ struct WasmInstance {
     policy: opa_wasm::Policy<DefaultContext>,
 }
 
-/// A row of an answer.
 #[derive(Deserialize)]
 struct ResultRow<T> {
     result: T,
@@ -121,7 +122,7 @@ impl WasmInstance {
     fn evaluate<I: Serialize, T: serde::de::DeserializeOwned>(&mut self, input: &I) -> Option<T> {
         self.store.set_fuel(DECISION_FUEL).ok()?;
         let evaluation = self.policy.evaluate::<_, Vec<ResultRow<T>>, _>(&mut self.store, WASM_ENTRY_POINT, input);
-        // No row means undefined, more than one cannot be.
+        // An empty result set means undefined. There is never more than one row.
         let [row] = <[ResultRow<T>; 1]>::try_from(poll_with_timeout(EVALUATION_TIMEOUT, evaluation)?.ok()?).ok()?;
         Some(row.result)
     }
@@ -137,8 +138,10 @@ impl EngineInstance for WasmInstance {
     }
 }
 
-/// Runs a future that only waits for itself: it yields after every [`TIME_CHECK`] instructions. `None` when the time is
-/// up.
+/// Polls `future` to completion, or returns `None` after `timeout`.
+///
+/// The future must not wait on I/O: it only yields each time it has consumed
+/// [`YIELD_INTERVAL_FUEL`].
 fn poll_with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut context = Context::from_waker(Waker::noop());

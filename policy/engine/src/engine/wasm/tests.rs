@@ -1,6 +1,6 @@
-//! What an honest decision takes of the budgets, and what happens to modules that are not ours.
+//! Tests for Wasm engine budgets and for rejection of invalid modules.
 
-#![allow(clippy::panic, reason = "a test that cannot go on")]
+#![allow(clippy::panic, reason = "tests abort by panicking")]
 
 use nova_bundle::{KeyPair, SigningKey, WasmModule};
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
@@ -39,14 +39,14 @@ fn largest_rule() -> String {
 
 fn manifest(entrypoint: &str, module: &str) -> Manifest {
     let wasm = vec![WasmModule { entrypoint: entrypoint.to_owned(), module: module.to_owned() }];
-    let mut manifest: Manifest = serde_json::from_str("{}").expect("a manifest");
+    let mut manifest: Manifest = serde_json::from_str("{}").unwrap();
     manifest.wasm = wasm;
     manifest
 }
 
 fn load_error(wasm: &[u8], manifest: &Manifest) -> String {
     let result = WasmEngine::new(wasm, manifest, "{}".to_owned()).and_then(|engine| engine.instantiate().map(drop));
-    result.expect_err("it is refused").to_string()
+    result.expect_err("module must be rejected").to_string()
 }
 
 #[test]
@@ -54,14 +54,14 @@ fn rejects_invalid_modules() {
     let valid = manifest(WASM_ENTRY_POINT, "/policy.wasm");
     assert!(WasmEngine::new(WASM, &valid, "{}".to_owned()).is_ok_and(|engine| engine.instantiate().is_ok()));
     for (wasm, manifest, expected) in [
-        (WASM, manifest(WASM_ENTRY_POINT, "/other.wasm"), "the manifest does not say"),
-        (WASM, manifest("nova/authz/other", "/policy.wasm"), "the manifest does not say"),
+        (WASM, manifest(WASM_ENTRY_POINT, "/other.wasm"), "manifest does not list"),
+        (WASM, manifest("nova/authz/other", "/policy.wasm"), "manifest does not list"),
         (&WASM[..WASM.len() / 2], valid.clone(), "policy.wasm"),
         (b"", valid.clone(), "policy.wasm"),
         (b"(module)", valid.clone(), "policy.wasm"),
-        // The smallest module there is: it exports nothing.
+        // The smallest valid module, with no exports.
         (b"\0asm\x01\0\0\0", valid.clone(), "env.memory"),
-        (&[0; MAX_MODULE_BYTES + 1], valid, "at most"),
+        (&[0; MAX_MODULE_BYTES + 1], valid, "over the limit"),
     ] {
         let got = load_error(wasm, &manifest);
         assert!(got.contains(expected), "{got}");
@@ -76,43 +76,43 @@ fn stays_well_within_fuel_budget() {
         let mut max_fuel = 0;
         for vector in policy.loaded.vectors.iter().cloned() {
             assert_eq!(instance.decide(&vector.input), Some(vector.want), "{:?}", vector.input);
-            max_fuel = max_fuel.max(DECISION_FUEL - instance.store.get_fuel().expect("fuel is on"));
+            max_fuel = max_fuel.max(DECISION_FUEL - instance.store.get_fuel().unwrap());
         }
-        println!("the longest decision took {max_fuel} instructions");
+        println!("the costliest decision took {max_fuel} instructions");
         assert!(max_fuel * 4 < DECISION_FUEL, "{max_fuel} instructions: raise DECISION_FUEL");
         assert!(policy.self_test().is_ok());
     }
 }
 
 fn new_instance(data: &str) -> WasmInstance {
-    let module = compile(WASM).expect("compiles");
+    let module = compile(WASM).unwrap();
     let mut store = Store::new(module.engine(), StoreLimitsBuilder::new().build());
     store.limiter(|limits| limits);
-    store.set_fuel(LOAD_FUEL).expect("fuel is on");
-    store.fuel_async_yield_interval(Some(YIELD_INTERVAL_FUEL)).expect("fuel is on");
-    let data: serde_json::Value = serde_json::from_str(data).expect("JSON");
+    store.set_fuel(LOAD_FUEL).unwrap();
+    store.fuel_async_yield_interval(Some(YIELD_INTERVAL_FUEL)).unwrap();
+    let data: serde_json::Value = serde_json::from_str(data).unwrap();
     let start = async { Runtime::new(&mut store, &module).await?.with_data(&mut store, &data).await };
-    let policy = poll_with_timeout(LOAD_TIMEOUT, start).expect("in time").expect("it starts");
+    let policy = poll_with_timeout(LOAD_TIMEOUT, start).unwrap().unwrap();
     WasmInstance { store, policy }
 }
 
 #[test]
 fn denies_over_budget_then_recovers() {
     let small = load(CASE_RULES, EngineKind::Rego);
-    // Far more rules of one pair than `bundle build` lets through: every one is looked at.
+    // Far more rules for one pair than `bundle build` allows. Each one has to be evaluated.
     let entry = |rank: u32| serde_json::json!({"suffix": ".test", "port": 443, "rules": [{"id": "r", "rank": rank}]});
     let entries: Vec<_> = (0..30_000).map(entry).collect();
     let text = serde_json::json!({"nova": {"egress": {"service-a": {"suffix": entries}}}}).to_string();
     let rego = [("authz.rego".to_owned(), crate::REGO.to_owned())];
     let engines: [Box<dyn Engine>; 2] = [
-        Box::new(crate::engine::rego::RegoEngine::new(&rego, &text).expect("it loads")),
-        Box::new(WasmEngine::new(WASM, &manifest(WASM_ENTRY_POINT, WASM_FILE), text).expect("it loads")),
+        Box::new(crate::engine::rego::RegoEngine::new(&rego, &text).unwrap()),
+        Box::new(WasmEngine::new(WASM, &manifest(WASM_ENTRY_POINT, WASM_FILE), text).unwrap()),
     ];
     let input_from = |source: &str| {
         let text = format!(
             r#"{{"direction":"egress","phase":"connect","source":"{source}","dest_host":"a.test","dest_port":443}}"#
         );
-        serde_json::from_str(&text).expect("an input")
+        serde_json::from_str(&text).unwrap()
     };
     for engine in engines {
         let pool = std::sync::Arc::new(crate::engine::InstancePool::new(engine));
@@ -120,8 +120,18 @@ fn denies_over_budget_then_recovers() {
         let mut evaluator = Evaluator::new();
         for _ in 0..2 {
             let over_budget = evaluator.decide(&policy, &input_from("service-a"));
-            assert_eq!((over_budget.allow, over_budget.reason.as_str()), (false, "engine_error"), "{}", policy.engine_name());
-            assert_eq!(evaluator.decide(&policy, &input_from("x")).reason.as_str(), "no_grant", "{}", policy.engine_name());
+            assert_eq!(
+                (over_budget.allow, over_budget.reason.as_str()),
+                (false, "engine_error"),
+                "{}",
+                policy.engine_name()
+            );
+            assert_eq!(
+                evaluator.decide(&policy, &input_from("x")).reason.as_str(),
+                "no_grant",
+                "{}",
+                policy.engine_name()
+            );
         }
     }
 }
@@ -131,8 +141,8 @@ fn pools_idle_instances() {
     let policy = load(CASE_RULES, EngineKind::Wasm);
     let idle_count = || policy.pool.idle().len();
     assert_eq!(idle_count(), 1);
-    policy.warm(3).expect("it warms");
-    policy.self_test().expect("self-test");
+    policy.warm(3).unwrap();
+    policy.self_test().unwrap();
     assert_eq!(idle_count(), 3);
     let mut evaluator = Evaluator::new();
     let input = policy.loaded.vectors[0].input.clone();

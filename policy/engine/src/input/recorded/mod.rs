@@ -1,8 +1,9 @@
-//! The input of a decision as an audit line holds it.
+//! Compact encoding of a policy input in an audit record.
 //!
-//! Most of an input stands in fields of the line that people read. What these imply is said here, once, for whoever writes lines
-//! and for whoever reads them; the line's `input` is what has to be changed of that, as a JSON merge patch (RFC 7396). The line's
-//! `input_hash` is of the whole input, so that nobody takes another one for it.
+//! Most of an input is implied by the record's human-readable fields. This module defines that
+//! mapping once, for both writers and readers. The record's `input` field holds the remaining
+//! differences as a JSON merge patch (RFC 7396), and `input_hash` covers the full input so that a
+//! wrong reconstruction is detected.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -17,11 +18,12 @@ use thiserror::Error;
 
 use super::{Direction, Input, LOCAL_CA, Phase, Token};
 
-/// The version of what is implied, in front of each hash. Lines without a hash are older: they hold the whole input.
+/// Version of the field mapping, prefixed to each hash. Older records have no hash and hold the
+/// full input.
 const VERSION_PREFIX: &str = "2-";
-/// How much of the SHA-256 stands in a line.
+/// Number of SHA-256 bytes kept in a record.
 const HASH_LEN: usize = 8;
-/// Who calls with a token, a certificate that names hosts, or one that names something else, as lines have it in `peer`.
+/// Prefixes of the record's `peer` field for callers identified by token, DNS name or common name.
 const TOKEN_PREFIX: &str = "token:";
 const DNS_PREFIX: &str = "dns:";
 const CN_PREFIX: &str = "cn:";
@@ -30,28 +32,30 @@ thread_local! {
     static JSON_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Fields of an audit line that say something of its input, by their names. Empty: not there.
+/// The audit record fields that imply parts of the input. An empty string means that the field is
+/// absent.
 #[derive(Debug, Clone, Copy)]
 pub struct AuditFields<'a> {
-    /// `workload`
+    /// ID of the workload whose rules applied.
     pub workload: &'a str,
-    /// `peer`
+    /// The caller: a SPIFFE ID, or a name prefixed with `token:`, `dns:` or `cn:`.
     pub peer: &'a str,
-    /// `peer_ca`
+    /// Name of the CA that verified the caller, or the token issuer.
     pub peer_ca: &'a str,
-    /// The address in `src`.
+    /// The IP address of the `src` field.
     pub src: Option<IpAddr>,
-    /// `dest_host`
+    /// Destination host, or the port name for an ingress connection.
     pub dest_host: &'a str,
-    /// `dest_port`
+    /// Destination port, or 0 if absent.
     pub dest_port: u16,
-    /// `method`
+    /// HTTP request method.
     pub method: &'a str,
-    /// `path`
+    /// HTTP request path.
     pub path: &'a str,
 }
 
-/// What is left to say of an input beside the fields of its line. Serialises as a merge patch.
+/// The parts of an input that its audit record's fields do not imply. Serializes as a JSON merge
+/// patch.
 pub struct InputPatch<'a> {
     input: &'a Input,
     strings: [Option<&'a str>; Input::STRING_FIELDS.len()],
@@ -60,12 +64,13 @@ pub struct InputPatch<'a> {
     token: Option<(&'a str, &'a str)>,
 }
 
-/// Names an input without telling it.
+/// A truncated SHA-256 digest that identifies an input without revealing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InputHash([u8; HASH_LEN]);
 
-/// The hash of an input once it was asked for: many lines are about one remembered input. It is no part of the input, and not of
-/// its copies, which may become others.
+/// Lazily computed hash of an input, since many records refer to the same cached input.
+///
+/// Ignored by `Eq` and `Hash`. Reset on clone, because the clone may be modified.
 #[derive(Debug, Default)]
 pub(super) struct CachedHash(OnceLock<InputHash>);
 
@@ -87,22 +92,22 @@ impl Hash for CachedHash {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-/// Why the input of a line cannot be had.
+/// An error reconstructing the input from an audit record.
 #[derive(Debug, Error)]
 pub enum AuditInputError {
-    /// It was written by a release that implies something else.
-    #[error("another release wrote it in a way that this one does not know")]
+    /// The record uses an unknown version of the field mapping.
+    #[error("audit record was written by another release in an unsupported format")]
     UnsupportedVersion,
-    /// What its fields say is no input.
-    #[error("its fields are not those of a decision: {0}")]
+    /// The record's fields do not form a valid input.
+    #[error("audit record does not contain a valid input: {0}")]
     Input(#[from] serde_json::Error),
-    /// What its fields say is not what was decided.
-    #[error("its fields do not say what was decided: the hash of that is another one")]
+    /// The reconstructed input does not match the record's hash.
+    #[error("audit record does not match its input_hash")]
     HashMismatch,
 }
 
 impl Input {
-    /// What has to be said of this input beside `fields`, which say of it what they say.
+    /// Returns the patch that turns the input implied by `fields` into this one.
     #[must_use]
     pub fn patch_against<'a>(&'a self, fields: &AuditFields<'a>) -> InputPatch<'a> {
         let src_ip = self.src_ip().filter(|text| fields.src.is_some() && text.parse().ok() == fields.src);
@@ -116,7 +121,7 @@ impl Input {
         }
     }
 
-    /// The begin of the SHA-256 of this input as JSON.
+    /// Returns the truncated SHA-256 digest of this input's JSON form.
     #[must_use]
     pub fn audit_hash(&self) -> InputHash {
         *self.0.hash.0.get_or_init(|| self.compute_hash())
@@ -125,7 +130,7 @@ impl Input {
     fn compute_hash(&self) -> InputHash {
         JSON_BUFFER.with_borrow_mut(|buffer| {
             buffer.clear();
-            // An input is texts and numbers: writing them to memory cannot fail.
+            // Serializing strings and numbers to memory cannot fail.
             let _ = serde_json::to_writer(&mut *buffer, self);
             let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, buffer);
             let mut hash = [0; HASH_LEN];
@@ -134,10 +139,10 @@ impl Input {
         })
     }
 
-    /// The input of the decision that an audit line is about; none when no policy was asked.
+    /// Reconstructs the input from an audit record. Returns `None` if no policy was evaluated.
     ///
     /// # Errors
-    /// [`LineError`]: nothing is guessed.
+    /// Returns [`AuditInputError`] unless the input can be reconstructed exactly.
     pub fn from_audit_record(record: &Value) -> Result<Option<Self>, AuditInputError> {
         let patch = &record["input"];
         let Some(hash) = record["input_hash"].as_str() else {
@@ -154,7 +159,7 @@ impl Input {
 }
 
 impl InputPatch<'_> {
-    /// Whether the fields say it all.
+    /// Returns whether the record's fields imply the whole input.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changed_strings().next().is_none()
@@ -210,7 +215,7 @@ impl Serialize for InputPatch<'_> {
     }
 }
 
-/// The same for a token, whose issuer and subject may be implied.
+/// The merge patch for a token, whose issuer and subject may be implied.
 struct TokenPatch<'a> {
     actual: &'a Token,
     implied: Option<(&'a str, &'a str)>,
@@ -258,7 +263,7 @@ impl Serialize for InputHash {
     }
 }
 
-/// What the fields say of one of [`Input::TEXTS`].
+/// Returns the implied value of one of [`Input::STRING_FIELDS`].
 fn implied_string<'a>(
     name: &str,
     direction: Direction,
@@ -271,7 +276,7 @@ fn implied_string<'a>(
     let (text, applies) = match name {
         "source" => (fields.workload, is_egress),
         "target" => (fields.workload, !is_egress),
-        // The line of a connection has the port's name in the place of a host.
+        // Connection records carry the port name in `dest_host`.
         "port" => (fields.dest_host, !is_egress && !is_request),
         "peer" => (fields.peer, by_certificate && fields.peer.starts_with("spiffe://")),
         "peer_ca" => (if fields.peer_ca.is_empty() { LOCAL_CA } else { fields.peer_ca }, by_certificate),
@@ -293,13 +298,13 @@ fn implied_dns<'a>(direction: Direction, fields: &AuditFields<'a>) -> Option<&'a
     fields.peer.strip_prefix(DNS_PREFIX).filter(|_| direction == Direction::Ingress)
 }
 
-/// Issuer and subject.
+/// Returns the implied token issuer and subject.
 fn implied_token<'a>(direction: Direction, phase: Phase, fields: &AuditFields<'a>) -> Option<(&'a str, &'a str)> {
     let subject = fields.peer.strip_prefix(TOKEN_PREFIX)?;
     (direction == Direction::Ingress && phase == Phase::Request).then_some((fields.peer_ca, subject))
 }
 
-/// What the fields of a line say of its input, as that would say it.
+/// Builds the JSON input that a record's fields imply.
 fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
     let direction = Direction::deserialize(&record["direction"])?;
     let phase = Phase::deserialize(&record["phase"])?;
@@ -333,7 +338,7 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
     Ok(full.into())
 }
 
-/// RFC 7396, section 2.
+/// Applies a JSON merge patch (RFC 7396, section 2).
 fn merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else { return };
     if !target.is_object() {

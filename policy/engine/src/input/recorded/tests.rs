@@ -1,4 +1,4 @@
-//! Whatever is decided can be had back from its line, and nothing else can.
+//! Round-trip and tamper-detection tests for inputs in audit records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::*;
 use crate::input::Peer;
 use crate::path::CanonicalPath;
 
-/// A line about `input`, with fields as a supervisor fills them.
+/// Builds an audit record for `input` as a supervisor would.
 fn audit_record(input: &Input, fields: &AuditFields<'_>) -> Value {
     let patch = input.patch_against(fields);
     let mut record = json!({
@@ -23,7 +23,7 @@ fn audit_record(input: &Input, fields: &AuditFields<'_>) -> Value {
         record["src"] = std::net::SocketAddr::new(src, 40_000).to_string().into();
     }
     if !patch.is_empty() {
-        record["input"] = serde_json::to_value(&patch).expect("JSON");
+        record["input"] = serde_json::to_value(&patch).unwrap();
     }
     record
 }
@@ -40,24 +40,24 @@ const FIELDS: AuditFields<'_> = AuditFields {
 };
 
 fn id() -> SpiffeId {
-    SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("an ID")
+    SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap()
 }
 
 fn path() -> CanonicalPath {
-    CanonicalPath::parse(b"/v1/x").expect("a path")
+    CanonicalPath::parse(b"/v1/x").unwrap()
 }
 
-/// Inputs of every kind, the fields of their lines, and what these leave to say.
+/// Returns inputs of every kind, each with its audit fields and expected patch.
 fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
     let src_ip: IpAddr = [10, 0, 0, 9].into();
-    let host = Host::parse("api.test").expect("a host");
+    let host = Host::parse("api.test").unwrap();
     let ingress_fields = AuditFields { src: Some(src_ip), dest_host: "a.t.nova", dest_port: 8443, ..FIELDS };
     let local_peer = AuditFields { peer: "spiffe://dev.invalid/t/t/w/x", ..ingress_fields };
     let ingress = |peer: &Peer| Input::ingress_request("a", "https", peer, src_ip, "GET", &path());
     let named_peer = |dns: &[&str], cn: Option<&str>, id: Option<SpiffeId>| Peer::Named {
         ca: "partner".into(),
         id,
-        dns: dns.iter().map(|name| Host::parse(name).expect("a host")).collect(),
+        dns: dns.iter().map(|name| Host::parse(name).unwrap()).collect(),
         cn: cn.map(Into::into),
     };
     let token = |subject: Option<&str>, claims: &[(&str, &str)]| {
@@ -87,7 +87,7 @@ fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
             AuditFields { dest_host: "10.0.0.9", dest_port: 0, method: "", path: "", ..FIELDS },
             json!({"icmp": "echo"}),
         ),
-        // The line says another destination than the decision, as after an upgrade to port 443 that was refused.
+        // The record's destination differs from the input's, as after a denied upgrade to port 443.
         (Input::egress_request("a", &host, 80, "GET", &path()), FIELDS, json!({"dest_port": 80})),
         (ingress(&Peer::Local(id())), local_peer, port.clone()),
         (
@@ -122,7 +122,7 @@ fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
             token_peer,
             json!({"port": "https", "jwt": {"claims": {"group": ["staff"]}}}),
         ),
-        // A subject that is shown in another spelling, and none at all.
+        // A subject that is escaped in the record, and a missing subject.
         (
             token(Some("a\nb"), &[]),
             AuditFields { peer: "token:a\\u{a}b", ..token_peer },
@@ -133,7 +133,7 @@ fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
             AuditFields { peer: "token:", ..token_peer },
             json!({"port": "https", "jwt": {"subject": null}}),
         ),
-        // The line names somebody of whom the decision knew nothing.
+        // The record names a peer that was not part of the input.
         (ingress(&Peer::Anonymous), token_peer, json!({"port": "https", "jwt": null})),
         (ingress(&Peer::Anonymous), local_peer, json!({"port": "https", "peer": null, "peer_ca": null})),
     ]
@@ -144,7 +144,7 @@ fn round_trips_with_minimal_patch() {
     for (input, fields, patch) in cases() {
         let record = audit_record(&input, &fields);
         assert_eq!(record["input"], patch, "{record}");
-        assert_eq!(Input::from_audit_record(&record).expect("an input"), Some(input), "{record}");
+        assert_eq!(Input::from_audit_record(&record).unwrap(), Some(input), "{record}");
     }
 }
 
@@ -155,10 +155,13 @@ fn rejects_modified_or_unsupported_record() {
         let mut changed = valid.clone();
         changed["workload"] = "another".into();
         assert!(matches!(Input::from_audit_record(&changed), Err(AuditInputError::HashMismatch)), "{changed}");
-        let hash = valid["input_hash"].as_str().expect("a hash").replacen("2-", "3-", 1);
+        let hash = valid["input_hash"].as_str().unwrap().replacen("2-", "3-", 1);
         let mut newer_version = valid.clone();
         newer_version["input_hash"] = hash.into();
-        assert!(matches!(Input::from_audit_record(&newer_version), Err(AuditInputError::UnsupportedVersion)), "{newer_version}");
+        assert!(
+            matches!(Input::from_audit_record(&newer_version), Err(AuditInputError::UnsupportedVersion)),
+            "{newer_version}"
+        );
         let mut incomplete = valid;
         incomplete["direction"] = Value::Null;
         assert!(matches!(Input::from_audit_record(&incomplete), Err(AuditInputError::Input(_))), "{incomplete}");
@@ -169,7 +172,7 @@ fn rejects_modified_or_unsupported_record() {
 fn reads_legacy_records_with_full_input() {
     for (input, fields, _) in cases() {
         let record = json!({"workload": fields.workload, "peer": "wrong", "path": "unparsed", "input": input});
-        assert_eq!(Input::from_audit_record(&record).expect("an input"), Some(input), "{record}");
+        assert_eq!(Input::from_audit_record(&record).unwrap(), Some(input), "{record}");
     }
     assert!(matches!(Input::from_audit_record(&json!({"workload": "a", "verdict": "deny"})), Ok(None)));
     assert!(Input::from_audit_record(&json!({"input": {"direction": "egress"}})).is_err());

@@ -1,4 +1,4 @@
-//! Whatever happens in whatever order, the books of the world balance at the end.
+//! State machine tests. For any sequence of events, every acquired resource must be released.
 
 mod pair;
 mod world;
@@ -58,12 +58,12 @@ fn any_op() -> impl Strategy<Value = Op> {
 fn apply(sim: &mut Simulator, op: Op, is_hybrid: bool) {
     match op {
         Op::Spec(ports, is_ready) => {
-            // READY does not become PENDING again: the table sees to it.
+            // The table never lets READY revert to PENDING.
             let is_ready = is_ready || sim.desired.spec.state == State::Ready;
             sim.update_desired(|desired| desired.spec = make_spec(&ports, is_hybrid, is_ready));
         }
         Op::Suspend(suspended) => sim.update_desired(|desired| desired.suspended = suspended),
-        // A cut is not taken back.
+        // An abort is never downgraded to a drain.
         Op::Stop(stop) => sim.update_desired(|desired| {
             if !matches!(desired.stop, Some(StopMode::Abort(_))) {
                 desired.stop = Some(stop);
@@ -104,7 +104,7 @@ proptest! {
         ops.into_iter().for_each(|op| apply(&mut sim, op, is_hybrid));
         let stop = if drains { StopMode::Drain(PhaseReason::Requested) } else { StopMode::Abort(PhaseReason::Requested) };
         apply(&mut sim, Op::Stop(stop), is_hybrid);
-        // Open connections stay open: they are cut when the time is over.
+        // Leave connections open, so that they are aborted at the deadline.
         for _ in 0..3 {
             sim.complete_route(true);
             sim.wait(sim.desired.spec.drain_timeout + timing().abort_timeout);
@@ -114,7 +114,7 @@ proptest! {
 
     #[test]
     fn always_recovers_to_serving(
-        ops in prop::collection::vec(any_op().prop_filter("it lives", |op| !matches!(op, Op::Stop(_))), 0..40),
+        ops in prop::collection::vec(any_op().prop_filter("endpoint must not terminate", |op| !matches!(op, Op::Stop(_))), 0..40),
     ) {
         let mut sim = Simulator::new(make_spec(&[1], true, false));
         ops.into_iter().for_each(|op| apply(&mut sim, op, true));
@@ -133,7 +133,7 @@ proptest! {
     }
 }
 
-/// An endpoint that serves.
+/// Returns a simulator whose endpoint is serving.
 fn serving(is_hybrid: bool) -> Simulator {
     serving_with(make_spec(&[1], is_hybrid, true))
 }
@@ -178,9 +178,13 @@ fn rechecks_after_spec_change() {
     sim.update_desired(|desired| desired.spec = make_spec(&[1], false, true));
     assert!(!sim.has_reported(Phase::Serving));
     sim.respond(true);
-    assert_eq!(sim.reports.last(), Some(&(Phase::Healthy, PhaseReason::WaitingForReady)), "that was about the old one");
+    assert_eq!(
+        sim.reports.last(),
+        Some(&(Phase::Healthy, PhaseReason::WaitingForReady)),
+        "the check used the old spec"
+    );
     sim.respond(true);
-    assert!(sim.has_reported(Phase::Serving), "no time has passed");
+    assert!(sim.has_reported(Phase::Serving), "should recheck without a delay");
 }
 
 #[test]
@@ -198,14 +202,14 @@ fn drain_backs_off_and_meets_deadline() {
 #[test]
 fn hands_over_uds_app_before_shutdown() {
     let mut spec = EndpointSpec::clone(&make_spec(&[1], false, true));
-    spec.guest.backend = Backend::Uds { file: SocketFile::new("app.sock").expect("a name") };
+    spec.guest.backend = Backend::Uds { file: SocketFile::new("app.sock").unwrap() };
     let (half, spec) = (spec.drain_timeout / 2, Arc::new(spec));
     for (reason, handed_over) in [(PhaseReason::Shutdown, true), (PhaseReason::Requested, false)] {
         let mut sim = serving_with(Arc::clone(&spec));
         sim.open = 1;
         sim.update_desired(|desired| desired.stop = Some(StopMode::Drain(reason)));
         sim.wait(half / 2);
-        assert!(sim.has_acceptor, "what is open may need more calls to finish");
+        assert!(sim.has_acceptor, "in-flight requests may need further calls");
         sim.wait(half);
         assert_eq!((sim.has_acceptor, sim.stage), (!handed_over, EndpointStage::Draining));
     }
@@ -225,7 +229,7 @@ fn releases_route_added_after_abort() {
     assert!(sim.adds_route);
     sim.update_desired(|desired| desired.stop = Some(StopMode::Abort(PhaseReason::Requested)));
     sim.wait(Duration::from_secs(10));
-    assert!(!sim.machine.is_terminated(), "it may be there any moment");
+    assert!(!sim.machine.is_terminated(), "the route request is still in flight");
     sim.complete_route(true);
     assert!(sim.releases_route && !sim.machine.is_terminated());
     sim.complete_route(true);
@@ -240,7 +244,11 @@ fn resumes_only_hybrid_guest() {
         assert_eq!(sim.reports.last(), Some(&(Phase::Waiting, PhaseReason::PresenceLost)));
         assert_eq!(sim.has_acceptor, is_hybrid);
         sim.update_desired(|desired| desired.suspended = false);
-        assert_eq!(sim.reports.last(), Some(&(Phase::Waiting, PhaseReason::PresenceLost)), "not at once");
+        assert_eq!(
+            sim.reports.last(),
+            Some(&(Phase::Waiting, PhaseReason::PresenceLost)),
+            "should not resume immediately"
+        );
         sim.wait(MIN_SUSPEND_TIME);
         sim.complete_route(true);
         sim.respond(true);

@@ -1,8 +1,9 @@
-//! Two instances with the same endpoint, each with its own way to the app. What one hears of the other may be late.
+//! Failover between two instances that serve one endpoint. Each checks the app independently and
+//! may have a stale view of the other.
 
 use super::*;
 
-/// Fails as many checks as it takes.
+/// Fails enough checks to make the app unhealthy.
 fn make_unhealthy(sim: &mut Simulator) {
     for _ in 0..3 {
         sim.wait(Duration::from_secs(2));
@@ -14,14 +15,14 @@ fn make_unhealthy(sim: &mut Simulator) {
 fn hands_over_while_unhealthy() {
     let mut sim = serving(true);
     sim.set_other_serving(true);
-    assert!(!sim.handed_over, "both serve them");
+    assert!(!sim.handed_over, "both instances should serve");
     make_unhealthy(&mut sim);
-    assert!(!sim.handed_over && sim.advertised.0 == Some(false), "it has not found the other one yet");
+    assert!(!sim.handed_over && sim.advertised.0 == Some(false), "the other instance has not been detected yet");
     sim.set_other_serving(true);
     assert_eq!(sim.ports, BTreeMap::from([(1, false)]));
     assert_eq!(sim.reports.last().map(|(phase, _)| *phase), Some(Phase::Unhealthy));
     sim.set_other_serving(false);
-    assert_eq!(sim.ports, BTreeMap::from([(1, true)]), "an answer that says why is better than none");
+    assert_eq!(sim.ports, BTreeMap::from([(1, true)]), "should listen again to return errors");
     sim.set_other_serving(true);
     assert!(sim.handed_over);
     sim.wait(Duration::from_secs(2));
@@ -42,7 +43,7 @@ fn hands_over_after_guest_loss() {
     }
 }
 
-/// From now on calls are decided here, or all refused.
+/// Sets whether requests can be authorized and whether the bundle contains the workload.
 fn set_policy(sim: &mut Simulator, decides: bool, is_known: bool) {
     (sim.decides, sim.is_known) = (decides, is_known);
     sim.send(Event::Policy);
@@ -51,7 +52,7 @@ fn set_policy(sim: &mut Simulator, decides: bool, is_known: bool) {
 
 #[test]
 fn hands_over_while_denying_all() {
-    // Without a bundle nobody knows the workload. A log that cannot be written changes nothing about that.
+    // `is_known` is false without a bundle, and true if only the audit log is unwritable.
     for is_known in [false, true] {
         let mut sim = serving(true);
         set_policy(&mut sim, false, is_known);
@@ -60,7 +61,7 @@ fn hands_over_while_denying_all() {
         assert!(sim.handed_over);
         sim.wait(Duration::from_secs(2));
         sim.respond(true);
-        assert!(sim.handed_over, "that the app is well is not enough");
+        assert!(sim.handed_over, "a healthy app is not sufficient");
         set_policy(&mut sim, true, true);
         assert_eq!((sim.ports, sim.advertised.0), (BTreeMap::from([(1, true)]), Some(true)));
     }
@@ -70,7 +71,7 @@ fn hands_over_while_denying_all() {
 enum PairOp {
     Respond(bool),
     Wait(u64),
-    /// Looks for the other instance, or hears that it does not serve callers any more.
+    /// Polls the other instance, noticing if it has started or stopped serving.
     Poll,
 }
 
@@ -84,7 +85,8 @@ fn any_pair_op() -> impl Strategy<Value = PairOp> {
 
 struct InstancePair {
     sims: [Simulator; 2],
-    /// The word of the other one that each counts on: how many either had given by then.
+    /// For each instance that relies on the other, the advertisement counts (own, other) when it
+    /// began to.
     observed: [Option<(usize, usize)>; 2],
 }
 
@@ -99,7 +101,7 @@ impl InstancePair {
 
     fn poll(&mut self, index: usize) {
         let ((own, own_count), (other, other_count)) = (self.sims[index].advertised, self.sims[1 - index].advertised);
-        // What it says itself ends what it has heard.
+        // An instance's own advertisement invalidates its view of the other.
         match self.observed[index].filter(|(observed_own, _)| *observed_own == own_count) {
             Some((_, observed_other)) if observed_other == other_count => {}
             Some(_) => {
@@ -123,7 +125,7 @@ proptest! {
         let mut pair = InstancePair { sims: [serving(true), serving(true)], observed: [None; 2] };
         for (index, op) in ops {
             pair.apply(index, &op);
-            prop_assert!(!pair.sims.iter().all(|sim| sim.handed_over), "nobody listens");
+            prop_assert!(!pair.sims.iter().all(|sim| sim.handed_over), "neither instance is listening");
         }
         [0, 1].into_iter().for_each(|index| pair.poll(index));
         for index in [0, 1] {

@@ -1,4 +1,4 @@
-//! A world that keeps books of what a life does, and answers it.
+//! A fake driver that executes the state machine's actions and asserts invariants.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +11,7 @@ use crate::control::convert;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
-/// Connections that do not end by themselves are cut soon.
+/// Returns timings with a short abort deadline.
 pub(super) fn timing() -> Timing {
     Timing { abort_timeout: Duration::from_millis(200), ..Timing::default() }
 }
@@ -38,7 +38,7 @@ pub(super) fn make_spec(ports: &[u16], is_hybrid: bool, is_ready: bool) -> Arc<E
         drain_timeout_ms: Some(500),
         ..proto::Endpoint::default()
     };
-    Arc::new(convert::endpoint(message, None).expect("valid"))
+    Arc::new(convert::endpoint(message, None).unwrap())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ enum PendingRequest {
     HealthCheck,
 }
 
-/// What the steps of a life have done, and what it will hear if it asks.
+/// The state machine under test, with its simulated environment.
 pub(super) struct Simulator {
     pub(super) machine: EndpointStateMachine,
     pub(super) desired: DesiredState,
@@ -55,39 +55,46 @@ pub(super) struct Simulator {
     pub(super) svid: SvidStatus,
     pub(super) is_expired: bool,
     pub(super) is_known: bool,
-    /// Calls are decided, and not all refused.
+    /// Whether requests can be authorized, as opposed to all being denied.
     pub(super) decides: bool,
-    /// Ports and guest socket cannot be opened.
+    /// Makes opening the ports and guest socket fail.
     pub(super) is_blocked: bool,
     pub(super) open: usize,
     pub(super) stage: EndpointStage,
-    /// The ports, and whether each listens.
+    /// Bound ports, and whether each is listening.
     pub(super) ports: BTreeMap<u16, bool>,
     pub(super) has_acceptor: bool,
     pub(super) watches_svid: bool,
     has_route: bool,
     pub(super) adds_route: bool,
     pub(super) releases_route: bool,
-    /// The other instance serves the callers, as far as can be seen from here.
+    /// Whether the other instance appears to be serving.
     pub(super) other_serving: bool,
-    /// What the life has heard of that.
+    /// The value of `other_serving` last delivered to the state machine.
     other_notified: bool,
-    /// Whether the other instance was told that callers are served here, and how often it was told anything.
+    /// The serving state last advertised to the other instance, and the number of advertisements.
     pub(super) advertised: (Option<bool>, usize),
-    /// New callers are left to it.
+    /// Whether new clients are handed over to the other instance.
     pub(super) handed_over: bool,
     pending: Option<PendingRequest>,
     was_healthy: bool,
     pub(super) reports: Vec<(Phase, PhaseReason)>,
     pub(super) drained: Vec<(PhaseReason, usize)>,
-    /// How often time alone woke the life.
+    /// Number of timer events.
     pub(super) timer_events: usize,
 }
 
 impl Simulator {
     pub(super) fn new(spec: Arc<EndpointSpec>) -> Self {
         let time = Instant::now();
-        let now = Conditions { time, has_svid: false, is_in_policy: true, can_authorize: true, open_connections: 0, is_idle: true };
+        let now = Conditions {
+            time,
+            has_svid: false,
+            is_in_policy: true,
+            can_authorize: true,
+            open_connections: 0,
+            is_idle: true,
+        };
         let desired = DesiredState { spec, stop: None, suspended: false };
         let (machine, actions) = EndpointStateMachine::new(desired.clone(), timing(), &now);
         let mut sim = Self {
@@ -124,7 +131,14 @@ impl Simulator {
     fn now(&self) -> Conditions {
         let has_svid = self.watches_svid && !self.is_expired && matches!(self.svid, SvidStatus::Ready { .. });
         let (is_known, decides, is_quiet) = (self.is_known, self.decides, self.open == 0);
-        Conditions { time: self.time, has_svid, is_in_policy: is_known, can_authorize: decides, open_connections: self.open, is_idle: is_quiet }
+        Conditions {
+            time: self.time,
+            has_svid,
+            is_in_policy: is_known,
+            can_authorize: decides,
+            open_connections: self.open,
+            is_idle: is_quiet,
+        }
     }
 
     pub(super) fn send(&mut self, event: Event) {
@@ -142,21 +156,21 @@ impl Simulator {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
             if let Some(event) = self.step(action) {
-                assert!(actions.is_empty(), "nothing follows on what is answered at once");
+                assert!(actions.is_empty(), "an action with an immediate result must be last");
                 actions.extend(self.machine.handle(event, &self.now()));
             }
         }
     }
 
     fn step(&mut self, step: Action) -> Option<Event> {
-        assert!(self.drained.is_empty(), "{step:?} after the end");
+        assert!(self.drained.is_empty(), "{step:?} after termination");
         let terminating = self.desired.stop.is_some();
         match step {
             Action::Stage(stage) => {
-                assert!(stage >= EndpointStage::Draining || !terminating, "an ending endpoint serves nothing new");
+                assert!(stage >= EndpointStage::Draining || !terminating, "a terminating endpoint must not serve");
                 assert!(
                     stage != EndpointStage::Draining || self.stage > EndpointStage::Waiting,
-                    "a drain would let the guest call out"
+                    "draining must not enable egress"
                 );
                 let may_decide = self.is_known && self.decides;
                 let may_serve = self.now().has_svid && may_decide && self.was_healthy && !self.desired.suspended;
@@ -165,8 +179,8 @@ impl Simulator {
             }
             Action::Report(phase, reason, _) => self.reports.push((phase, reason)),
             Action::Open { spec, listen } => {
-                assert!(!terminating, "an ending endpoint opens nothing");
-                assert!(!listen || spec.state == State::Ready, "it listens on READY only");
+                assert!(!terminating, "a terminating endpoint must not open ports");
+                assert!(!listen || spec.state == State::Ready, "must listen only when READY");
                 if self.is_blocked {
                     let failure = OpenError { reason: PhaseReason::BindFailed, message: String::new() };
                     return Some(Event::Opened(Err(failure)));
@@ -179,7 +193,7 @@ impl Simulator {
                 return Some(Event::Opened(Ok(())));
             }
             Action::CloseGuest => {
-                assert!(terminating || self.desired.suspended, "nothing else changed");
+                assert!(terminating || self.desired.suspended, "acceptor closed without cause");
                 self.has_acceptor = false;
             }
             Action::AwaitGuest(_) | Action::GuestLost => {}
@@ -189,18 +203,21 @@ impl Simulator {
                 return Some(Event::Svid(self.svid.clone()));
             }
             Action::AddRoute => {
-                assert!(!terminating && !self.adds_route && !self.releases_route, "one at a time");
+                assert!(!terminating && !self.adds_route && !self.releases_route, "overlapping route requests");
                 self.adds_route = true;
             }
             Action::ReleaseRoute => {
-                assert!(terminating && !self.adds_route && self.stage == EndpointStage::Closed, "the route goes last");
+                assert!(
+                    terminating && !self.adds_route && self.stage == EndpointStage::Closed,
+                    "the route must be released last"
+                );
                 self.releases_route = true;
             }
             Action::FetchCredentials => self.pending = Some(PendingRequest::Credentials),
             Action::Check(_) => self.pending = Some(PendingRequest::HealthCheck),
             Action::Advertise(is_served) => {
                 let listens = !self.handed_over && self.ports.values().all(|listens| *listens);
-                assert!(!is_served || listens && self.decides, "nobody may count on it");
+                assert!(!is_served || listens && self.decides, "advertised as serving while unable to");
                 (self.advertised, self.other_notified) = ((Some(is_served), self.advertised.1 + 1), false);
             }
             Action::HandOver => {
@@ -228,19 +245,23 @@ impl Simulator {
         let (terminating, is_revoked) = (self.desired.stop.is_some(), matches!(self.svid, SvidStatus::Revoked(_)));
         assert!(!terminating || self.stage >= EndpointStage::Draining, "{:?}", self.stage);
         if !terminating && (self.desired.suspended || is_revoked && self.watches_svid) {
-            assert_eq!(self.stage, EndpointStage::Waiting, "nobody may use what was taken back");
+            assert_eq!(self.stage, EndpointStage::Waiting, "a suspended or revoked endpoint must not serve");
         }
-        assert!(terminating || self.other_serving || !self.handed_over, "somebody must answer callers");
+        assert!(terminating || self.other_serving || !self.handed_over, "one instance must keep listening");
         if self.machine.is_terminated() {
             let held = (self.has_acceptor, self.watches_svid, self.has_route, self.adds_route, self.releases_route);
-            assert_eq!(held, (false, false, false, false, false), "what is over holds nothing");
+            assert_eq!(held, (false, false, false, false, false), "a terminated endpoint must hold no resources");
             assert!(
-                self.ports.is_empty() && self.advertised.0.is_none() && self.pending.is_none() && self.drained.len() == 1
+                self.ports.is_empty()
+                    && self.advertised.0.is_none()
+                    && self.pending.is_none()
+                    && self.drained.len() == 1
             );
         }
     }
 
-    /// The other instance serves the callers or does not, and the life hears of it if it wants to.
+    /// Sets whether the other instance is serving, and notifies the state machine if it is
+    /// watching.
     pub(super) fn set_other_serving(&mut self, serves: bool) {
         self.other_serving = serves;
         if self.advertised.0 == Some(false) && self.other_notified != serves {
@@ -249,7 +270,7 @@ impl Simulator {
         }
     }
 
-    /// Answers what the app or the credentials were asked.
+    /// Completes the pending health check or credential fetch.
     pub(super) fn respond(&mut self, succeeds: bool) {
         match self.pending.take() {
             Some(PendingRequest::Credentials) => self.send(Event::CredentialsFetched),
@@ -262,7 +283,7 @@ impl Simulator {
         }
     }
 
-    /// Answers what was asked about the route.
+    /// Completes the pending route request.
     pub(super) fn complete_route(&mut self, succeeds: bool) {
         if self.adds_route {
             (self.adds_route, self.has_route) = (false, succeeds);

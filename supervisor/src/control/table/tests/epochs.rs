@@ -1,16 +1,19 @@
-//! A node agent that was restored from a backup counts generations anew, in a new epoch.
+//! Epoch changes. A node agent restored from a backup restarts its generation numbers in a new
+//! epoch.
 
 use nova_proto::ids::BootToken;
 
 use super::{
-    Action, EndpointSpec, EndpointKey, AssignmentTable, Update, PhaseReason, b, is_drained, make_spec, proto, expect_rejection, snapshot, table, upsert,
+    Action, AssignmentTable, EndpointKey, EndpointSpec, PhaseReason, Update, b, expect_rejection, is_drained,
+    make_spec, proto, snapshot, table, upsert,
 };
 
 fn a(generation: u64, ip: &str) -> EndpointSpec {
     make_spec("a", generation, ip, 3, proto::State::Ready)
 }
 
-/// Pod a was in generation 5. Since the new epoch it is in generation 1, on an address that another pod still has.
+/// Returns a table in which pod `a` went from generation 5 to generation 1 of a new epoch, on an
+/// address that pod `b` still holds.
 fn restored() -> AssignmentTable {
     let mut table = table(vec![a(5, "10.0.0.1"), b(5)]);
     let actions = table.apply(snapshot(2, vec![a(1, "10.0.0.2")]));
@@ -21,13 +24,23 @@ fn restored() -> AssignmentTable {
 
 #[test]
 fn parked_spec_supersedes_earlier_epoch() {
-    // The agent says it again, as when another instance joins, or goes on from there.
+    // The agent either resends its snapshot, as when another instance joins, or sends the next
+    // generation.
     for (update, generation) in [(snapshot(2, vec![a(1, "10.0.0.2")]), 1), (upsert(a(2, "10.0.0.2")), 2)] {
         let mut table = restored();
         assert_eq!(expect_rejection(&table.apply(update)).0, PhaseReason::IpInUse);
         let actions = table.on_task_exit(&EndpointKey::from_spec(&b(5)));
-        assert_eq!(actions, [Action::Forget(b(5).pod_uid), Action::Close(EndpointKey::from_spec(&a(5, "10.0.0.1")), PhaseReason::Superseded)]);
-        assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(5, "10.0.0.1"))), [Action::Start(a(generation, "10.0.0.2"))]);
+        assert_eq!(
+            actions,
+            [
+                Action::Forget(b(5).pod_uid),
+                Action::Close(EndpointKey::from_spec(&a(5, "10.0.0.1")), PhaseReason::Superseded)
+            ]
+        );
+        assert_eq!(
+            table.on_task_exit(&EndpointKey::from_spec(&a(5, "10.0.0.1"))),
+            [Action::Start(a(generation, "10.0.0.2"))]
+        );
         assert_eq!(expect_rejection(&table.apply(upsert(a(0, "10.0.0.2")))).0, PhaseReason::OlderGeneration);
     }
 }
@@ -45,7 +58,8 @@ fn remove_while_parked_closes_old_endpoint() {
 fn new_epoch_may_reuse_generation() {
     let (old, mut new) = (a(5, "10.0.0.1"), a(5, "10.0.0.1"));
     new.guest.boot_token = BootToken([8; 16]);
-    // The old life still serves, or ends already. Then even the same order means a new one.
+    // The old endpoint is either serving or terminating. If it is terminating, even an identical
+    // spec starts a new one.
     for (next, is_terminating) in [(&new, false), (&new, true), (&old, true)] {
         let mut table = table(vec![old.clone()]);
         let closes = |reason| [Action::Close(EndpointKey::from_spec(&old), reason)];
@@ -54,9 +68,13 @@ fn new_epoch_may_reuse_generation() {
         }
         let actions = table.apply(snapshot(2, vec![next.clone()]));
         assert_eq!(actions, if is_terminating { Vec::new() } else { closes(PhaseReason::Superseded).to_vec() });
-        assert_eq!(table.apply(snapshot(2, vec![next.clone()])), [], "it is said again");
+        assert_eq!(table.apply(snapshot(2, vec![next.clone()])), [], "a repeated snapshot changes nothing");
         assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&old)), [Action::Start(next.clone())]);
-        assert_eq!(expect_rejection(&table.apply(upsert(a(5, "10.0.0.9")))).0, PhaseReason::ImmutableField, "it is one epoch");
+        assert_eq!(
+            expect_rejection(&table.apply(upsert(a(5, "10.0.0.9")))).0,
+            PhaseReason::ImmutableField,
+            "numbers are not reused within an epoch"
+        );
     }
 }
 

@@ -1,4 +1,4 @@
-#![allow(clippy::panic, reason = "a test that finds another value fails")]
+#![allow(clippy::panic, reason = "tests panic on unexpected values")]
 
 mod epochs;
 mod random;
@@ -22,7 +22,7 @@ fn make_spec(pod: &str, generation: u64, ip: &str, cid: u32, state: proto::State
         boot_token: vec![7; 16],
         ..proto::Endpoint::default()
     };
-    convert::endpoint(message, None).expect("valid")
+    convert::endpoint(message, None).unwrap()
 }
 
 fn a(generation: u64) -> EndpointSpec {
@@ -48,11 +48,11 @@ fn table(specs: Vec<EndpointSpec>) -> AssignmentTable {
     table
 }
 
-/// The one refusal in `actions`, which must hold nothing else.
+/// Returns the reason and message of `actions`, which must be exactly one rejection.
 fn expect_rejection(actions: &[Action]) -> (PhaseReason, &str) {
     match actions {
         [Action::Report(PodStatus { phase: Phase::Rejected, reason, message, .. })] => (*reason, message),
-        other => panic!("one refusal and nothing else, not {other:?}"),
+        other => panic!("expected exactly one rejection, got {other:?}"),
     }
 }
 
@@ -68,7 +68,11 @@ fn rejects_older_generation() {
     let (reason, message) = expect_rejection(&actions);
     assert_eq!(reason, PhaseReason::OlderGeneration);
     assert!(message.contains('6') && message.contains('7') && message.contains("newer epoch"), "{message}");
-    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(6)))), [], "a remove for an old generation is ignored");
+    assert_eq!(
+        table.apply(Update::Remove(EndpointKey::from_spec(&a(6)))),
+        [],
+        "a remove for an old generation is ignored"
+    );
     assert_eq!(table.apply(upsert(a(7))), [], "a repeat changes nothing");
 }
 
@@ -85,9 +89,9 @@ fn rejects_older_generation_after_removal() {
 fn starts_successor_after_old_task_exits() {
     let mut table = table(vec![a(7)]);
     assert_eq!(table.apply(upsert(a(8))), [Action::Close(EndpointKey::from_spec(&a(7)), PhaseReason::Superseded)]);
-    assert_eq!(table.apply(upsert(a(9))), [], "the newest wins while the old one ends");
+    assert_eq!(table.apply(upsert(a(9))), [], "the successor waits for the old task to exit");
     assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [Action::Start(a(9))]);
-    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [], "a second end of the old one means nothing");
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [], "a repeated exit is ignored");
 }
 
 #[test]
@@ -96,15 +100,25 @@ fn newer_generation_may_change_address() {
     let moved = make_spec("a", 8, "10.0.0.9", 30, proto::State::Pending);
     table.apply(upsert(moved.clone()));
     let contender = make_spec("c", 1, "10.0.0.1", 5, proto::State::Ready);
-    assert_eq!(expect_rejection(&table.apply(upsert(contender.clone()))).0, PhaseReason::IpInUse, "the old one has not ended");
+    assert_eq!(
+        expect_rejection(&table.apply(upsert(contender.clone()))).0,
+        PhaseReason::IpInUse,
+        "the old generation still holds the address"
+    );
     assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [Action::Start(moved), Action::Start(contender)]);
 }
 
 #[test]
 fn rejects_duplicate_ip_and_cid() {
     let mut table = table(vec![a(1)]);
-    assert_eq!(expect_rejection(&table.apply(upsert(make_spec("b", 1, "10.0.0.1", 4, proto::State::Ready)))).0, PhaseReason::IpInUse);
-    assert_eq!(expect_rejection(&table.apply(upsert(make_spec("c", 1, "10.0.0.3", 3, proto::State::Ready)))).0, PhaseReason::CidInUse);
+    assert_eq!(
+        expect_rejection(&table.apply(upsert(make_spec("b", 1, "10.0.0.1", 4, proto::State::Ready)))).0,
+        PhaseReason::IpInUse
+    );
+    assert_eq!(
+        expect_rejection(&table.apply(upsert(make_spec("c", 1, "10.0.0.3", 3, proto::State::Ready)))).0,
+        PhaseReason::CidInUse
+    );
     assert_eq!(table.apply(upsert(a(1))), []);
 }
 
@@ -112,7 +126,7 @@ fn rejects_duplicate_ip_and_cid() {
 fn parks_workload_id_of_other_tenant() {
     let mut table = table(vec![a(1)]);
     let mut other = b(1);
-    other.workload.tenant = "u".parse().expect("valid");
+    other.workload.tenant = "u".parse().unwrap();
     let actions = table.apply(upsert(other.clone()));
     let (reason, message) = expect_rejection(&actions);
     assert_eq!(reason, PhaseReason::WorkloadInUse);
@@ -126,15 +140,30 @@ fn starts_parked_spec_after_removal() {
     let mut table = table(vec![a(5)]);
     let draining = make_spec("a", 5, "10.0.0.1", 3, proto::State::Draining);
     let actions = table.apply(upsert(draining.clone()));
-    assert_eq!(actions, [Action::Update(draining.clone()), Action::Drain(EndpointKey::from_spec(&a(5)), PhaseReason::Requested)]);
+    assert_eq!(
+        actions,
+        [Action::Update(draining.clone()), Action::Drain(EndpointKey::from_spec(&a(5)), PhaseReason::Requested)]
+    );
     let second = make_spec("b", 1, "10.0.0.1", 4, proto::State::Pending);
     assert_eq!(expect_rejection(&table.apply(upsert(second.clone()))).0, PhaseReason::IpInUse);
-    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(5))), [], "drained, but not removed: the address is still held");
+    assert_eq!(
+        table.on_task_exit(&EndpointKey::from_spec(&a(5))),
+        [],
+        "drained, but not removed: the address is still held"
+    );
     assert_eq!(expect_rejection(&table.apply(upsert(second.clone()))).0, PhaseReason::IpInUse);
     let actions = table.apply(Update::Remove(EndpointKey::from_spec(&a(5))));
-    let expected = [Action::Resend(EndpointKey::from_spec(&a(5))), Action::Forget(EndpointKey::from_spec(&a(5)).pod), Action::Start(second.clone())];
+    let expected = [
+        Action::Resend(EndpointKey::from_spec(&a(5))),
+        Action::Forget(EndpointKey::from_spec(&a(5)).pod),
+        Action::Start(second.clone()),
+    ];
     assert_eq!(actions, expected);
-    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(5)))).len(), 1, "b is untouched by a late remove of a");
+    assert_eq!(
+        table.apply(Update::Remove(EndpointKey::from_spec(&a(5)))).len(),
+        1,
+        "b is untouched by a late remove of a"
+    );
     assert_eq!(table.apply(upsert(second)), []);
 }
 
@@ -152,9 +181,12 @@ fn releases_reassigned_endpoint() {
         let actions = table.apply(update);
         assert_eq!(actions[0], close);
         assert_eq!(expect_rejection(&actions[1..]).0, PhaseReason::DedicatedNotHere);
-        assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(1))), [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]);
+        assert_eq!(
+            table.on_task_exit(&EndpointKey::from_spec(&a(1))),
+            [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]
+        );
         let successor = make_spec("c", 1, "10.0.0.1", 3, proto::State::Ready);
-        assert_eq!(table.apply(upsert(successor.clone())), [Action::Start(successor)], "nobody holds it");
+        assert_eq!(table.apply(upsert(successor.clone())), [Action::Start(successor)], "the address should be free");
     }
     let mut empty = AssignmentTable::default();
     assert_eq!(expect_rejection(&empty.apply(Update::Upsert(Box::new(reassigned())))).0, PhaseReason::DedicatedNotHere);
@@ -168,7 +200,7 @@ fn rejects_later_conflict_in_snapshot() {
     assert_eq!(actions[0], Action::Start(a(1)));
     assert_eq!(expect_rejection(&actions[1..2]).0, PhaseReason::IpInUse);
     assert_eq!(actions[2], Action::Start(b(1)));
-    // Whoever was first stays first, whatever the order of the next snapshot.
+    // The existing owner wins regardless of the order of later snapshots.
     assert_eq!(expect_rejection(&table.apply(snapshot(1, vec![conflicting, b(1), a(1)]))).0, PhaseReason::IpInUse);
 }
 
@@ -186,13 +218,13 @@ fn never_starts_removed_parked_spec() {
 fn rejects_immutable_field_changes() {
     let mut table = table(vec![a(1)]);
     let mut moved = a(1);
-    moved.ip = "10.0.0.77".parse().expect("valid");
+    moved.ip = "10.0.0.77".parse().unwrap();
     assert_eq!(expect_rejection(&table.apply(upsert(moved))).0, PhaseReason::ImmutableField);
     let mut renamed = a(1);
-    renamed.workload.id = "y".parse().expect("valid");
+    renamed.workload.id = "y".parse().unwrap();
     assert_eq!(expect_rejection(&table.apply(upsert(renamed))).0, PhaseReason::ImmutableField);
     let mut other_identity = a(1);
-    other_identity.workload.spiffe_id = "spiffe://dev.invalid/t/t/w/y".parse().expect("valid");
+    other_identity.workload.spiffe_id = "spiffe://dev.invalid/t/t/w/y".parse().unwrap();
     assert_eq!(expect_rejection(&table.apply(upsert(other_identity))).0, PhaseReason::ImmutableField);
     let other_guest = make_spec("a", 1, "10.0.0.1", 33, proto::State::Ready);
     assert_eq!(expect_rejection(&table.apply(upsert(other_guest))).0, PhaseReason::ImmutableField);
@@ -222,14 +254,22 @@ fn rejects_ready_after_draining() {
 #[test]
 fn closes_endpoint_missing_from_snapshot() {
     let mut table = table(vec![a(1), b(1)]);
-    assert_eq!(table.apply(snapshot(1, vec![a(1)])), [Action::Close(EndpointKey::from_spec(&b(1)), PhaseReason::Requested)]);
+    assert_eq!(
+        table.apply(snapshot(1, vec![a(1)])),
+        [Action::Close(EndpointKey::from_spec(&b(1)), PhaseReason::Requested)]
+    );
     assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&b(1))), [Action::Forget(EndpointKey::from_spec(&b(1)).pod)]);
 }
 
 #[test]
 fn rejected_row_keeps_endpoint() {
     let mut table = table(vec![a(1)]);
-    let broken = Rejection { pod: "a".into(), generation: 1, reason: PhaseReason::BadIp, message: String::from("not an address") };
+    let broken = Rejection {
+        pod: "a".into(),
+        generation: 1,
+        reason: PhaseReason::BadIp,
+        message: String::from("not an address"),
+    };
     let actions = table.apply(Update::Snapshot { epoch: 1, rows: vec![Err(broken)] });
     assert_eq!(expect_rejection(&actions).0, PhaseReason::BadIp);
 }
@@ -238,7 +278,10 @@ fn rejected_row_keeps_endpoint() {
 fn newer_epoch_resets_generations() {
     let mut table = table(vec![a(7)]);
     assert_eq!(expect_rejection(&table.apply(snapshot(1, vec![a(3)]))).0, PhaseReason::OlderGeneration);
-    assert_eq!(table.apply(snapshot(2, vec![a(3)])), [Action::Close(EndpointKey::from_spec(&a(7)), PhaseReason::Superseded)]);
+    assert_eq!(
+        table.apply(snapshot(2, vec![a(3)])),
+        [Action::Close(EndpointKey::from_spec(&a(7)), PhaseReason::Superseded)]
+    );
     assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [Action::Start(a(3))]);
     assert_eq!(expect_rejection(&table.apply(snapshot(2, vec![a(2)]))).0, PhaseReason::OlderGeneration);
 }
@@ -246,7 +289,10 @@ fn newer_epoch_resets_generations() {
 #[test]
 fn remove_is_idempotent() {
     let mut table = table(vec![a(1)]);
-    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(1)))), [Action::Close(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]);
+    assert_eq!(
+        table.apply(Update::Remove(EndpointKey::from_spec(&a(1)))),
+        [Action::Close(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]
+    );
     assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(1)))), []);
     assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(1))), [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]);
     assert!(is_drained(&table.apply(Update::Remove(EndpointKey::from_spec(&a(1))))[0], "a", 1));
@@ -256,8 +302,14 @@ fn remove_is_idempotent() {
 fn remove_aborts_drain() {
     let mut table = table(vec![a(1)]);
     let draining = make_spec("a", 1, "10.0.0.1", 3, proto::State::Draining);
-    assert_eq!(table.apply(upsert(draining))[1..], [Action::Drain(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]);
-    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(1)))), [Action::Close(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]);
+    assert_eq!(
+        table.apply(upsert(draining))[1..],
+        [Action::Drain(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]
+    );
+    assert_eq!(
+        table.apply(Update::Remove(EndpointKey::from_spec(&a(1)))),
+        [Action::Close(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]
+    );
     assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(1))), [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]);
 }
 
@@ -282,7 +334,7 @@ fn never_starts_draining_endpoint() {
 #[test]
 fn lost_guest_requires_newer_generation() {
     let mut table = table(vec![a(1)]);
-    assert_eq!(table.presence_lost(&EndpointKey::from_spec(&a(0))), [], "an older guest's end means nothing");
+    assert_eq!(table.presence_lost(&EndpointKey::from_spec(&a(0))), [], "loss of an older generation is ignored");
     assert_eq!(table.presence_lost(&EndpointKey::from_spec(&a(1))), [Action::Suspend(EndpointKey::from_spec(&a(1)))]);
     assert_eq!(table.presence_lost(&EndpointKey::from_spec(&a(1))), []);
     table.apply(Update::Remove(EndpointKey::from_spec(&a(1))));
@@ -303,7 +355,11 @@ fn removed_successor_blocks_older() {
     let mut table = table(vec![a(1)]);
     table.apply(upsert(a(3)));
     table.apply(Update::Remove(EndpointKey::from_spec(&a(3))));
-    assert_eq!(expect_rejection(&table.apply(upsert(a(2)))).0, PhaseReason::OlderGeneration, "while the first one ends");
+    assert_eq!(
+        expect_rejection(&table.apply(upsert(a(2)))).0,
+        PhaseReason::OlderGeneration,
+        "while generation 1 is terminating"
+    );
     table.on_task_exit(&EndpointKey::from_spec(&a(1)));
     assert_eq!(expect_rejection(&table.apply(upsert(a(1)))).0, PhaseReason::OlderGeneration);
     assert_eq!(table.apply(upsert(a(3))), [Action::Start(a(3))]);

@@ -1,11 +1,12 @@
-//! Any order of updates and events, against books of what a service would do with the answers.
+//! Property test that checks arbitrary sequences of updates and events against a model of the
+//! control service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use nova_model::State;
 use proptest::prelude::*;
 
-use super::{Action, EndpointKey, AssignmentTable, Update, conflict, make_spec, proto};
+use super::{Action, AssignmentTable, EndpointKey, Update, conflict, make_spec, proto};
 use crate::control::why::{Phase, PhaseReason};
 use crate::endpoint::EndpointSpec;
 
@@ -17,7 +18,7 @@ enum Op {
     Upsert(Box<EndpointSpec>),
     Remove(usize, u64),
     Snapshot(bool, Vec<EndpointSpec>),
-    /// The next life that was told to end has ended.
+    /// The next terminating task exits.
     TaskExit,
     GuestLost(usize),
     GuestRestored(usize),
@@ -28,7 +29,7 @@ fn any_spec() -> impl Strategy<Value = EndpointSpec> {
         |(pod, generation, ip, cid, state, is_foreign)| {
             let mut spec = make_spec(PODS[pod], generation, &format!("10.0.0.{ip}"), cid, STATES[state]);
             if is_foreign {
-                spec.workload.tenant = "u".parse().expect("valid");
+                spec.workload.tenant = "u".parse().unwrap();
             }
             spec
         },
@@ -47,7 +48,7 @@ fn any_op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// An endpoint that every snapshot holds and nothing else names.
+/// Returns an endpoint that is in every snapshot and in no other update.
 fn steady() -> EndpointSpec {
     make_spec("steady", 1, "10.0.1.1", 100, proto::State::Ready)
 }
@@ -56,25 +57,25 @@ fn steady() -> EndpointSpec {
 struct Model {
     table: AssignmentTable,
     epoch: u64,
-    /// Lives that run.
+    /// Endpoints with a running task.
     running: BTreeMap<String, EndpointSpec>,
-    /// Those that were told to end.
+    /// Pods whose task has been asked to terminate.
     terminating: BTreeSet<String>,
-    /// The newest generation of each pod that began in this epoch.
+    /// The newest generation of each pod started in this epoch.
     newest: BTreeMap<String, u64>,
-    /// Generations that were named in this epoch.
+    /// Generations mentioned in this epoch.
     mentioned: BTreeSet<(String, u64)>,
-    /// Those of them whose guest is lost.
+    /// Generations of this epoch whose guest is lost.
     lost: BTreeSet<(String, u64)>,
-    /// Orders of pods that were refused because another one has what they ask for.
+    /// Specs rejected because of a resource conflict.
     parked: BTreeMap<String, EndpointSpec>,
-    /// Generations that began, and were not told as drained since.
+    /// Generations that have started and not yet been reported as drained.
     undrained: BTreeSet<(String, u64)>,
 }
 
 impl Model {
     fn apply(&mut self, act: Op) {
-        let key = |pod: usize, generation| EndpointKey { pod: PODS[pod].parse().expect("valid"), generation };
+        let key = |pod: usize, generation| EndpointKey { pod: PODS[pod].parse().unwrap(), generation };
         let actions = match act {
             Op::Upsert(spec) => {
                 let actions = self.table.apply(Update::Upsert(Box::new(Ok(EndpointSpec::clone(&spec)))));
@@ -103,7 +104,7 @@ impl Model {
             }
             Op::TaskExit => {
                 let Some(pod) = self.terminating.pop_first() else { return };
-                let task = self.running.remove(&pod).expect("it runs");
+                let task = self.running.remove(&pod).unwrap();
                 self.undrained.remove(&(pod, task.generation));
                 self.table.on_task_exit(&EndpointKey::from_spec(&task))
             }
@@ -119,7 +120,7 @@ impl Model {
         actions.into_iter().for_each(|action| self.execute(action));
     }
 
-    /// Notes an order, and whether it waits; `actions` are the answer.
+    /// Records whether `spec` was parked, given the table's resulting `actions`.
     fn record_spec(&mut self, spec: EndpointSpec, actions: &[Action]) {
         let pod = spec.pod_uid.to_string();
         let is_first = self.mentioned.insert((pod.clone(), spec.generation));
@@ -128,10 +129,17 @@ impl Model {
             _ => None,
         });
         let is_compared = matches!(rejection, Some(PhaseReason::ImmutableField | PhaseReason::DrainingAlready));
-        assert!(!(is_first && is_compared), "{pod} {} is taken for one of an earlier epoch", spec.generation);
+        assert!(
+            !(is_first && is_compared),
+            "{pod} {} was confused with a generation of an earlier epoch",
+            spec.generation
+        );
         match rejection {
-            Some(PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse) => drop(self.parked.insert(pod, spec)),
-            // What was refused for good changes nothing, unless it is newer.
+            Some(PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse) => {
+                drop(self.parked.insert(pod, spec))
+            }
+            // A permanent rejection leaves the parked spec in place, unless it is for a newer
+            // generation.
             Some(_) if self.parked.get(&pod).is_some_and(|parked| parked.generation >= spec.generation) => {}
             _ => drop(self.parked.remove(&pod)),
         }
@@ -141,29 +149,30 @@ impl Model {
         match action {
             Action::Start(spec) => self.start(spec),
             Action::Update(spec) => {
-                let task = self.running.get_mut(spec.pod_uid.as_str()).expect("it runs");
+                let task = self.running.get_mut(spec.pod_uid.as_str()).unwrap();
                 assert_eq!(task.generation, spec.generation);
                 *task = spec;
             }
             Action::Drain(key, _) | Action::Close(key, _) => {
-                assert!(self.is_running(&key), "{key} does not run");
-                assert_ne!(key.pod.as_str(), "steady", "it did not change");
+                assert!(self.is_running(&key), "{key} is not running");
+                assert_ne!(key.pod.as_str(), "steady", "an unchanged endpoint was terminated");
                 self.terminating.insert(key.pod.to_string());
             }
             Action::Suspend(key) => {
                 assert!(self.is_running(&key));
-                // What an earlier epoch has left may have the number of one that is still to begin.
+                // An entry from an earlier epoch may share its number with a generation that has
+                // yet to start.
                 if self.table.entries.get(&key.pod).is_some_and(|entry| entry.latest.0 == self.epoch) {
                     self.lost.insert((key.pod.to_string(), key.generation));
                 }
             }
             Action::Resume(key) => drop(self.lost.take(&(key.pod.to_string(), key.generation))),
-            Action::Forget(pod) => assert!(!self.running.contains_key(pod.as_str()), "{pod} still runs"),
+            Action::Forget(pod) => assert!(!self.running.contains_key(pod.as_str()), "{pod} is still running"),
             Action::Resend(_) => {}
             Action::Report(status) => {
                 assert!(
                     status.phase != Phase::Drained || !self.undrained.contains(&(status.pod, status.generation)),
-                    "something of it is held"
+                    "reported as drained while holding resources"
                 );
             }
         }
@@ -171,11 +180,11 @@ impl Model {
 
     fn start(&mut self, spec: EndpointSpec) {
         let (pod, generation) = (spec.pod_uid.to_string(), spec.generation);
-        assert!(!self.running.contains_key(&pod), "{pod} has a life already");
+        assert!(!self.running.contains_key(&pod), "{pod} is already running");
         let conflicting = self.running.values().find(|task| conflict(&spec, task).is_some());
-        assert!(conflicting.is_none(), "{pod} and {conflicting:?} share something");
+        assert!(conflicting.is_none(), "{pod} conflicts with {conflicting:?}");
         let newest = self.newest.entry(pod.clone()).or_default();
-        assert!(generation >= *newest, "generation {generation} of {pod} is stale, {newest} was there");
+        assert!(generation >= *newest, "generation {generation} of {pod} is older than {newest}");
         *newest = generation;
         assert!(!self.lost.contains(&(pod.clone(), generation)), "the guest of {pod} {generation} is lost");
         self.undrained.insert((pod.clone(), generation));
@@ -186,7 +195,7 @@ impl Model {
         self.running.get(key.pod.as_str()).is_some_and(|task| task.generation == key.generation)
     }
 
-    /// A search through all entries, as the index of owners must answer.
+    /// Linear-scan reference for the table's ownership indexes.
     fn has_conflict(&self, spec: &EndpointSpec) -> bool {
         let others = self.table.entries.iter().filter(|(pod, _)| **pod != spec.pod_uid);
         others
@@ -214,9 +223,9 @@ proptest! {
         }
         for (pod, spec) in model.parked.iter().filter(|(_, spec)| spec.state != State::Draining) {
             let has_started = model.running.get(pod).is_some_and(|task| task.generation == spec.generation);
-            prop_assert!(has_started || model.has_conflict(spec), "{pod} waits for nothing");
+            prop_assert!(has_started || model.has_conflict(spec), "{pod} is parked without a conflict");
         }
-        // Then nobody wants anything any more.
+        // Finally, remove everything.
         let empty = Update::Snapshot { epoch: model.epoch, rows: Vec::new() };
         let actions = model.table.apply(empty);
         let (steady, others): (Vec<_>, Vec<_>) =

@@ -1,14 +1,16 @@
-//! The CAs of one endpoint, oldest first, and which of them the guest has installed.
+//! Rotation of one endpoint's CAs, including which of them the guest has installed.
 //!
 //! ```text
-//! asked for the first time -> made, signs at once: the guest asks before it starts the app
-//! half of its life is over, or the rules name more -> the next is made -> told -> confirmed -> may sign
+//! first request -> created, may sign immediately (the guest asks before it starts the app)
+//! half of lifetime elapsed, or rules add names -> next CA created -> sent -> confirmed -> may sign
 //! ```
-//! The oldest CA that may sign does: programs that read their trust store before the next one came know only that. The
-//! next one takes over when the old one is about to end, and at once for names that the old one does not cover.
 //!
-//! Below a root that the guest has already, another CA takes over at once, and is as old as the one before it: nobody in the
-//! guest can tell the two apart.
+//! The oldest eligible CA signs, because programs that loaded their trust store earlier know only
+//! that one. Its successor takes over shortly before it expires, and immediately for names that it
+//! does not cover.
+//!
+//! Under a root that the guest already trusts, a new CA replaces its predecessor in place and signs
+//! immediately, since both have the same trust anchor.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,15 +22,15 @@ use nova_proto::trust;
 use super::{PodCa, PodCaIssuer};
 use crate::identity::IdentityError;
 
-/// CAs that an endpoint has at most. One more takes the place of the newest, which the fewest programs have read; their calls fail
-/// from then on, so there is room for many.
+/// Maximum CAs per endpoint. Beyond that, a new CA replaces the newest one, which the fewest
+/// programs have loaded. Their connections then fail, so the limit is generous.
 const MAX_CAS: usize = 64;
 
-/// The CAs of one endpoint; none until the guest asks what to trust.
+/// The CAs of one endpoint, oldest first. Empty until the guest first requests them.
 #[derive(Default)]
 pub struct PodCaCell {
     entries: ArcSwap<Vec<CaEntry>>,
-    /// Locked while `held` is changed.
+    /// Serializes updates to `entries`.
     update_lock: Mutex<()>,
 }
 
@@ -38,33 +40,33 @@ struct CaEntry {
     installed: bool,
 }
 
-/// How the CAs that sign for an endpoint end.
+/// An actual or imminent expiry of an endpoint's CAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CaExpiry {
-    /// All CAs that the guest has confirmed have ended.
+    /// All CAs that the guest confirmed have expired.
     Expired,
-    /// The CA ends soon, and the guest has no other.
+    /// The CA expires soon, and the guest has no successor installed.
     NoSuccessor {
-        /// Its end.
+        /// The CA's expiry time.
         expires_at: SystemTime,
     },
-    /// The CA ends soon, and the guest has the next one: programs that have started since then trust both.
+    /// The CA expires soon, and its successor is installed. Programs started since then trust both.
     HasSuccessor {
-        /// Its end.
+        /// The CA's expiry time.
         expires_at: SystemTime,
-        /// When the next one was made.
+        /// The successor's creation time.
         successor_created_at: SystemTime,
     },
 }
 
-/// What a guest is told to trust.
+/// A snapshot of the CAs that a guest should trust.
 pub struct TrustSnapshot {
     pem: String,
     cas: Vec<Arc<PodCa>>,
 }
 
 impl TrustSnapshot {
-    /// The certificates as PEM; empty when nothing is intercepted. Public material.
+    /// Returns the trust anchors as PEM, or an empty string if nothing is intercepted.
     #[must_use]
     pub fn pem(&self) -> &str {
         &self.pem
@@ -72,7 +74,8 @@ impl TrustSnapshot {
 }
 
 impl PodCaCell {
-    /// The CA that signs for `host`: the oldest one that covers it and that the guest has.
+    /// Returns the oldest installed CA that covers `host`, preferring one that is not about to
+    /// expire.
     #[must_use]
     pub fn signer(&self, host: &str, now: SystemTime) -> Option<Arc<PodCa>> {
         let entries = self.entries.load();
@@ -81,23 +84,26 @@ impl PodCaCell {
         fresh.or_else(|| entries.iter().rfind(is_eligible)).map(|entry| Arc::clone(&entry.ca))
     }
 
-    /// Whether any CA that is not over covers `host`, also one that the guest has not confirmed.
+    /// Returns whether any valid CA covers `host`, including unconfirmed ones.
     #[must_use]
     pub fn may_cover(&self, host: &str, now: SystemTime) -> bool {
         self.entries.load().iter().any(|entry| entry.ca.covers(host) && !entry.ca.is_invalid_at(now))
     }
 
-    /// Whether the intermediate that is in force has signed the newest CA.
+    /// Returns whether the newest CA was signed by the current intermediate.
     #[must_use]
     pub fn uses_current_intermediate(&self, issuer: &PodCaIssuer) -> bool {
         newest(&self.entries.load()).is_some_and(|entry| entry.ca.version == issuer.version())
     }
 
-    /// Makes the next CA of `workload` if it is time: there is none, the newest does not cover `names`, half of its
-    /// life is over, or another intermediate is in force. Removes CAs that have ended.
+    /// Removes expired CAs and creates a new one if it is due.
+    ///
+    /// A CA is due if there is none, or if the newest does not cover `names`, is past half of its
+    /// lifetime, or was signed by a previous intermediate.
     ///
     /// # Errors
-    /// As [`PodCas::make`]; nothing changes then.
+    ///
+    /// Same as [`PodCaIssuer::create_ca`]. The cell is then left unchanged.
     pub fn renew(
         &self,
         issuer: &PodCaIssuer,
@@ -107,7 +113,8 @@ impl PodCaCell {
     ) -> Result<(), IdentityError> {
         let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = self.entries.load_full();
-        let mut retained: Vec<CaEntry> = previous.iter().filter(|retained| !retained.ca.is_invalid_at(now)).cloned().collect();
+        let mut retained: Vec<CaEntry> =
+            previous.iter().filter(|retained| !retained.ca.is_invalid_at(now)).cloned().collect();
         let is_current = |entry: &CaEntry| {
             entry.ca.covers_all(names) && now < entry.ca.renew_after() && entry.ca.version == issuer.version()
         };
@@ -121,7 +128,7 @@ impl PodCaCell {
         Ok(())
     }
 
-    /// What the guest shall trust now.
+    /// Returns the CAs that the guest should trust at `now`.
     #[must_use]
     pub fn snapshot(&self, now: SystemTime) -> TrustSnapshot {
         let cas: Vec<_> =
@@ -136,18 +143,19 @@ impl PodCaCell {
         TrustSnapshot { pem: pems.concat(), cas }
     }
 
-    /// Notes that the guest has installed what it was told.
+    /// Records that the guest has installed `snapshot`.
     pub fn confirm(&self, snapshot: &TrustSnapshot) {
         let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries = Vec::clone(&self.entries.load());
         for entry in &mut entries {
-            // Not the CA itself: another one may have taken its place below the same root meanwhile.
+            // Compare trust anchors, since the CA may have been replaced under the same root in the
+            // meantime.
             entry.installed |= snapshot.cas.iter().any(|ca| ca.trust_anchor == entry.ca.trust_anchor);
         }
         self.entries.store(Arc::new(entries));
     }
 
-    /// When something is to be done: the next CA made, or one that is over forgotten.
+    /// Returns the next time at which a CA is due for renewal or expires.
     #[must_use]
     pub fn next_change(&self) -> Option<SystemTime> {
         let entries = self.entries.load();
@@ -155,36 +163,42 @@ impl PodCaCell {
         entries.iter().map(|entry| entry.ca.not_after()).chain(renew_at).min()
     }
 
-    /// How the CAs end, if one ends soon or all have ended.
+    /// Reports whether the oldest installed CA expires soon or all have expired.
     #[must_use]
     pub fn expiry(&self, now: SystemTime) -> Option<CaExpiry> {
         let entries = self.entries.load();
-        let mut installed = entries.iter().filter(|entry| entry.installed && !entry.ca.is_invalid_at(now)).map(|entry| &entry.ca);
+        let mut installed =
+            entries.iter().filter(|entry| entry.installed && !entry.ca.is_invalid_at(now)).map(|entry| &entry.ca);
         let Some(oldest) = installed.next() else { return (!entries.is_empty()).then_some(CaExpiry::Expired) };
         let expires_at = oldest.expires_soon(now).then(|| oldest.not_after())?;
-        Some(installed.next().map_or(CaExpiry::NoSuccessor { expires_at }, |next| CaExpiry::HasSuccessor { expires_at, successor_created_at: next.created_at() }))
+        Some(installed.next().map_or(CaExpiry::NoSuccessor { expires_at }, |next| CaExpiry::HasSuccessor {
+            expires_at,
+            successor_created_at: next.created_at(),
+        }))
     }
 
-    /// Takes the CAs away, and their keys with them once no handshake holds them.
+    /// Removes all CAs. Their keys are dropped once no handshake uses them.
     pub fn clear(&self) {
         let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.entries.store(Arc::default());
     }
 }
 
-/// The CA that was made last: below an older root, if that has come back.
+/// Returns the most recently created CA, which is not the last entry if an earlier root was
+/// reinstated.
 fn newest(entries: &[CaEntry]) -> Option<&CaEntry> {
     entries.iter().max_by_key(|entry| entry.ca.version)
 }
 
-/// Puts a CA into the place of the one below the same root, or behind all others.
+/// Replaces the CA that has the same trust anchor, or else appends `ca`.
 fn insert(entries: &mut Vec<CaEntry>, ca: PodCa) {
     if let Some(existing) = entries.iter_mut().find(|entry| entry.ca.trust_anchor == ca.trust_anchor) {
         existing.ca = Arc::new(ca);
         return;
     }
     let pem_len = |stored: &[CaEntry]| stored.iter().map(|stored| stored.ca.trust_pem().len()).sum::<usize>();
-    while entries.len() >= MAX_CAS || entries.len() > 1 && pem_len(entries) + ca.trust_pem().len() > trust::MAX_PEM_LEN {
+    while entries.len() >= MAX_CAS || entries.len() > 1 && pem_len(entries) + ca.trust_pem().len() > trust::MAX_PEM_LEN
+    {
         entries.pop();
     }
     let installed = entries.is_empty();

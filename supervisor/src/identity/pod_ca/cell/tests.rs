@@ -9,7 +9,7 @@ fn names(list: &[&str]) -> BTreeSet<String> {
     list.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// A guest of a workload, and the clock that it and we go by.
+/// A simulated guest with a virtual clock.
 struct Guest {
     issuer: PodCaIssuer,
     cell: PodCaCell,
@@ -24,10 +24,11 @@ impl Guest {
         guest
     }
 
-    /// What it is told at a time after its start, with rules that name `hosts`.
+    /// Renews at `start + after` for rules that name `hosts`, and returns the snapshot for the
+    /// guest.
     fn refresh(&self, after: Duration, hosts: &[&str]) -> TrustSnapshot {
         let now = self.start + after;
-        self.cell.renew(&self.issuer, "x", &names(hosts), now).expect("made");
+        self.cell.renew(&self.issuer, "x", &names(hosts), now).unwrap();
         self.cell.snapshot(now)
     }
 
@@ -44,19 +45,19 @@ fn is_same(one: &Option<Arc<PodCa>>, other: &Option<Arc<PodCa>>) -> bool {
 fn empty_cell_has_no_signer() {
     let cell = PodCaCell::default();
     assert!(cell.signer("api.test", SystemTime::now()).is_none() && cell.snapshot(SystemTime::now()).pem().is_empty());
-    cell.renew(&PodCaIssuer::self_signed(LIFETIME), "x", &names(&[]), SystemTime::now()).expect("nothing to do");
-    assert!(cell.snapshot(SystemTime::now()).pem().is_empty(), "no rule intercepts");
+    cell.renew(&PodCaIssuer::self_signed(LIFETIME), "x", &names(&[]), SystemTime::now()).unwrap();
+    assert!(cell.snapshot(SystemTime::now()).pem().is_empty(), "no rule intercepts, so there should be no CA");
 }
 
 #[test]
 fn unconfirmed_ca_never_signs() {
     let guest = Guest::new();
     let first = guest.signer(Duration::ZERO, "api.test");
-    assert!(first.is_some(), "the guest asks before it starts the app");
+    assert!(first.is_some(), "the first CA should sign without confirmation");
     let snapshot = guest.refresh(LIFETIME / 2, &["api.test"]);
     assert_eq!(snapshot.cas.len(), 2);
-    assert!(is_same(&first, &guest.signer(LIFETIME - HOUR / 2, "api.test")), "to its end, rather than one nobody trusts");
-    assert!(guest.signer(LIFETIME, "api.test").is_none(), "and then nothing");
+    assert!(is_same(&first, &guest.signer(LIFETIME - HOUR / 2, "api.test")), "the old CA should sign until it expires");
+    assert!(guest.signer(LIFETIME, "api.test").is_none(), "an unconfirmed CA must not sign");
     assert!(guest.cell.may_cover("api.test", guest.start + LIFETIME));
 }
 
@@ -64,16 +65,16 @@ fn unconfirmed_ca_never_signs() {
 fn hands_over_shortly_before_expiry() {
     let guest = Guest::new();
     let first = guest.signer(Duration::ZERO, "api.test");
-    assert_eq!(guest.refresh(LIFETIME / 2 - HOUR, &["api.test"]).cas.len(), 1, "it is not time");
+    assert_eq!(guest.refresh(LIFETIME / 2 - HOUR, &["api.test"]).cas.len(), 1, "renewal is not due yet");
     let snapshot = guest.refresh(LIFETIME / 2, &["api.test"]);
-    assert_eq!(snapshot.pem().matches("BEGIN CERTIFICATE").count(), 2, "the guest is to trust both");
+    assert_eq!(snapshot.pem().matches("BEGIN CERTIFICATE").count(), 2, "the guest should trust both CAs");
     guest.cell.confirm(&snapshot);
-    assert!(is_same(&first, &guest.signer(LIFETIME - 2 * HOUR, "api.test")), "apps that read once know this one only");
+    assert!(is_same(&first, &guest.signer(LIFETIME - 2 * HOUR, "api.test")), "the oldest CA should keep signing");
     let next = guest.signer(LIFETIME - HOUR / 2, "api.test");
     assert!(next.is_some() && !is_same(&first, &next));
     let later = guest.refresh(LIFETIME, &["api.test"]);
-    assert!(Arc::ptr_eq(&later.cas[0], next.as_ref().expect("one")), "what is over goes");
-    assert_eq!(later.cas.len(), 2, "and half of the next one's life is over as well");
+    assert!(Arc::ptr_eq(&later.cas[0], next.as_ref().unwrap()), "the expired CA should be removed");
+    assert_eq!(later.cas.len(), 2, "the second CA should have been renewed too");
 }
 
 #[test]
@@ -81,7 +82,7 @@ fn uses_new_ca_only_for_new_names() {
     let guest = Guest::new();
     let first = guest.signer(Duration::ZERO, "api.test");
     let snapshot = guest.refresh(HOUR, &["api.test", "later.test"]);
-    assert!(guest.signer(HOUR, "later.test").is_none(), "not before the guest has it");
+    assert!(guest.signer(HOUR, "later.test").is_none(), "an unconfirmed CA must not sign");
     guest.cell.confirm(&snapshot);
     assert!(is_same(&first, &guest.signer(HOUR, "api.test")));
     assert!(guest.signer(HOUR, "later.test").is_some());
@@ -136,10 +137,17 @@ fn reports_expiry_and_successor() {
     assert_eq!(expiry_at(LIFETIME / 2), None);
     let snapshot = guest.refresh(LIFETIME / 2, &["api.test"]);
     let expires_at = guest.start + LIFETIME;
-    assert_eq!(expiry_at(LIFETIME - HOUR), Some(CaExpiry::NoSuccessor { expires_at }), "an unconfirmed one comes after nothing");
+    assert_eq!(
+        expiry_at(LIFETIME - HOUR),
+        Some(CaExpiry::NoSuccessor { expires_at }),
+        "an unconfirmed CA is not a successor"
+    );
     assert_eq!(expiry_at(LIFETIME), Some(CaExpiry::Expired));
     guest.cell.confirm(&snapshot);
-    assert_eq!(expiry_at(LIFETIME - HOUR), Some(CaExpiry::HasSuccessor { expires_at, successor_created_at: guest.start + LIFETIME / 2 }));
+    assert_eq!(
+        expiry_at(LIFETIME - HOUR),
+        Some(CaExpiry::HasSuccessor { expires_at, successor_created_at: guest.start + LIFETIME / 2 })
+    );
     assert_eq!(expiry_at(LIFETIME), None);
 }
 
@@ -148,7 +156,7 @@ fn replaces_ca_after_clock_moves_back() {
     let guest = Guest::new();
     guest.refresh(10 * LIFETIME, &["api.test"]);
     assert!(guest.signer(10 * LIFETIME, "api.test").is_some());
-    assert!(guest.signer(HOUR, "api.test").is_none(), "clients would say that it is not valid yet");
+    assert!(guest.signer(HOUR, "api.test").is_none(), "the CA is not valid yet");
     guest.refresh(HOUR, &["api.test"]);
-    assert_eq!(guest.signer(HOUR, "api.test").expect("a new one").created_at(), guest.start + HOUR);
+    assert_eq!(guest.signer(HOUR, "api.test").unwrap().created_at(), guest.start + HOUR);
 }

@@ -1,4 +1,4 @@
-//! The calls to SPIRE's agent: one connection for all of them.
+//! A gRPC client for the SPIRE agent. All calls share one connection.
 
 use std::time::Duration;
 
@@ -15,15 +15,15 @@ use tonic::{Code, Status, Streaming};
 
 use super::{SpireConfig, SpireTiming};
 
-/// Longest time to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Calls for SVIDs that begin at a time. The agent looks up for each of them who calls, which costs it some reads below `/proc` and
-/// questions to its attestors: thousands at once, as after its restart, would keep it from everything else.
+/// Maximum SVID subscriptions being opened at once. The agent attests the caller for each one,
+/// reading `/proc` and querying its attestors, so thousands at once (as after an agent restart)
+/// would starve its other work.
 const MAX_CONCURRENT_SUBSCRIBES: usize = 64;
-/// Largest message in bytes. An SVID has some kilobytes, and so has each trust domain of a bundle.
+/// Maximum message size in bytes. Each SVID and each trust domain's bundle takes a few kilobytes.
 const MAX_MESSAGE_SIZE: usize = 16 * 1024 * 1024;
 
-/// SPIRE's agent on this node.
+/// A client for the local SPIRE agent.
 pub(super) struct AgentClient {
     client: DelegatedIdentityClient<Channel>,
     pub(super) timing: SpireTiming,
@@ -31,25 +31,26 @@ pub(super) struct AgentClient {
 }
 
 impl AgentClient {
-    /// Connects with the first call, and again with the next one after each loss. To be called within a runtime.
+    /// Creates a client that connects lazily and reconnects on the next call after a disconnect.
+    /// Must be called within a Tokio runtime.
     pub(super) fn new(config: &SpireConfig, timing: SpireTiming) -> Self {
-        let remedy = "set [identity] agent_uid to the user that SPIRE's agent runs as";
+        let remedy = "set [identity] agent_uid to the user that the SPIRE agent runs as";
         let connector = UnixConnector::new(config.socket.clone(), config.agent_uid, remedy);
-        // No pings: servers in Go end a connection that is pinged more than once in five minutes. Over a Unix socket the end of
-        // the agent is seen at once.
+        // No keepalive: grpc-go servers close connections that ping more than once in five minutes.
+        // On a Unix socket, the agent's exit is detected immediately anyway.
         let endpoint = Endpoint::from_static("http://spire-agent.invalid").connect_timeout(CONNECT_TIMEOUT);
         let channel = endpoint.connect_with_connector_lazy(connector);
         let client = DelegatedIdentityClient::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
         Self { client, timing, subscribe_permits: Semaphore::new(MAX_CONCURRENT_SUBSCRIBES) }
     }
 
-    /// Pauses between calls that fail.
+    /// Returns a new backoff for retrying failed calls.
     pub(super) fn backoff(&self) -> Backoff {
         Backoff::new(self.timing.min_backoff, self.timing.max_backoff)
     }
 
-    /// Begins to follow the SVIDs of `selectors`. Returns with the agent's first message, which it sends at once unless an SVID is
-    /// being signed.
+    /// Subscribes to the SVIDs for `selectors` and waits for the first message, which the agent
+    /// sends immediately unless it is signing an SVID.
     pub(super) async fn subscribe_svids(&self, selectors: &[Selector]) -> Result<SvidStream, Status> {
         let request = SubscribeToX509sviDsRequest { selectors: selectors.to_vec(), pid: 0 };
         let mut client = self.client.clone();
@@ -58,14 +59,16 @@ impl AgentClient {
             let first = next_message(&mut messages).await?;
             Ok(SvidStream { first: Some(first), messages })
         });
-        // Never closed. An agent that takes its time has looked up its caller and signs the SVID: others must not wait for that.
+        // The semaphore is never closed. A slow call is past attestation and waiting for a
+        // signature, so it gives up its permit rather than block others.
         let permit = self.subscribe_permits.acquire().await;
         if let Ok(result) = tokio::time::timeout(self.timing.permit_hold, &mut subscribing).await {
             return result;
         }
         drop(permit);
         let timeout = self.timing.response_timeout;
-        let timed_out = |_| Status::deadline_exceeded(format!("no SVIDs within {}", humantime::format_duration(timeout)));
+        let timed_out =
+            |_| Status::deadline_exceeded(format!("no SVIDs received within {}", humantime::format_duration(timeout)));
         tokio::time::timeout(timeout, subscribing).await.map_err(timed_out)?
     }
 
@@ -77,7 +80,7 @@ impl AgentClient {
         Ok(self.client.clone().subscribe_to_jwt_bundles(SubscribeToJwtBundlesRequest {}).await?.into_inner())
     }
 
-    /// The JWT-SVIDs of this process itself.
+    /// Fetches the supervisor's own JWT-SVIDs.
     pub(super) async fn fetch_own_tokens(&self, audience: &str) -> Result<Vec<JwtSvid>, Status> {
         let pid = i32::try_from(std::process::id()).unwrap_or_default();
         let request = FetchJwtsviDsRequest { audience: vec![audience.to_owned()], selectors: Vec::new(), pid };
@@ -89,14 +92,14 @@ pub(super) use nova_proto::delegated_identity::{
     SubscribeToJwtBundlesResponse as BundlesOfKeys, SubscribeToX509BundlesResponse as BundlesOfCas,
 };
 
-/// The messages about one set of selectors.
+/// A stream of SVID updates for one set of selectors.
 pub(super) struct SvidStream {
     first: Option<SubscribeToX509sviDsResponse>,
     messages: Streaming<SubscribeToX509sviDsResponse>,
 }
 
 impl SvidStream {
-    /// The next message: always everything that the selectors give. Cancel-safe.
+    /// Returns the next update, which always lists all SVIDs for the selectors. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<SubscribeToX509sviDsResponse, Status> {
         match self.first.take() {
             Some(first) => Ok(first),
@@ -105,22 +108,26 @@ impl SvidStream {
     }
 }
 
-/// The next message of a stream; its end is an error, since these streams have none.
+/// Returns the next message. These streams should never end, so end of stream is an error.
 pub(super) async fn next_message<T>(messages: &mut Streaming<T>) -> Result<T, Status> {
-    messages.message().await?.ok_or_else(|| Status::unavailable("the agent ended the stream"))
+    messages.message().await?.ok_or_else(|| Status::unavailable("the agent closed the stream"))
 }
 
-/// What went wrong with a call, and what to do.
+/// Formats a failed call as a message with a remedy.
 pub(super) fn describe_status(status: &Status, config: &SpireConfig) -> String {
     let remedy = match status.code() {
         Code::PermissionDenied => {
-            "register the supervisor (a parent of this node, its unix:uid) and list its SPIFFE ID in the agent's authorized_delegates"
+            "register the supervisor (with this node as parent and its unix:uid as selector) and list its \
+             SPIFFE ID in the agent's authorized_delegates"
         }
-        Code::Unavailable | Code::Unknown => "start SPIRE's agent with admin_socket_path, or correct [identity] socket",
-        _ => "look at the agent's log",
+        Code::Unavailable | Code::Unknown => {
+            "start the SPIRE agent with admin_socket_path, or correct [identity] socket"
+        }
+        _ => "check the agent's log",
     };
     let socket = config.socket.display();
-    // The causes of a failed connection are below the status, and say more than it does.
+    // For connection failures, the status's source chain is more informative than the status
+    // itself.
     let cause = nova_daemon::causes::format_error_chain(status);
-    format!("SPIRE's agent at {socket} gives nothing: {cause}; {remedy}")
+    format!("request to the SPIRE agent at {socket} failed: {cause}; {remedy}")
 }

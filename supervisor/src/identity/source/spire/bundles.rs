@@ -1,7 +1,9 @@
-//! What SPIRE's agent says of trust domains: their roots, and the keys that tokens of our own are signed with.
+//! Trust bundles from the SPIRE agent: X.509 roots for each trust domain, and the local domain's
+//! JWT signing keys.
 //!
-//! Another trust domain counts as long as the agent has its bundle **and** the SVID of a workload on this node is registered as
-//! federated with it: streams of bundles go on naming domains that are gone.
+//! A federated domain is trusted only while the agent has its bundle **and** an SVID on this node
+//! is registered as federated with it. The second condition is needed because bundle streams keep
+//! reporting removed domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -18,7 +20,7 @@ use super::SpireConfig;
 use super::agent::{AgentClient, describe_status, next_message};
 use crate::identity::{FederatedBundle, IdentityError, RootSet, TrustBundles, TrustDomain};
 
-/// Everything that is known of trust domains.
+/// The latest trust bundles received from the agent.
 pub(super) struct BundleStore {
     local_domain: TrustDomain,
     created_at: Instant,
@@ -29,20 +31,20 @@ pub(super) struct BundleStore {
 
 #[derive(Default)]
 struct BundleState {
-    /// Roots by trust domain, as the agent said last.
+    /// Roots by trust domain, from the agent's last update.
     roots: BTreeMap<String, Arc<RootSet>>,
-    /// With which domains each followed SVID is federated, by a number for each follower.
+    /// The federated domains of each subscribed SVID, keyed by registration ID.
     federated: BTreeMap<u64, BTreeSet<String>>,
     last_registration_id: u64,
-    /// When the agent last said what is trusted.
+    /// When the last X.509 bundle update arrived.
     last_update: Option<Instant>,
-    /// Why it says nothing now.
+    /// The current error from the agent, if any.
     agent_error: Option<String>,
-    /// Bundles that cannot be used.
+    /// Warnings about unusable bundles.
     bundle_warnings: Vec<String>,
 }
 
-/// The domains that one SVID is federated with. They are forgotten with it.
+/// Registers the domains that one SVID is federated with, until dropped.
 pub(super) struct FederationGuard {
     bundles: Arc<BundleStore>,
     id: u64,
@@ -69,19 +71,23 @@ impl BundleStore {
 
     pub(super) fn readiness_error(&self) -> Option<String> {
         let state = self.lock_state();
-        let no_update_yet = || "SPIRE's agent has not said yet whom to trust".to_owned();
-        self.trust_bundles.borrow().local_roots().is_empty().then(|| state.agent_error.clone().unwrap_or_else(no_update_yet))
+        let no_update_yet = || "no trust bundle received from the SPIRE agent yet".to_owned();
+        self.trust_bundles
+            .borrow()
+            .local_roots()
+            .is_empty()
+            .then(|| state.agent_error.clone().unwrap_or_else(no_update_yet))
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
         let state = self.lock_state();
-        // Without any roots it is a problem, not a warning.
+        // Before the first update, this is reported as a readiness failure instead.
         let agent_error = state.agent_error.iter().filter(|_| state.last_update.is_some());
-        let with_note = |error: &String| format!("{error}; what it said before stays in force until it ends");
+        let with_note = |error: &String| format!("{error}; its last SVIDs and roots stay in use until they expire");
         agent_error.map(with_note).chain(state.bundle_warnings.iter().cloned()).collect()
     }
 
-    /// For the SVID of one more endpoint.
+    /// Creates an empty registration for one endpoint's SVID.
     pub(super) fn register_federation(self: &Arc<Self>) -> FederationGuard {
         let mut state = self.lock_state();
         state.last_registration_id += 1;
@@ -100,14 +106,15 @@ impl BundleStore {
         for (domain, der) in message {
             let (set, error) = parse_roots(&domain, &der);
             bundle_warnings.extend(error.map(|error| {
-                format!("part of the bundle of {domain} from SPIRE's agent is not used: {error}; correct that bundle")
+                format!("ignoring part of the bundle for {domain} from the SPIRE agent: {error}; correct that bundle")
             }));
             roots.extend(set.map(|set| (domain, Arc::new(set))));
         }
-        // No agent is without the bundle of its own domain: such a message must not end every connection.
+        // An agent always has its own domain's bundle. Keep the previous one, so that a message
+        // without it does not close every connection.
         if !roots.contains_key(self.local_domain.as_str()) {
             bundle_warnings.push(format!(
-                "SPIRE's agent has no bundle of {}; set [identity] trust_domain to the agent's",
+                "the SPIRE agent has no bundle for {}; set [identity] trust_domain to the agent's trust domain",
                 self.local_domain
             ));
             roots.extend(state.roots.remove_entry(self.local_domain.as_str()));
@@ -115,7 +122,7 @@ impl BundleStore {
         (state.roots, state.bundle_warnings) = (roots, bundle_warnings);
         state.last_update = Some(Instant::now());
         if state.agent_error.take().is_some() {
-            tracing::info!("SPIRE's agent answers again");
+            tracing::info!("the SPIRE agent is responding again");
         }
         self.publish(&state);
     }
@@ -140,7 +147,7 @@ impl BundleStore {
 }
 
 impl FederationGuard {
-    /// Takes over what a message about the SVID says: `spiffe://` and a domain each.
+    /// Replaces the SVID's federated domains, each given as `spiffe://<domain>`.
     pub(super) fn set(&self, domains: &[String]) {
         let mut state = self.bundles.lock_state();
         let domains: BTreeSet<String> = domains.iter().map(|domain| strip_scheme(domain).to_owned()).collect();
@@ -160,11 +167,12 @@ impl Drop for FederationGuard {
     }
 }
 
-/// Follows the roots of all trust domains, for ever.
+/// Watches the X.509 bundles of all trust domains. Never returns.
 pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<SpireConfig>, bundles: Arc<BundleStore>) {
     let on_message = |message: super::agent::BundlesOfCas| {
-        bundles
-            .update(message.ca_certificates.into_iter().map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect());
+        bundles.update(
+            message.ca_certificates.into_iter().map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect(),
+        );
     };
     let on_error = |status: &Status| {
         let error = describe_status(status, &config);
@@ -177,18 +185,20 @@ pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<Spir
     watch_stream(&agent, || agent.subscribe_x509_bundles(), on_message, on_error).await;
 }
 
-/// Follows the keys of JWT-SVIDs, for ever. That the agent is away is told by [`follow_cas`].
+/// Watches the JWT-SVID signing keys. Never returns, and leaves error reporting to
+/// [`watch_x509_bundles`].
 pub(super) async fn watch_jwt_bundles(agent: Arc<AgentClient>, bundles: Arc<BundleStore>) {
     let on_message = |mut message: super::agent::BundlesOfKeys| {
         let domain_id = format!("spiffe://{}", bundles.local_domain);
         let keys: Arc<[u8]> = message.bundles.remove(&domain_id).unwrap_or_default().into();
-        // Also when they are the same: who uses them counts the time since they were last heard of.
+        // Send even if unchanged, because consumers track the time since the last update.
         bundles.token_keys.send_replace(keys);
     };
     watch_stream(&agent, || agent.subscribe_jwt_bundles(), on_message, |_| {}).await;
 }
 
-/// Opens a stream of whole messages again and again: after `reopen`, and when it fails.
+/// Consumes a stream of full snapshots, reopening it after `reopen_interval` and, with backoff,
+/// after a failure.
 async fn watch_stream<T, S: Future<Output = Result<Streaming<T>, Status>>>(
     agent: &AgentClient,
     open: impl Fn() -> S,
@@ -202,9 +212,9 @@ async fn watch_stream<T, S: Future<Output = Result<Streaming<T>, Status>>>(
             on_message(next_message(&mut messages).await?);
             Ok::<_, Status>(messages)
         };
-        // An agent that hangs must not look as if nothing had changed.
+        // Time out, so that a hung agent is not mistaken for one with no updates.
         let opened = tokio::time::timeout(agent.timing.max_backoff, stream).await;
-        let status = match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer"))) {
+        let status = match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response from the agent"))) {
             Ok(mut messages) => {
                 let updates = async {
                     loop {
@@ -226,12 +236,13 @@ async fn watch_stream<T, S: Future<Output = Result<Streaming<T>, Status>>>(
     }
 }
 
-/// A trust domain without `spiffe://`.
+/// Strips the `spiffe://` prefix from a trust domain.
 fn strip_scheme(domain: &str) -> &str {
     domain.strip_prefix("spiffe://").unwrap_or(domain)
 }
 
-/// Returns the usable roots among concatenated certificates, or `None` if there is no certificate, and the first problem.
+/// Parses concatenated DER certificates. Returns the usable roots (`None` if there are no
+/// certificates) and the first error.
 fn parse_roots(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>) {
     let (mut usable, mut first_error, length) = (Vec::new(), None, der.len());
     while let Ok((rest, _)) = Sequence::from_der(der) {

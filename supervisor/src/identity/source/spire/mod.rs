@@ -1,11 +1,14 @@
-//! The SPIRE identity source: SVIDs of this node's workloads and the roots of their trust domain, pushed by SPIRE's agent.
+//! The SPIRE identity source. The SPIRE agent pushes workload SVIDs and trust bundles over its
+//! Delegated Identity API.
 //!
 //! ```text
-//! SPIRE's agent, admin socket --- one connection ---> bundles   roots and token keys of our trust domain, roots of others
-//!                                                 \-> svids     one stream for each endpoint, as long as it is followed
+//! agent's admin socket --- one connection ---> bundles   local roots and JWT keys, federated roots
+//!                                          \-> svids     one stream per subscribed endpoint
 //! ```
-//! Everything runs on a thread whose memory is wiped when it is freed: keys come through the buffers of the gRPC library. While the agent
-//! is away, what it said last stays in force: SVIDs and roots until their own end.
+//!
+//! Private keys pass through tonic's buffers, so all of this runs on a thread whose memory is wiped
+//! when freed. While the agent is unavailable, the last SVIDs and roots stay in use until they
+//! expire.
 
 mod agent;
 mod bundles;
@@ -36,36 +39,39 @@ use crate::identity::{
     IdentityError, IdentityRequest, IdentitySource, Subscription, SvidState, TokenKeys, TrustBundles, TrustDomain,
 };
 
-/// Where SPIRE's agent is, and how it knows our workloads.
+/// Configuration of the SPIRE identity source.
 #[derive(Debug, Clone)]
 pub struct SpireConfig {
     /// The agent's admin socket.
     pub socket: PathBuf,
-    /// The user that must serve it, unless it is root.
+    /// The uid that must be serving the socket. Root is always accepted.
     pub agent_uid: u32,
     /// The trust domain of the node's workloads.
     pub trust_domain: String,
-    /// By which selectors the agent knows a workload.
+    /// Templates for the selectors that identify a workload to the agent.
     pub selectors: Vec<SelectorTemplate>,
-    /// The ID that the supervisor itself must have to get a token; `None`: any that is no workload's.
+    /// The SPIFFE ID that the supervisor's own JWT-SVID must have. If `None`, any non-workload ID
+    /// is accepted.
     pub supervisor_id: Option<SpiffeId>,
 }
 
-/// Time spans of the source; the defaults are what operators get.
+/// Timeouts and intervals of the SPIRE source. Production uses the defaults.
 #[derive(Debug, Clone, Copy)]
 pub struct SpireTiming {
-    /// First pause after a call that failed.
+    /// Initial backoff after a failed call.
     pub min_backoff: Duration,
-    /// Longest pause.
+    /// Maximum backoff.
     pub max_backoff: Duration,
-    /// How long an agent may have no SVID for a workload that has one before it is believed: it may have started a moment ago, or be
-    /// signing the next one.
+    /// How long to keep an SVID that the agent no longer reports. The agent may have just started,
+    /// or may be signing the next one.
     pub withdrawal_grace: Duration,
-    /// How often bundles are asked for anew: a stream goes on naming trust domains that are gone.
+    /// Interval for reopening the bundle streams, since an open stream keeps reporting removed
+    /// trust domains.
     pub reopen_interval: Duration,
-    /// How long the agent may take for a first answer before the next call begins.
+    /// How long a new SVID call holds its concurrency permit while waiting for the first response.
     pub permit_hold: Duration,
-    /// How long it may say nothing at all before it is asked anew. Signing an SVID takes one question to its server.
+    /// Timeout for the first response, after which the call is retried. Signing an SVID takes one
+    /// round trip to the SPIRE server.
     pub response_timeout: Duration,
 }
 
@@ -82,17 +88,17 @@ impl Default for SpireTiming {
     }
 }
 
-/// SPIRE's agent as identity source.
+/// An identity source backed by the SPIRE agent.
 pub struct SpireSource {
     config: Arc<SpireConfig>,
     timing: SpireTiming,
     bundles: Arc<BundleStore>,
-    /// Whose SVIDs to follow from now on.
+    /// Sends commands to the source's thread.
     command_tx: mpsc::UnboundedSender<Command>,
     command_rx: Mutex<Option<mpsc::UnboundedReceiver<Command>>>,
 }
 
-/// Something that the thread of the source is asked to do.
+/// A command for the source's thread.
 enum Command {
     Svid(IdentityRequest, watch::Sender<SvidState>),
     Token(String, oneshot::Sender<Result<Zeroizing<String>, String>>),
@@ -100,7 +106,7 @@ enum Command {
 
 impl SpireConfig {
     pub(super) fn read(section: &mut Section<'_>) -> Option<Self> {
-        let remedy = "write the agent's admin_socket_path, such as \"/run/spire/agent/private/admin.sock\"";
+        let remedy = "set it to the agent's admin_socket_path, such as \"/run/spire/agent/private/admin.sock\"";
         let socket = section.file("socket", remedy).and_then(|path| section.check_socket_path("socket", path));
         let agent_uid = section.optional("agent_uid", value::id(0..=u32::MAX - 1)).unwrap_or(0);
         let trust_domain = read_trust_domain(section);
@@ -114,10 +120,12 @@ impl SpireConfig {
 }
 
 impl SpireSource {
-    /// A source that asks the agent once it is followed, so that the node starts without it too.
+    /// Creates the source. It does not contact the agent until it is run, so the node can start
+    /// without one.
     ///
     /// # Errors
-    /// When the trust domain is none.
+    ///
+    /// Fails if the trust domain is invalid.
     pub fn new(config: SpireConfig, timing: SpireTiming) -> Result<Self, IdentityError> {
         let (command_tx, command_rx) = mpsc::unbounded_channel();
         let bundles = Arc::new(BundleStore::new(TrustDomain::new(&config.trust_domain)?));
@@ -133,7 +141,7 @@ impl IdentitySource for SpireSource {
             return watch::Sender::new(SvidState::Pending(error.to_string())).subscribe();
         }
         let (state, subscription) = watch::channel(SvidState::Requested);
-        // Fails only when the source is not followed any more, as at the end of the process.
+        // Fails only if the source has stopped, as during shutdown.
         let _closed = self.command_tx.send(Command::Svid(request, state));
         subscription
     }
@@ -149,7 +157,7 @@ impl IdentitySource for SpireSource {
             let (config, timing, bundles) = (Arc::clone(&self.config), self.timing, Arc::clone(&self.bundles));
             let work = move || serve(config, timing, bundles, command_rx);
             if let Err(error) = secrets::run("spire", work).await {
-                tracing::error!(%error, "the identity source has ended: SVIDs are not renewed; restart the supervisor");
+                tracing::error!(%error, "the identity source has stopped, so SVIDs will not be renewed; restart the supervisor");
             }
         };
         task.boxed()
@@ -175,18 +183,19 @@ impl IdentitySource for SpireSource {
         let (reply_tx, token_rx) = oneshot::channel();
         let _closed = self.command_tx.send(Command::Token(audience.to_owned(), reply_tx));
         async {
-            token_rx.await.unwrap_or_else(|_| Err("the identity source has ended; restart the supervisor".to_owned()))
+            token_rx.await.unwrap_or_else(|_| Err("the identity source has stopped; restart the supervisor".to_owned()))
         }
         .boxed()
     }
 }
 
 fn parse_spiffe_id(value: &DeValue<'_>) -> ParseResult<SpiffeId> {
-    let remedy = "write the ID of the supervisor's own entry, such as \"spiffe://prod.example/nova/supervisor\"";
+    let remedy =
+        "use the ID of the supervisor's own registration entry, such as \"spiffe://prod.example/nova/supervisor\"";
     SpiffeId::new(text(value)?).map_err(|error| InvalidValueError::new(error.to_string(), remedy))
 }
 
-/// The work of the source's thread, for ever.
+/// The main loop of the source's thread.
 async fn serve(
     config: Arc<SpireConfig>,
     timing: SpireTiming,
@@ -210,9 +219,9 @@ async fn serve(
                 }
                 None => return,
             },
-            // Most ended with their endpoint.
+            // Tasks normally finish when their endpoint is removed.
             Some(result) = tasks.join_next() => if let Err(error) = result {
-                tracing::error!(%error, "SVIDs or roots are not renewed any more; restart the supervisor");
+                tracing::error!(%error, "a SPIRE task failed, so SVIDs or roots are no longer renewed; restart the supervisor");
             },
         }
     }

@@ -1,7 +1,7 @@
-//! By which selectors SPIRE's agent knows a workload: a template for each, filled in per endpoint.
+//! Templates for the selectors that identify a workload to the SPIRE agent, filled in per endpoint.
 //!
-//! No workload attestor of SPIRE makes selectors of the type `nova`, so nothing on the node can get an SVID that is registered with
-//! them but a delegate such as this program.
+//! No SPIRE workload attestor produces selectors of type `nova`, so only an authorized delegate
+//! such as the supervisor can obtain SVIDs registered with them.
 
 use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
 use nova_proto::delegated_identity::Selector;
@@ -9,10 +9,10 @@ use toml::de::DeValue;
 
 use crate::identity::IdentityRequest;
 
-/// What may stand in a template.
+/// The placeholders allowed in a template.
 const PLACEHOLDERS: [&str; 3] = ["{pod_uid}", "{workload}", "{tenant}"];
 
-/// `nova:pod_uid:{pod_uid}`: a type, and a value with fields in braces.
+/// A selector type and a value with placeholders, such as `nova:pod_uid:{pod_uid}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Template {
     kind: String,
@@ -26,10 +26,10 @@ impl Default for Template {
 }
 
 impl Template {
-    /// A value of the configuration.
+    /// Parses a template from the configuration.
     pub(super) fn parse(value: &DeValue<'_>) -> ParseResult<Self> {
-        let remedy =
-            "write a type and a value with a field, such as \"nova:pod_uid:{pod_uid}\" or \"k8s:pod-uid:{pod_uid}\"";
+        let remedy = "use a type and a value with a placeholder, such as \"nova:pod_uid:{pod_uid}\" or \
+             \"k8s:pod-uid:{pod_uid}\"";
         let text = text(value)?;
         let (kind, value) = text.split_once(':').unwrap_or_default();
         if kind.is_empty() || value.is_empty() {
@@ -37,7 +37,7 @@ impl Template {
         }
         let rest = PLACEHOLDERS.iter().fold(value.to_owned(), |rest, placeholder| rest.replace(placeholder, ""));
         if rest.contains(['{', '}']) {
-            let message = format!("{text:?} has a field that is none of {}", PLACEHOLDERS.join(", "));
+            let message = format!("{text:?} has an unknown placeholder; expected one of {}", PLACEHOLDERS.join(", "));
             return Err(InvalidValueError::new(message, remedy));
         }
         Ok(Self { kind: kind.to_owned(), value: value.to_owned() })
@@ -50,7 +50,7 @@ impl Template {
     }
 }
 
-/// As `spire-server entry create -selector` takes them.
+/// Formats selectors in the syntax of `spire-server entry create -selector`.
 pub(super) fn format_selectors(selectors: &[Selector]) -> String {
     let format_one = |selector: &Selector| format!("{}:{}", selector.r#type, selector.value);
     selectors.iter().map(format_one).collect::<Vec<_>>().join(" ")

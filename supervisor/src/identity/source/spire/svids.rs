@@ -1,7 +1,8 @@
-//! Follows the SVID of one endpoint.
+//! Watches the SVID of one endpoint.
 //!
-//! Each message of the agent holds every SVID that the endpoint's selectors give; none: nobody has registered the workload yet, or not any
-//! more, or its next SVID is not signed yet. The one whose ID the endpoint declares counts, and no other ever does.
+//! Each message from the agent lists all SVIDs that match the endpoint's selectors. An empty list
+//! means that the workload is not registered or that its next SVID has not been signed yet. Only an
+//! SVID with the endpoint's declared SPIFFE ID is ever used.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use super::bundles::{BundleStore, FederationGuard};
 use super::selectors::format_selectors;
 use crate::identity::{IdentityError, IdentityRequest, RootSet, Svid, SvidState, TrustBundles};
 
-/// How many of the IDs that are registered for an endpoint's selectors a message names.
+/// Maximum number of registered IDs listed in an error message.
 const MAX_LISTED_IDS: usize = 3;
 
-/// What follows the SVID of one endpoint.
+/// The task that keeps one endpoint's SVID up to date.
 pub(super) struct SvidWatcher {
     agent: Arc<AgentClient>,
     config: Arc<SpireConfig>,
@@ -33,7 +34,7 @@ pub(super) struct SvidWatcher {
     trust: watch::Receiver<Arc<TrustBundles>>,
     federation: FederationGuard,
     state: watch::Sender<SvidState>,
-    /// Whether there was a good SVID: to have none after it means that somebody took it back.
+    /// Whether a valid SVID was ever received. If so, a missing SVID means that it was revoked.
     had_svid: bool,
     withdrawal: Option<Withdrawal>,
 }
@@ -45,11 +46,12 @@ struct Withdrawal {
     deadline: Instant,
 }
 
-/// Why a stream of messages is over.
+/// The reason for leaving an SVID stream.
 enum StreamEnd {
-    /// The agent ended it, or is gone.
+    /// The agent closed the stream or is unreachable.
     Disconnected(Status),
-    /// The SVID could not be used with these bundles. It may be good later: when our own roots change, or its time comes.
+    /// The SVID did not verify against these bundles. It may later, when the local roots change or
+    /// it becomes valid.
     Rejected(Arc<TrustBundles>),
 }
 
@@ -74,7 +76,7 @@ impl SvidWatcher {
         }
     }
 
-    /// Runs until nobody follows the SVID any more.
+    /// Runs until the last subscriber is dropped.
     pub(super) async fn run(mut self) {
         let state = self.state.clone();
         tokio::select! {
@@ -87,7 +89,7 @@ impl SvidWatcher {
         let (agent, selectors, mut trust) = (Arc::clone(&self.agent), self.selectors.clone(), self.trust.clone());
         let mut backoff = agent.backoff();
         loop {
-            // Without roots no SVID can be checked.
+            // SVIDs cannot be verified until the local roots arrive.
             if !self.drive(async { trust.wait_for(|trust| !trust.local_roots().is_empty()).await.is_ok() }).await {
                 return;
             }
@@ -111,10 +113,12 @@ impl SvidWatcher {
         }
     }
 
-    /// Applies the messages of a stream. A withdrawal waits for `settle`, or until a second call confirms it.
+    /// Applies the messages of a stream. A withdrawal is deferred for `withdrawal_grace`, or until
+    /// a second call confirms it.
     ///
-    /// The agent omits an SVID while it signs a replacement, as when a CA is tainted or an entry is recreated. A new call
-    /// then blocks until signing is done, whereas it returns at once if there is no entry.
+    /// The agent omits an SVID while it signs a replacement, as when a CA is tainted or an entry is
+    /// recreated. A new call then blocks until signing is done, whereas it returns immediately if
+    /// there is no entry.
     async fn process_stream(&mut self, mut messages: SvidStream) -> StreamEnd {
         let (agent, selectors) = (Arc::clone(&self.agent), self.selectors.clone());
         // An agent that has just started may not know all of its entries yet, so it cannot confirm anything.
@@ -145,7 +149,7 @@ impl SvidWatcher {
             } else {
                 is_synced = true;
             }
-            // An agent that changes its mind all the time must not keep this thread and the log busy.
+            // Rate-limit updates, so that a flapping agent cannot saturate this thread or the log.
             self.drive(sleep(agent.timing.permit_hold)).await;
         }
     }
@@ -179,7 +183,7 @@ impl SvidWatcher {
         is_rejected.then_some(trust)
     }
 
-    /// Whether there is an SVID, and none in this message.
+    /// Returns whether `message` omits the SVID that is currently in use.
     fn is_withdrawn(&self, message: &SubscribeToX509sviDsResponse) -> bool {
         let has_svid = matches!(*self.state.borrow(), SvidState::Ready { .. });
         has_svid && !message.x509_svids.iter().any(|svid| matches_request(&self.request, svid))
@@ -202,11 +206,13 @@ impl SvidWatcher {
         }
     }
 
-    /// A good SVID serves on while the agent is away, and nobody has to be told.
+    /// Publishes an agent error, but only while an SVID is still pending. A valid SVID stays in
+    /// use.
     fn publish_agent_error(&self, status: &Status) {
         let new_state = SvidState::Pending(describe_status(status, &self.config));
         self.state.send_if_modified(|state| {
-            let changed = matches!(state, SvidState::Requested | SvidState::Pending(_)) && new_state.differs_from(state);
+            let changed =
+                matches!(state, SvidState::Requested | SvidState::Pending(_)) && new_state.differs_from(state);
             if changed {
                 *state = new_state;
             }
@@ -215,20 +221,21 @@ impl SvidWatcher {
     }
 }
 
-/// Resolves when the roots of our own trust domain are others than `before`.
+/// Resolves when the local trust domain's roots differ from those in `previous`.
 async fn wait_for_new_roots(trust: &mut watch::Receiver<Arc<TrustBundles>>, previous: &TrustBundles) {
-    let has_changed = |current: &Arc<TrustBundles>| current.local_roots().fingerprint() != previous.local_roots().fingerprint();
-    // Fails only when the source has ended, and the next wait for roots with it.
+    let has_changed =
+        |current: &Arc<TrustBundles>| current.local_roots().fingerprint() != previous.local_roots().fingerprint();
+    // Fails only if the source has stopped, which the next wait for roots also detects.
     let _closed = trust.wait_for(has_changed).await.is_err();
 }
 
-/// What a message means for one workload.
+/// The result of evaluating a message for one workload.
 #[derive(Debug)]
 enum SvidOutcome {
     Valid(Svid),
-    /// It has no SVID.
+    /// The message has no SVID for the workload.
     Missing(String),
-    /// It has one that cannot be used.
+    /// The message has an SVID for the workload, but it is unusable.
     Rejected(String),
 }
 
@@ -238,13 +245,14 @@ fn evaluate(
     message: SubscribeToX509sviDsResponse,
     local_roots: &RootSet,
 ) -> SvidOutcome {
-    // Whatever is not used is wiped with the thread's memory.
-    let (mut matching, others): (Vec<_>, Vec<_>) = message.x509_svids.into_iter().partition(|svid| matches_request(request, svid));
+    // Unused keys are wiped by this thread's allocator when they are freed.
+    let (mut matching, others): (Vec<_>, Vec<_>) =
+        message.x509_svids.into_iter().partition(|svid| matches_request(request, svid));
     if matching.is_empty() {
         let registered: Vec<String> = others.iter().filter_map(reported_id).collect();
         return SvidOutcome::Missing(missing_entry_message(request, selectors, &registered));
     }
-    // An ID may be registered twice. The one that lasts longest is tried first.
+    // An ID may be registered more than once. Try the latest expiry first.
     matching.sort_by_key(|svid| std::cmp::Reverse(svid.x509_svid.as_ref().map(|svid| svid.expires_at)));
     let mut first_error = None;
     for svid in matching {
@@ -276,7 +284,7 @@ fn load_svid(request: &IdentityRequest, svid: X509SvidWithKey, local_roots: &Roo
     Svid::load("the SVID from SPIRE", chain, &key, &request.spiffe_id, local_roots)
 }
 
-/// Whether the agent says that it is this workload's.
+/// Returns whether the agent reports `svid` under the requested SPIFFE ID.
 fn matches_request(request: &IdentityRequest, svid: &X509SvidWithKey) -> bool {
     reported_id(svid).as_deref() == Some(request.spiffe_id.as_str())
 }

@@ -1,7 +1,7 @@
-//! The JWT-SVID of the supervisor itself.
+//! Fetches the supervisor's own JWT-SVID.
 //!
-//! The agent is told our process by its number. Where the agent's PID namespace is above ours, that number is another process there, whose
-//! token must not leave the node in the place of ours.
+//! The request identifies this process by PID. If the agent runs in an ancestor PID namespace, that
+//! PID is a different process there, whose token must not be sent in place of ours.
 
 use std::time::Duration;
 
@@ -12,17 +12,20 @@ use zeroize::Zeroizing;
 use super::SpireConfig;
 use super::agent::{AgentClient, describe_status};
 
-/// Longest time that the agent may take.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks for a token for the service `audience`. An error says what to do.
-pub(super) async fn fetch(agent: &AgentClient, config: &SpireConfig, audience: &str) -> Result<Zeroizing<String>, String> {
+/// Fetches a token for `audience`. Error messages include a remedy.
+pub(super) async fn fetch(
+    agent: &AgentClient,
+    config: &SpireConfig,
+    audience: &str,
+) -> Result<Zeroizing<String>, String> {
     let response = tokio::time::timeout(FETCH_TIMEOUT, agent.fetch_own_tokens(audience)).await;
-    let svids = response.map_err(|_| "SPIRE's agent does not answer; look at its log".to_owned())?;
+    let svids = response.map_err(|_| "the SPIRE agent did not respond; check its log".to_owned())?;
     select_token(svids.map_err(|status| describe_status(&status, config))?, config.supervisor_id.as_ref())
 }
 
-/// The token of `wanted`, or else the first that is no workload's.
+/// Selects the token for `expected`, or if that is `None`, the first token with a non-workload ID.
 fn select_token(svids: Vec<JwtSvid>, expected: Option<&SpiffeId>) -> Result<Zeroizing<String>, String> {
     let mut other = None;
     for svid in svids {
@@ -35,11 +38,12 @@ fn select_token(svids: Vec<JwtSvid>, expected: Option<&SpiffeId>) -> Result<Zero
     }
     let Some(other) = other else { return Err("SPIRE has no JWT-SVID for the supervisor; register it".to_owned()) };
     Err(format!(
-        "SPIRE's agent takes the supervisor for {other:?}; run both in one PID namespace, or correct [identity] supervisor_id"
+        "the SPIRE agent identifies the supervisor as {other:?}; run both in one PID namespace, or correct \
+         [identity] supervisor_id"
     ))
 }
 
-/// Whether an ID has the form of those of workloads: `spiffe://<trust domain>/t/<tenant>/w/<workload>`.
+/// Returns whether `id` has the workload form `spiffe://<trust domain>/t/<tenant>/w/<workload>`.
 fn is_workload(id: &str) -> bool {
     matches!(id.split('/').collect::<Vec<_>>()[..], [_, _, _, "t", _, "w", _])
 }
@@ -59,16 +63,17 @@ mod tests {
     fn rejects_tokens_of_other_identities() {
         let (workload, supervisor, other) = ("/t/acme/w/orders", "/nova/supervisor", "/host/agent");
         let select = |paths: &[&str], expected: Option<&str>| {
-            let expected = expected.map(|path| SpiffeId::new(format!("spiffe://nova.test{path}")).expect("an ID"));
-            select_token(paths.iter().map(|path| svid(path)).collect(), expected.as_ref()).map(|token| token.to_string())
+            let expected = expected.map(|path| SpiffeId::new(format!("spiffe://nova.test{path}")).unwrap());
+            select_token(paths.iter().map(|path| svid(path)).collect(), expected.as_ref())
+                .map(|token| token.to_string())
         };
         assert_eq!(select(&[workload, supervisor], None).as_deref(), Ok(supervisor));
         assert_eq!(select(&[workload, other, supervisor], Some(supervisor)).as_deref(), Ok(supervisor));
         for (paths, expected) in [(&[workload][..], None), (&[other, workload][..], Some(supervisor))] {
-            let error = select(paths, expected).expect_err("it is another's");
+            let error = select(paths, expected).expect_err("another identity's token should be rejected");
             assert!(error.contains(workload) && error.contains("supervisor_id"), "{error}");
         }
-        assert!(select_token(vec![JwtSvid::default()], None).is_err(), "nobody's");
-        assert!(select(&[], None).expect_err("there is none").contains("register it"));
+        assert!(select_token(vec![JwtSvid::default()], None).is_err(), "a token without an ID should be rejected");
+        assert!(select(&[], None).expect_err("an empty list should be an error").contains("register it"));
     }
 }

@@ -1,4 +1,4 @@
-//! The clock ends a policy, and lets it decide again when it was wrong.
+//! Expires the active policy, and reactivates it if the clock turns out to have been wrong.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -8,7 +8,8 @@ use super::{BundleFeed, PollState, is_retry_due, lock};
 use crate::policy::bundles::refusal::BundleRejection;
 
 impl BundleFeed {
-    /// Serves an expired bundle for the time of grace, with one warning; then denies everything.
+    /// Warns once when the active bundle expires, and deactivates it after the grace period.
+    /// Returns true if it was deactivated.
     pub(super) fn expire(&self, poll_state: &mut PollState, now: SystemTime) -> bool {
         let mut state = lock(&self.state);
         let Some(live) = &state.active else { return false };
@@ -17,7 +18,8 @@ impl BundleFeed {
             tracing::error!(
                 serial,
                 revision,
-                "policy bundle expired and its grace is over: everything is denied until a fresh one is published"
+                "policy bundle expired and its grace period has ended: everything is denied until a fresh \
+                 one is published"
             );
             state.active = None;
             poll_state.suspended = Some((serial, now));
@@ -32,14 +34,16 @@ impl BundleFeed {
                 serial,
                 revision,
                 grace,
-                "policy bundle expired: it decides for these seconds only; publish a fresh one"
+                "policy bundle expired and remains in effect only for the grace period; publish a fresh one"
             );
         }
         false
     }
 
-    /// Activates the stored bundle that the clock kept from deciding, as soon as the clock lets it, and returns its serial. Its source
-    /// would never say it again: the file has not changed, and the server has nothing new.
+    /// Activates the suspended bundle once the clock allows it, and returns its serial.
+    ///
+    /// The source would not offer it again, since the file is unchanged and the server has nothing
+    /// new.
     pub(super) fn resume_suspended(&self, poll_state: &mut PollState, now: SystemTime) -> Option<u64> {
         let (serial, last_attempt) = poll_state.suspended?;
         if lock(&self.state).active.as_ref().is_some_and(|live| live.serial >= serial) {
@@ -50,7 +54,7 @@ impl BundleFeed {
             return None;
         }
         poll_state.suspended = Some((serial, now));
-        // Why it may not decide was told when it stopped.
+        // The failure was already logged when the bundle was suspended.
         let policy = self.read_stored(serial, now).ok()?;
         poll_state.suspended = None;
         self.activate(policy, now);

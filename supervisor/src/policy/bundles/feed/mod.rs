@@ -1,11 +1,12 @@
-//! From the bundle file to the active policy.
+//! The pipeline from a bundle to the active policy.
 //!
 //! ```text
 //!   bundle file ──read──╮
 //!   bundle server ─fetch┴─verify──serial──load──self-test──store──activate──> PolicyCell
 //!   store (at start) ────verify─────────load──self-test─────────activate──> PolicyCell
 //! ```
-//! Any failure on the way keeps what is active. Time is a parameter everywhere, so that expiry can be tested.
+//! A failure at any step leaves the active policy in place. The current time is always a parameter,
+//! so that expiry can be tested.
 
 mod clock;
 mod watch;
@@ -24,32 +25,33 @@ use nova_proto::ids::WorkloadId;
 use super::MAX_BUNDLE_BYTES;
 use super::http::FetchTiming;
 use super::refusal::BundleRejection;
-use super::status::{FeedStatus, ActiveBundle, FeedState};
+use super::status::{ActiveBundle, FeedState, FeedStatus};
 use super::store::{BundleStore, StoreError};
 use super::verifier::{self, Verifier};
 use crate::config::{BundleSource, PolicyConfig};
 use crate::policy::active::PolicyCell;
 
-/// A bundle that was refused for a cause that may pass (a full disk, a wrong clock) is tried again after this time.
+/// Delay before retrying a bundle that was rejected for a transient cause, such as a full disk or a
+/// wrong clock.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Called with each policy just before it decides: certificates of external CAs must be trusted by then.
+/// A callback invoked just before a policy becomes active, so that its external CAs are trusted in
+/// time.
 pub type OnActivate = Box<dyn Fn(&Policy) + Send + Sync>;
 
-/// What a look at the files led to.
+/// The result of a poll.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FeedOutcome {
-    /// Nothing new.
     Unchanged,
-    /// The bundle with this serial is active now.
+    /// The bundle with this serial is now active.
     Activated(u64),
-    /// The file was refused for this reason; what was active is still active.
+    /// The bundle was rejected with this reason code. The active policy is unchanged.
     Rejected(&'static str),
-    /// The active bundle is past its expiry and its grace: everything is denied.
+    /// The active bundle is past its expiry and grace period, so everything is denied.
     Expired,
 }
 
-/// Keeps [`PolicyCell`] at the newest good bundle. One per process.
+/// Keeps the [`PolicyCell`] at the newest valid bundle. There is one per process.
 pub struct BundleFeed {
     cell: Arc<PolicyCell>,
     store: BundleStore,
@@ -60,26 +62,27 @@ pub struct BundleFeed {
     grace: Duration,
     min_serial: u64,
     on_activate: OnActivate,
-    /// One change at a time.
+    /// Also serializes updates.
     poll_state: Mutex<PollState>,
     state: Mutex<FeedState>,
 }
 
-/// What the last look at the files saw.
+/// State carried from one poll to the next.
 #[derive(Default)]
 struct PollState {
     files: Option<(Option<Fingerprint>, Option<Fingerprint>)>,
-    /// When a bundle was refused for a cause that may pass although the files stay as they are.
+    /// When a bundle was last rejected for a cause that can clear without a change to the files.
     transient_failure_at: Option<SystemTime>,
-    /// The newest stored bundle that the clock keeps from deciding, and when it was tried last.
+    /// The serial of the newest stored bundle that is inactive only because of the clock, and when
+    /// it was last tried.
     suspended: Option<(u64, SystemTime)>,
 }
 
 impl BundleFeed {
-    /// Takes the store of the configuration. Nothing is active before [`BundleFeed::start`].
+    /// Opens and locks the bundle store. No policy is active until [`BundleFeed::start`] is called.
     ///
     /// # Errors
-    /// When the store cannot be used, others could write into it, or another supervisor has it.
+    /// Fails if the store is unusable, writable by other users, or locked by another supervisor.
     pub fn open(
         config: &PolicyConfig,
         node: &str,
@@ -101,25 +104,26 @@ impl BundleFeed {
         })
     }
 
-    /// The same for a node of this trust domain.
+    /// Sets the node's trust domain.
     #[must_use]
     pub fn with_trust_domain(self, trust_domain: &str) -> Self {
         Self { verifier: self.verifier.with_trust_domain(trust_domain), ..self }
     }
 
-    /// The same for an instance that serves one workload alone, if any: it also takes bundles that are for no other instance.
+    /// Sets the workload that this instance is dedicated to, if any, so that it also accepts
+    /// bundles scoped to that workload.
     #[must_use]
     pub fn dedicated_to(self, dedicated: Option<WorkloadId>) -> Self {
         Self { verifier: self.verifier.dedicated_to(dedicated), ..self }
     }
 
-    /// The same, with another timing of the questions to a server.
+    /// Overrides the timing of requests to the bundle server.
     #[must_use]
     pub fn with_timing(self, timing: FetchTiming) -> Self {
         Self { timing, ..self }
     }
 
-    /// Activates the newest stored bundle that is whole, if it verifies again; then looks at the file.
+    /// Activates the newest intact stored bundle if it still verifies, then polls the bundle file.
     pub fn start(&self, now: SystemTime) -> FeedOutcome {
         let restored = self.restore(&mut lock(&self.poll_state), now);
         match self.poll(now) {
@@ -128,7 +132,7 @@ impl BundleFeed {
         }
     }
 
-    /// Looks once at the files and at the clock.
+    /// Checks once for changed files and for expiry.
     pub fn poll(&self, now: SystemTime) -> FeedOutcome {
         let mut poll_state = lock(&self.poll_state);
         let outcome = match &self.source {
@@ -141,20 +145,20 @@ impl BundleFeed {
         self.resume_suspended(&mut poll_state, now).map_or(outcome, FeedOutcome::Activated)
     }
 
-    /// Takes what a server sent, with the same checks as for a file.
+    /// Processes a bundle from the server, with the same checks as for a file.
     pub fn offer(&self, bytes: &[u8], now: SystemTime) -> FeedOutcome {
         let _guard = lock(&self.poll_state);
         self.apply(self.prepare(bytes, now), now)
     }
 
-    /// What is active, since when, and what went wrong.
+    /// Returns the active bundle, its activation time and the last errors.
     #[must_use]
     pub fn status(&self, now: SystemTime) -> FeedStatus {
         lock(&self.state).status(now)
     }
 
-    /// The policy of an earlier revision, if its bundle is still in the store and still verifies. For `replay` only: it
-    /// may be expired.
+    /// Loads the policy of an earlier revision, if its bundle is still stored and still verifies.
+    /// The policy may have expired, so use it only for replay.
     #[must_use]
     pub fn by_revision(&self, revision: &str, now: SystemTime) -> Option<Arc<Policy>> {
         let is_active = lock(&self.state).active.as_ref().is_some_and(|is_active| is_active.revision == revision);
@@ -174,7 +178,7 @@ impl BundleFeed {
             Ok(serials) => serials,
             Err(error) => return self.reject(&BundleRejection::Store(error), now),
         };
-        // A store that was wiped does not know the highest serial any more; the operator may have set it.
+        // A wiped store has lost the highest serial, which the operator can supply as `min_serial`.
         lock(&self.state).highest_serial = serials.first().copied().unwrap_or_default().max(self.min_serial);
         let mut outcome = FeedOutcome::Unchanged;
         for serial in serials {
@@ -189,7 +193,8 @@ impl BundleFeed {
                     }
                     outcome = self.reject(&rejection, now);
                     if !rejection.is_corruption() {
-                        // It had replaced all older ones: that it does not count any more does not bring them back.
+                        // This bundle superseded all older ones, and its rejection must not roll
+                        // back to them.
                         break;
                     }
                 }
@@ -198,7 +203,7 @@ impl BundleFeed {
         outcome
     }
 
-    /// A stored bundle was active before, so it still has its grace.
+    /// Loads a stored bundle. It was active before, so the grace period applies.
     fn read_stored(&self, serial: u64, now: SystemTime) -> Result<Policy, BundleRejection> {
         if serial < self.min_serial {
             return Err(BundleRejection::Serial { offered: serial, minimum: self.min_serial });
@@ -242,20 +247,23 @@ impl BundleFeed {
         }
     }
 
-    /// A published bundle, verified, tested and stored; `None` when it is the active one.
+    /// Verifies, self-tests and stores a published bundle. Returns `None` if it is already the
+    /// active one.
     fn prepare(&self, bytes: &[u8], now: SystemTime) -> Result<Option<Policy>, BundleRejection> {
         let (live, highest_serial) = {
             let state = lock(&self.state);
             (state.active.as_ref().map(|live| (live.serial, live.sha256.clone())), state.highest_serial)
         };
         let is_active = live.as_ref().is_some_and(|(_, sha256)| *sha256 == sha256_hex(bytes));
-        // An expired bundle never becomes active here. The active one keeps its grace, since it has a warning already.
+        // An expired bundle is never activated here. Only the active bundle gets the grace period,
+        // and it has its own warning.
         let grace = if is_active { self.grace } else { Duration::ZERO };
         let bundle = self.verifier.verify(bytes, now, grace)?;
         if is_active {
             return Ok(None);
         }
-        // The highest serial itself may come again if it is not active: the stored bundle with it may be damaged.
+        // The highest serial may be offered again if it is not active, because its stored copy may
+        // be corrupt.
         let minimum = live.map_or(0, |(serial, _)| serial.saturating_add(1)).max(highest_serial);
         let offered = verifier::serial(&bundle)?;
         if offered < minimum {
@@ -288,8 +296,9 @@ impl BundleFeed {
     fn reject(&self, rejection: &BundleRejection, now: SystemTime) -> FeedOutcome {
         let reason = rejection.reason();
         if lock(&self.state).record_failure(rejection, now) {
-            let consequence = if self.cell.load().is_some() { "what was active stays active" } else { "everything is denied" };
-            tracing::error!(reason, error = %rejection, "policy bundle refused: {consequence}");
+            let consequence =
+                if self.cell.load().is_some() { "keeping the active policy" } else { "everything is denied" };
+            tracing::error!(reason, error = %rejection, "policy bundle rejected: {consequence}");
         }
         FeedOutcome::Rejected(reason)
     }
@@ -316,10 +325,12 @@ impl Component for BundleFeed {
     fn warnings(&self, now: SystemTime) -> Vec<String> {
         let status = self.status(now);
         let until = status.denies_at.filter(|_| status.stale);
-        let stale = until
-            .map(|until| format!("the policy bundle has expired and decides until {until} only; publish a fresh one"));
+        let stale = until.map(|until| {
+            format!("the policy bundle has expired and remains in effect only until {until}; publish a fresh one")
+        });
         let rejected = status.last_error;
-        let rejected = rejected.map(|error| format!("the last bundle was refused ({}): {}", error.reason, error.message));
+        let rejected =
+            rejected.map(|error| format!("the last bundle was rejected ({}): {}", error.reason, error.message));
         stale.into_iter().chain(rejected).collect()
     }
 }
@@ -328,12 +339,14 @@ fn sha256_hex(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
-/// Whether what failed then is tried again. A clock that went back is a reason, too.
+/// Returns whether a failure at `since` should be retried, either because the delay has elapsed or
+/// because the clock moved backwards.
 fn is_retry_due(since: SystemTime, now: SystemTime) -> bool {
     now < since || now >= since + RETRY_DELAY
 }
 
-/// A panic in a loader must not stop the feed for good: each critical section leaves its value whole.
+/// Ignores poisoning, so that a panic while loading does not stop the feed permanently. Every
+/// critical section leaves its value consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

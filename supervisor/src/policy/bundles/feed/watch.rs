@@ -1,20 +1,20 @@
-//! When the feed looks for a bundle, and asks for one.
+//! The polling loops for the bundle file and the bundle server.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::{BundleFeed, FeedOutcome, lock};
 use crate::config::{BundleSource, HttpSource};
-use crate::policy::bundles::http::{Fetched, BundleClient, jitter};
+use crate::policy::bundles::http::{BundleClient, Fetched, jitter};
 use crate::policy::bundles::refusal::BundleRejection;
 
-/// How often the files are looked at. Two calls of stat(2); a rename over either changes its inode, which no inotify
-/// watch on the file itself would see.
+/// Interval at which the bundle and key files are polled with `stat(2)`. Renaming over a file
+/// replaces its inode, which an inotify watch on the file would miss.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl BundleFeed {
-    /// Looks at the files, or asks the server, until the future is dropped. Runs on the control runtime; the work is done
-    /// on its blocking pool.
+    /// Polls the files or the server until the future is dropped. Runs on the control runtime, and
+    /// loads bundles on its blocking pool.
     pub async fn watch(self: Arc<Self>) {
         match &self.source {
             BundleSource::File(_) => self.poll_loop().await,
@@ -25,7 +25,7 @@ impl BundleFeed {
         }
     }
 
-    /// Asks for ever. A failure of any kind makes the next question later, and changes nothing else.
+    /// Polls the server forever. Any failure only causes a backoff.
     async fn fetch_loop(self: &Arc<Self>, source: &HttpSource) {
         let server = BundleClient::new(source, &self.timing);
         let (mut etag, mut failures) = (None, 0_u32);
@@ -40,7 +40,8 @@ impl BundleFeed {
                     let feed = Arc::clone(self);
                     let outcome = tokio::task::spawn_blocking(move || feed.offer(&bytes, SystemTime::now())).await;
                     let succeeded = matches!(outcome, Ok(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
-                    // What was refused is fetched again: keys, clock and disk may be better by then.
+                    // Forget the ETag of a rejected bundle so that it is fetched again. The keys,
+                    // clock or disk may have been fixed by then.
                     etag = new_etag.filter(|_| succeeded);
                     (succeeded, long_poll)
                 }
@@ -66,7 +67,7 @@ impl BundleFeed {
             ticks.tick().await;
             let feed = Arc::clone(&self);
             if tokio::task::spawn_blocking(move || feed.poll(SystemTime::now())).await.is_err() {
-                tracing::error!("loading a bundle panicked: the active policy stays; report this with the bundle");
+                tracing::error!("panic while loading a bundle: keeping the active policy; report this with the bundle");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! One question to a bundle server.
+//! A single request to a bundle server.
 
 use std::time::Duration;
 
@@ -7,25 +7,24 @@ use http::{HeaderMap, StatusCode};
 
 use super::{BundleFetchError, FetchTiming};
 use crate::config::HttpSource;
-use crate::net::http_client::{FetchResponse, FetchLimits, FetchError, RemoteService};
+use crate::net::http_client::{FetchError, FetchLimits, FetchResponse, RemoteService};
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
-/// Content type by which a server says that it has long polls, see OPA's bundle protocol.
+/// The content type with which a server signals long polling support in OPA's bundle protocol.
 const LONG_POLL_CONTENT_TYPE: &str = "application/vnd.openpolicyagent.bundles";
-/// Content types that are accepted.
 const ACCEPTED_TYPES: &str = "application/gzip, application/vnd.openpolicyagent.bundles";
-/// Longest entity tag that is sent back.
+/// Longer ETags are ignored.
 const MAX_ETAG_LEN: usize = 1024;
 
-/// A good answer.
+/// A successful response.
 pub(crate) enum Fetched {
-    /// The entity tag still holds: there is no new bundle.
+    /// The ETag still matches, so there is no new bundle.
     NotModified,
-    /// A bundle, unverified.
+    /// An unverified bundle.
     Bundle { bytes: Vec<u8>, etag: Option<HeaderValue> },
 }
 
-/// A bundle server.
+/// A client for one bundle server.
 pub(crate) struct BundleClient {
     service: RemoteService,
     wait: Duration,
@@ -38,12 +37,19 @@ impl BundleClient {
         Self { service, wait: source.poll_wait, timeout: timing.timeout }
     }
 
-    /// Asks once, for at most the long poll and the patience. The flag says whether the server has long polls.
+    /// Sends one request, and waits for at most the long poll time plus the timeout. The returned
+    /// flag is whether the server supports long polling.
     pub(crate) async fn fetch(&self, etag: Option<&HeaderValue>) -> Result<(Fetched, bool), BundleFetchError> {
-        let limits = FetchLimits { connect_timeout: self.timeout, response_timeout: self.wait + self.timeout, max_body_bytes: MAX_BUNDLE_BYTES };
-        let response = self.service.get(self.request_headers(etag), limits).await.map_err(|error| self.map_error(error))?;
+        let limits = FetchLimits {
+            connect_timeout: self.timeout,
+            response_timeout: self.wait + self.timeout,
+            max_body_bytes: MAX_BUNDLE_BYTES,
+        };
+        let response =
+            self.service.get(self.request_headers(etag), limits).await.map_err(|error| self.map_error(error))?;
         let content_type = response.headers.get(CONTENT_TYPE);
-        let long_poll = content_type.is_some_and(|content_type| content_type.as_bytes().starts_with(LONG_POLL_CONTENT_TYPE.as_bytes()));
+        let long_poll = content_type
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(LONG_POLL_CONTENT_TYPE.as_bytes()));
         self.parse_response(response, etag.is_some()).map(|fetched| (fetched, long_poll))
     }
 
@@ -59,7 +65,7 @@ impl BundleClient {
         headers
     }
 
-    /// 304 is good only as the answer to an entity tag. Without one, it just means that the server sent no bundle.
+    /// Interprets the status. A 304 is valid only in response to a conditional request.
     fn parse_response(&self, response: FetchResponse, is_conditional: bool) -> Result<Fetched, BundleFetchError> {
         let FetchResponse { status, headers, mut body, .. } = response;
         let server = || self.service.origin();
@@ -70,7 +76,9 @@ impl BundleClient {
                 let etag = headers.get(ETAG).filter(|etag| etag.len() <= MAX_ETAG_LEN).cloned();
                 Ok(Fetched::Bundle { bytes: std::mem::take(&mut *body), etag })
             }
-            other if other.is_redirection() => Err(BundleFetchError::Redirect { server: server(), status: other.as_u16() }),
+            other if other.is_redirection() => {
+                Err(BundleFetchError::Redirect { server: server(), status: other.as_u16() })
+            }
             other => Err(BundleFetchError::Status { server: server(), status: other.as_u16() }),
         }
     }

@@ -1,11 +1,15 @@
-//! Bundles over HTTP(S), as OPA fetches them: an entity tag, and a long poll where the server offers one.
+//! Fetches bundles with OPA's bundle protocol, using ETags and, if the server supports it, long
+//! polling.
 //!
 //! ```text
-//!   GET, If-None-Match, Prefer: modes=snapshot;wait=30 --> 304 nothing new, ask again
-//!                                                      --> 200 bundle --offer--> the same checks as for a file
-//!                                                      --> anything else, or nothing: back off and ask again
+//! GET, If-None-Match, Prefer: modes=snapshot;wait=30
+//!   --> 304: unchanged, poll again
+//!   --> 200: offer the bundle to the same checks as a file
+//!   --> any other status or an error: back off and retry
 //! ```
-//! The body is only bytes until the verifier has accepted it: a malicious server can be slow or silent, nothing more.
+//!
+//! The body is untrusted until the verifier accepts it, so a malicious server can only delay or
+//! withhold updates.
 
 mod fetch;
 
@@ -15,20 +19,21 @@ use thiserror::Error;
 
 use super::MAX_BUNDLE_BYTES;
 
-pub(super) use fetch::{Fetched, BundleClient};
+pub(super) use fetch::{BundleClient, Fetched};
 
-/// When to ask again.
+/// Polling intervals, backoff and timeouts for a bundle server.
 #[derive(Debug, Clone)]
 pub struct FetchTiming {
-    /// Wait after the first failure; it doubles with each further one.
+    /// Backoff after the first failure. Doubles with each further one.
     pub initial_backoff: Duration,
-    /// Longest wait after a failure.
+    /// Upper bound on the backoff.
     pub max_backoff: Duration,
-    /// Between two questions to a server that has no long poll.
+    /// Polling interval for a server without long polling.
     pub interval: Duration,
-    /// Between two questions in any case: a server that answers a long poll at once is not asked in a loop.
+    /// Minimum time between requests, which prevents a busy loop if the server ends long polls
+    /// immediately.
     pub min_interval: Duration,
-    /// Longest time to connect, and to wait for the answer beyond the time of the long poll.
+    /// Timeout for connecting, and for the response in addition to the long poll's wait.
     pub timeout: Duration,
 }
 
@@ -45,62 +50,39 @@ impl Default for FetchTiming {
 }
 
 impl FetchTiming {
-    /// How long to wait after so many failures in a row: between half and the whole of the doubled time, so that a
-    /// fleet does not come back all at once.
+    /// Returns the exponential backoff after `failures` consecutive failures, with jitter so that a
+    /// fleet does not retry in lockstep.
     pub(super) fn backoff(&self, failures: u32) -> Duration {
         let delay = self.initial_backoff.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(self.max_backoff);
         jitter(delay)
     }
 }
 
-/// Between half and the whole.
+/// Returns a random duration between half of `delay` and all of it.
 pub(super) fn jitter(delay: Duration) -> Duration {
     let mut byte = [0; 1];
-    // Without entropy there is no jitter, and nothing else is wrong.
+    // Without entropy there is no jitter, which is harmless.
     let _ = getrandom::fill(&mut byte);
     delay.mul_f64(0.5 + f64::from(byte[0]) / 510.0)
 }
 
-/// Why a bundle could not be fetched.
+/// A failure to fetch a bundle from the server.
 #[derive(Debug, Error)]
 pub enum BundleFetchError {
-    /// The TLS settings cannot be used.
+    /// The configured CA is unusable.
     #[error("policy.ca: {0}")]
     Ca(String),
-    /// Nothing answers, or the answer is not HTTP.
-    #[error("{server} cannot be asked for a bundle: {problem}; check policy.url and the server")]
-    Unreachable {
-        /// The server.
-        server: String,
-        /// Why not.
-        problem: String,
-    },
-    /// The server took too long.
-    #[error("{server} did not send a whole answer in time; check the server and the way to it")]
-    TimedOut {
-        /// The server.
-        server: String,
-    },
-    /// The server redirects.
-    #[error("{server} redirects ({status}); redirects are not followed: write the last address into policy.url")]
-    Redirect {
-        /// The server.
-        server: String,
-        /// Its status.
-        status: u16,
-    },
-    /// Another status.
-    #[error("{server} answered {status}; check that it serves a bundle at policy.url")]
-    Status {
-        /// The server.
-        server: String,
-        /// Its status.
-        status: u16,
-    },
-    /// The answer is larger than any bundle.
-    #[error("{server} sends more than {MAX_BUNDLE_BYTES} bytes; that is not a bundle of this system")]
-    TooLarge {
-        /// The server.
-        server: String,
-    },
+    /// The connection failed, or the response was not HTTP.
+    #[error("failed to fetch a bundle from {server}: {problem}; check policy.url and the server")]
+    Unreachable { server: String, problem: String },
+    #[error("{server} did not send a complete response in time; check the server and the network path to it")]
+    TimedOut { server: String },
+    #[error("{server} redirects ({status}); redirects are not followed: set policy.url to the final address")]
+    Redirect { server: String, status: u16 },
+    /// The server returned an unexpected status.
+    #[error("{server} returned status {status}; check that it serves a bundle at policy.url")]
+    Status { server: String, status: u16 },
+    /// The response exceeds the maximum bundle size.
+    #[error("{server} sent more than {MAX_BUNDLE_BYTES} bytes, the maximum size of a bundle")]
+    TooLarge { server: String },
 }

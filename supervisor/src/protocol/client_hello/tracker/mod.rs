@@ -33,7 +33,7 @@ const HELLO_RETRY_RANDOM: [u8; 32] = [
 /// Bound on withheld bytes. It fits the largest accepted ClientHello in one-byte records.
 const MAX_PENDING: usize = 128 * 1024;
 
-/// The TLS that a client may start in a tunnel.
+/// The kind of TLS handshake that a client may start in a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpectedTls<'a> {
     /// A ClientHello for this host, in lower case.
@@ -46,7 +46,7 @@ pub enum ExpectedTls<'a> {
     Any,
 }
 
-/// The reason why a client's bytes must not be forwarded.
+/// The reason a client's bytes must not be forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SniViolation {
     /// TLS under [`Expected::NoTls`].
@@ -61,7 +61,7 @@ pub enum SniViolation {
     TooLong,
 }
 
-/// Follows the start of a tunnel until the client can send no further ClientHello.
+/// Inspects the start of a tunnel until the client can send no further ClientHello.
 pub struct SniTracker<'a> {
     expected: ExpectedTls<'a>,
     state: State,
@@ -145,11 +145,13 @@ impl<'a> SniTracker<'a> {
             match self.server.handshake[..] {
                 _ if !is_record => self.state = State::Done,
                 [] | [0] | [0, 0] | [0, 0, 0] => {}
-                [SERVER_HELLO, ..] => match self.server.handshake.get(SESSION_ID_OFFSET - HELLO_RETRY_RANDOM.len()..SESSION_ID_OFFSET) {
-                    None => {}
-                    Some(random) if random == HELLO_RETRY_RANDOM && self.hellos < 2 => self.retry_requested = true,
-                    Some(_) => self.state = State::Done,
-                },
+                [SERVER_HELLO, ..] => {
+                    match self.server.handshake.get(SESSION_ID_OFFSET - HELLO_RETRY_RANDOM.len()..SESSION_ID_OFFSET) {
+                        None => {}
+                        Some(random) if random == HELLO_RETRY_RANDOM && self.hellos < 2 => self.retry_requested = true,
+                        Some(_) => self.state = State::Done,
+                    }
+                }
                 _ => self.state = State::Done,
             }
         }
@@ -183,7 +185,9 @@ impl<'a> SniTracker<'a> {
         match self.client.header[..] {
             [CHANGE_CIPHER_SPEC..=HEARTBEAT] => self.state = State::Undecided,
             // SSLRequest and GSSENCRequest, from "Message Formats" in PostgreSQL's protocol documentation.
-            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] if self.expected == ExpectedTls::NoTls => self.state = State::Done,
+            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] if self.expected == ExpectedTls::NoTls => {
+                self.state = State::Done
+            }
             [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f | 0x30] => self.client.header.clear(),
             // Servers disagree on where a request with another length ends.
             [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(SniViolation::Malformed),
@@ -191,7 +195,9 @@ impl<'a> SniTracker<'a> {
             // An SSL 2.0 hello (RFC 5246, appendix E.2), recognized by its lengths. It can start TLS and has no extensions.
             [0x80..=0xff] | [0x80..=0xff, _] | [0x80..=0xff, _, CLIENT_HELLO, ..] if self.client.header.len() < 11 => {}
             [0x80..=0xff, _, CLIENT_HELLO, ..] => {
-                let read_u16 = |offset: usize| u32::from(self.client.header[offset]) << 8 | u32::from(self.client.header[offset + 1]);
+                let read_u16 = |offset: usize| {
+                    u32::from(self.client.header[offset]) << 8 | u32::from(self.client.header[offset + 1])
+                };
                 if read_u16(0) & 0x7fff == 9 + read_u16(5) + read_u16(7) + read_u16(9) {
                     self.check_name(None)?;
                 }
@@ -289,7 +295,9 @@ impl RecordReader {
 
 /// Returns what follows the session ID, cipher suites and compression methods of `hello`, if it includes them.
 fn after_fixed_fields(hello: &[u8]) -> Option<&[u8]> {
-    [1, 2, 1].into_iter().try_fold(hello.get(SESSION_ID_OFFSET..)?, |fields, width| Some(split_vector(fields, width)?.1))
+    [1, 2, 1]
+        .into_iter()
+        .try_fold(hello.get(SESSION_ID_OFFSET..)?, |fields, width| Some(split_vector(fields, width)?.1))
 }
 
 /// Returns the server name of a complete ClientHello, if it has one, or `None` if two parsers could find different names.

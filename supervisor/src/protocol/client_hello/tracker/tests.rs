@@ -10,7 +10,7 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30];
 
 fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
-    [&[kind, 3, 3][..], &u16::try_from(payload.len()).expect("short").to_be_bytes(), payload].concat()
+    [&[kind, 3, 3][..], &u16::try_from(payload.len()).unwrap().to_be_bytes(), payload].concat()
 }
 
 fn fragmented(hello: &[u8], size: usize) -> Vec<u8> {
@@ -46,7 +46,7 @@ fn verdict(expected: ExpectedTls, bytes: &[u8]) -> Result<(), SniViolation> {
             forwarded.extend(tracker.take_checked());
             Ok(())
         });
-        assert!(result.is_err() || forwarded == bytes, "bytes are withheld");
+        assert!(result.is_err() || forwarded == bytes, "accepted bytes were not forwarded");
         assert!(result.is_ok() || memchr::memmem::find(&forwarded, b"evil").is_none());
         result
     });
@@ -106,7 +106,7 @@ fn missing_name_is_opt_in() {
 #[test]
 fn unparsable_hello_is_not_a_missing_name() {
     let hello = client_hello("evil.test");
-    let name = memchr::memmem::find(&hello, b"evil.test").expect("a name");
+    let name = memchr::memmem::find(&hello, b"evil.test").unwrap();
     // Invalid UTF-8, an unknown name type, and a message length that is too short.
     for (offset, byte) in [(name + 4, 0xff), (name - 3, 7), (8, 40)] {
         let mut hello = hello.clone();
@@ -120,7 +120,10 @@ fn accepts_exactly_one_matching_name() {
     let (optional, allowed, evil) = (ExpectedTls::NameIfPresent(HOST), (0, HOST), (0, "evil.test"));
     assert_eq!(verdict(NAME, &hello_with(&[&[(0, "API.test.")]])), Ok(()));
     for address in ["169.254.169.254", "::1"] {
-        assert_eq!(verdict(optional, &hello_with(&[&[(0, address)]])), Err(SniViolation::WrongName(address.to_owned())));
+        assert_eq!(
+            verdict(optional, &hello_with(&[&[(0, address)]])),
+            Err(SniViolation::WrongName(address.to_owned()))
+        );
     }
     for lists in [&[&[allowed, evil][..]][..], &[&[allowed, (7, "x"), evil]], &[&[allowed], &[evil]], &[&[]]] {
         assert_eq!(verdict(optional, &hello_with(lists)), Err(SniViolation::Malformed), "{lists:?}");
@@ -144,7 +147,7 @@ fn forwards_mongodb_hello_of_any_length() {
     for (length, request_id) in (276..1100u32).flat_map(|length| [1u32, 0x1c8, 0x0301_0116].map(|id| (length, id))) {
         let mut message = [length, request_id, 0, 2004, 0].map(u32::to_le_bytes).concat();
         message.extend(b"admin.$cmd\0\0\0\0\0\xff\xff\xff\xff\0\0\0\0\x10ismaster\0\x01\0\0\0");
-        message.resize(usize::try_from(length).expect("small"), b'a');
+        message.resize(usize::try_from(length).unwrap(), b'a');
         assert_eq!(verdict(ExpectedTls::NoTls, &message), Ok(()), "{length} {request_id}");
     }
 }

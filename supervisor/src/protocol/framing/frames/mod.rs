@@ -1,27 +1,29 @@
-//! Counts the frames of an HTTP/2 connection that cost their sender nothing and that the library behind would answer
-//! without end. The library has limits of its own for streams, heads, CONTINUATION, empty DATA and resets of streams
-//! that nobody has looked at.
+//! HTTP/2 flood protection: rate-limits frames that are cheap to send and that h2 would otherwise
+//! process without limit.
 //!
-//! Sans-io: [`Frames`] is shown the bytes of both directions in order and looks at frame heads only.
+//! h2 has its own limits for streams, header sections, CONTINUATION, empty DATA and resets of
+//! streams that have not been accepted yet.
+//!
+//! [`FrameTracker`] is sans-io. It is given the bytes of both directions in order and parses only
+//! frame headers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
-/// Which budget ran out.
+/// The frame budget that a peer exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FloodKind {
-    /// SETTINGS.
     Settings,
-    /// RST_STREAM: streams opened and given up (CVE-2023-44487, also at a pace that the library lets pass).
+    /// RST_STREAM, as in Rapid Reset (CVE-2023-44487), including at rates that h2 tolerates.
     Resets,
-    /// HEADERS of answers: interim ones without end.
+    /// Response HEADERS, such as an endless series of 1xx responses.
     Headers,
-    /// PING, PRIORITY, WINDOW_UPDATE, DATA of no bytes, frames that nobody knows.
+    /// PING, PRIORITY, WINDOW_UPDATE, empty DATA and unknown frame types.
     Control,
 }
 
 impl FloodKind {
-    /// The name in audit records.
+    /// Returns the label used in audit records.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -33,29 +35,30 @@ impl FloodKind {
     }
 }
 
-/// Which end of the connection the peer is.
+/// The peer's role on the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerRole {
-    /// A caller: it begins with the preface.
+    /// A client, which starts by sending the connection preface.
     Client,
-    /// An app.
+    /// An app or upstream server.
     Server,
 }
 
-/// How the library turned a stream away that never became a request.
+/// How h2 rejected a stream before it became a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamRejection {
-    /// By a reset with this code.
+    /// With RST_STREAM and this error code.
     Reset(u32),
-    /// By an answer of its own, which it has for heads that are too large.
+    /// With a response of its own, which h2 sends for oversized header sections.
     Responded,
 }
 
 const PREFACE_LEN: usize = 24;
 const FRAME_HEADER_LEN: usize = 9;
-/// Length of a RST_STREAM: the head and the code.
+/// Length of an RST_STREAM frame: the header plus the error code.
 const RST_STREAM_LEN: usize = 13;
-/// Most streams remembered: callers' that are no requests yet, and apps' ended ones. Far more than may be open.
+/// Maximum number of undelivered client streams, and of ended server streams, to track. Far above
+/// the concurrent stream limit.
 const MAX_TRACKED_STREAMS: usize = 1024;
 
 const DATA: u8 = 0;
@@ -67,22 +70,23 @@ const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const ACK: u8 = 1;
 
-/// A client changes its settings once or twice in its life.
+/// A client normally sends SETTINGS only once or twice per connection.
 const SETTINGS_BURST: u32 = 32;
 const SETTINGS_PER_SECOND: u32 = 1;
-/// Callers cancel in bursts when a deadline of theirs ends many calls at once.
+/// Clients cancel in bursts when one deadline expires for many requests.
 const RESETS_BURST: u32 = 200;
 const RESETS_PER_SECOND: u32 = 50;
-/// Control frames that keep a connection alive and measure it, beside those that come with payload.
+/// Budget for keepalive and RTT probes, on top of the credit earned by payload frames.
 const CONTROL_BURST: u32 = 1000;
 const CONTROL_PER_SECOND: u32 = 100;
-/// Each frame with payload allows so many control frames: both windows are opened for it, and clients that measure the
-/// path send a PING with it.
+/// Control frames credited per payload frame. Each may trigger both stream and connection
+/// WINDOW_UPDATEs, and a PING from clients that estimate bandwidth.
 const CONTROL_PER_PAYLOAD: u32 = 4;
-/// Heads of an answer: 16 interim ones, its own, its trailers. What HTTP/1 may have as well.
+/// HEADERS frames allowed per response: 16 interim responses, the final one, and trailers. Matches
+/// the HTTP/1 limit.
 const HEADERS_PER_REQUEST: u32 = 18;
 
-/// Follows one connection.
+/// Frame budgets and stream state of one connection.
 #[derive(Debug)]
 pub struct FrameTracker {
     peer: PeerRole,
@@ -92,25 +96,27 @@ pub struct FrameTracker {
     resets: TokenBucket,
     control: TokenBucket,
     headers_budget: u32,
-    /// The stream whose head comes now.
+    /// The stream whose header block is being received.
     pending_headers: Option<PendingHeaders>,
-    /// Streams of a caller whose heads are whole and that are no requests yet, in the order in which they came.
+    /// Client streams with complete headers that have not been delivered as requests, in arrival
+    /// order.
     undelivered: VecDeque<u32>,
-    /// The last stream that was opened, by whichever end is the client.
+    /// The highest stream ID opened by the client side.
     highest_stream_id: u32,
-    /// Streams that the library refused before they became requests.
+    /// Streams that h2 rejected before they became requests.
     rejected: VecDeque<(u32, StreamRejection)>,
-    /// Streams whose end an app has sent.
+    /// Streams on which the server has sent END_STREAM.
     ended: BTreeSet<u32>,
-    /// Streams on which the peer may still send. Only their frames pay for control frames.
+    /// Streams on which the peer may still send. Only their frames earn control frame credit.
     open: BTreeSet<u32>,
 }
 
 impl FrameTracker {
-    /// A connection on which nothing was said.
+    /// Creates a tracker for a new connection.
     #[must_use]
     pub fn new(peer: PeerRole, now: Instant) -> Self {
-        let preface = |from| FrameScanner { remaining: if from == peer { PREFACE_LEN } else { 0 }, ..FrameScanner::default() };
+        let preface =
+            |from| FrameScanner { remaining: if from == peer { PREFACE_LEN } else { 0 }, ..FrameScanner::default() };
         Self {
             peer,
             received: preface(PeerRole::Client),
@@ -128,10 +134,11 @@ impl FrameTracker {
         }
     }
 
-    /// Bytes from the peer.
+    /// Processes bytes received from the peer.
     ///
     /// # Errors
-    /// The budget that ran out.
+    ///
+    /// Returns the budget that was exhausted.
     pub fn on_received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), FloodKind> {
         while let Some(Frame { length, kind, flags, stream, .. }) = self.received.next(&mut bytes) {
             self.finish_header_block();
@@ -154,7 +161,9 @@ impl FrameTracker {
                 DATA if is_open && (length > 0 || flags & END_STREAM != 0) => self.control.refill(CONTROL_PER_PAYLOAD),
                 // A whole window of data may be in flight when a stream is reset.
                 DATA if length > 0 => true,
-                SETTINGS if flags & ACK == 0 => self.settings.try_acquire(now).then_some(true).ok_or(FloodKind::Settings)?,
+                SETTINGS if flags & ACK == 0 => {
+                    self.settings.try_acquire(now).then_some(true).ok_or(FloodKind::Settings)?
+                }
                 RST_STREAM => self.resets.try_acquire(now).then_some(true).ok_or(FloodKind::Resets)?,
                 _ => self.control.try_acquire(now),
             };
@@ -168,7 +177,8 @@ impl FrameTracker {
         Ok(())
     }
 
-    /// Bytes to the peer. True: they refuse a stream that was no request yet.
+    /// Processes bytes sent to the peer. Returns `true` if they reject a stream that was never
+    /// delivered as a request.
     pub fn on_sent(&mut self, mut bytes: &[u8]) -> bool {
         let before = self.rejected.len();
         while let Some(Frame { kind, stream, code, .. }) = self.sent.next(&mut bytes) {
@@ -188,7 +198,7 @@ impl FrameTracker {
             }
             if kind == HEADERS && self.peer == PeerRole::Server {
                 self.track(stream);
-                // Each request allows one reset: an app may end every call early.
+                // Each request earns one reset, since a server may end any stream early.
                 self.resets.refill(1);
                 self.headers_budget = self.headers_budget.saturating_add(HEADERS_PER_REQUEST);
             }
@@ -196,19 +206,20 @@ impl FrameTracker {
         self.rejected.len() > before
     }
 
-    /// The last stream that was opened; 0: none.
+    /// Returns the highest stream ID opened so far, or 0.
     #[must_use]
     pub fn highest_stream_id(&self) -> u32 {
         self.highest_stream_id
     }
 
-    /// Whether an app has sent the end of this stream. The library forgets it when a reset follows.
+    /// Returns whether the server has sent END_STREAM on `stream`. h2 loses this information if a
+    /// reset follows.
     #[must_use]
     pub fn has_ended(&self, stream: u32) -> bool {
         self.ended.contains(&stream)
     }
 
-    /// Forgets whether this stream has ended.
+    /// Discards the END_STREAM state of `stream`.
     pub fn forget(&mut self, stream: u32) {
         self.ended.remove(&stream);
     }
@@ -222,25 +233,25 @@ impl FrameTracker {
         }
     }
 
-    /// Notes that a stream of the caller has become a request, which has a record of its own.
+    /// Marks a client stream as delivered. From here on the request has its own audit record.
     pub fn mark_delivered(&mut self, stream: u32) {
         self.undelivered.retain(|id| *id != stream);
         self.rejected.retain(|(id, _)| *id != stream);
     }
 
-    /// How the library turned away a stream that never became a request, each once.
+    /// Pops the next rejection of a stream that never became a request.
     pub fn pop_rejection(&mut self) -> Option<StreamRejection> {
         self.rejected.pop_front().map(|(_, rejection)| rejection)
     }
 
-    /// A stream that never became a request and was not refused, each once. To be asked when the connection is over:
-    /// the caller is told nothing any more.
+    /// Pops the next stream that was neither delivered nor rejected. Call this only after the
+    /// connection has closed, when no rejection can follow.
     pub fn pop_dropped(&mut self) -> Option<u32> {
         self.undelivered.pop_front()
     }
 
     fn on_client_headers(&mut self, stream: u32, flags: u8) {
-        // Otherwise these are trailers.
+        // HEADERS on an existing stream are trailers.
         if self.track(stream) {
             self.pending_headers = Some(PendingHeaders { stream, is_last: flags & END_HEADERS != 0 });
         }
@@ -257,14 +268,21 @@ impl FrameTracker {
     }
 
     fn on_continuation(&mut self, stream: u32, flags: u8) {
-        if let Some(pending_headers) = self.pending_headers.as_mut().filter(|pending_headers| pending_headers.stream == stream) {
+        if let Some(pending_headers) =
+            self.pending_headers.as_mut().filter(|pending_headers| pending_headers.stream == stream)
+        {
             pending_headers.is_last = flags & END_HEADERS != 0;
         }
     }
 
-    /// The frame before is whole. If it was the last of a head, so is that.
+    /// Called at a frame boundary. Queues the pending stream if that frame completed its header
+    /// block.
     fn finish_header_block(&mut self) {
-        let Some(PendingHeaders { stream, .. }) = self.pending_headers.take_if(|pending_headers| pending_headers.is_last) else { return };
+        let Some(PendingHeaders { stream, .. }) =
+            self.pending_headers.take_if(|pending_headers| pending_headers.is_last)
+        else {
+            return;
+        };
         if self.undelivered.len() == MAX_TRACKED_STREAMS {
             self.undelivered.pop_front();
         }
@@ -277,15 +295,15 @@ impl FrameTracker {
     }
 }
 
-/// A head whose frames are coming in.
+/// A header block that is still being received.
 #[derive(Debug)]
 struct PendingHeaders {
     stream: u32,
-    /// The current frame ends the head.
+    /// Whether the current frame has END_HEADERS set.
     is_last: bool,
 }
 
-/// The head of a frame, and the code if it resets a stream.
+/// A frame header, plus the error code for RST_STREAM.
 struct Frame {
     length: usize,
     kind: u8,
@@ -294,17 +312,17 @@ struct Frame {
     code: u32,
 }
 
-/// Finds the heads of frames, however they are cut.
+/// An incremental parser for frame headers that skips payloads.
 #[derive(Debug, Default)]
 struct FrameScanner {
     header: [u8; RST_STREAM_LEN],
     filled: usize,
-    /// Bytes until the next head.
+    /// Bytes to skip before the next frame header.
     remaining: usize,
 }
 
 impl FrameScanner {
-    /// The next frame whose head is whole.
+    /// Returns the next complete frame header in `bytes`, if any.
     fn next(&mut self, bytes: &mut &[u8]) -> Option<Frame> {
         let skipped = self.remaining.min(bytes.len());
         self.remaining -= skipped;
@@ -332,7 +350,6 @@ impl FrameScanner {
     }
 }
 
-/// A budget that fills itself up again.
 #[derive(Debug)]
 struct TokenBucket {
     tokens: u32,
@@ -346,7 +363,7 @@ impl TokenBucket {
         Self { tokens: capacity, capacity, per_second, last_refill: now }
     }
 
-    /// Takes one, if there is one. The clock is looked at only when it looks empty.
+    /// Takes one token if available. Refills lazily, only when the bucket is empty.
     fn try_acquire(&mut self, now: Instant) -> bool {
         if self.tokens == 0 {
             let elapsed = now.saturating_duration_since(self.last_refill);
@@ -361,7 +378,7 @@ impl TokenBucket {
         acquired
     }
 
-    /// Gives some back, up to the most. Always true.
+    /// Adds tokens, up to the capacity. Always returns `true`.
     fn refill(&mut self, count: u32) -> bool {
         self.tokens = self.tokens.saturating_add(count).min(self.capacity);
         true

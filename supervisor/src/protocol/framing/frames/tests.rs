@@ -12,18 +12,18 @@ fn frame(kind: u8, flags: u8, length: u8) -> Vec<u8> {
 
 fn client_tracker(now: Instant) -> FrameTracker {
     let mut frames = FrameTracker::new(PeerRole::Client, now);
-    frames.on_received(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", now).expect("the preface");
+    frames.on_received(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", now).unwrap();
     frames
 }
 
-/// How many such frames pass before the budget runs out.
+/// Repeats `frame` until a budget is exhausted, and returns how many were accepted.
 fn count_until_flood(frames: &mut FrameTracker, frame: &[u8], now: Instant) -> (u32, FloodKind) {
     for count in 0..100_000 {
         if let Err(flood) = frames.on_received(frame, now) {
             return (count, flood);
         }
     }
-    unreachable!("no budget ran out")
+    unreachable!("no budget was exhausted")
 }
 
 #[test]
@@ -42,12 +42,12 @@ fn enforces_each_budget_exactly() {
     ];
     for (bytes, burst, flood) in cases {
         assert_eq!(count_until_flood(&mut client_tracker(now), &bytes, now), (burst, flood), "{bytes:?}");
-        // It fills up with time, and only so far.
+        // The budget refills over time, up to its capacity.
         let mut frames = client_tracker(now);
         for _ in 0..burst {
-            frames.on_received(&bytes, now).expect("within the budget");
+            frames.on_received(&bytes, now).unwrap();
         }
-        frames.on_received(&bytes, now + Duration::from_secs(2)).expect("it fills up");
+        frames.on_received(&bytes, now + Duration::from_secs(2)).unwrap();
         let (refilled, _) = count_until_flood(&mut frames, &bytes, now + Duration::from_secs(1_000_000));
         assert!((burst..=burst + 200).contains(&refilled), "{bytes:?}: {refilled}");
     }
@@ -60,13 +60,13 @@ fn payload_earns_control_frames() {
     for _ in 0..10_000 {
         frames.on_sent(&frame(DATA, 0, 9));
         for kind in [8, 8, PING] {
-            frames.on_received(&frame(kind, 0, 4), now).expect("two windows and a ping for each piece");
+            frames.on_received(&frame(kind, 0, 4), now).unwrap();
         }
     }
     for stream in (1..20_000_u32).step_by(2) {
         let mut request = [frame(HEADERS, END_HEADERS, 3), frame(DATA, END_STREAM, 0)];
         request.iter_mut().for_each(|frame| frame[5..FRAME_HEADER_LEN].copy_from_slice(&stream.to_be_bytes()));
-        frames.on_received(&[request.concat(), frame(PING, 0, 8).repeat(8)].concat(), now).expect("calls");
+        frames.on_received(&[request.concat(), frame(PING, 0, 8).repeat(8)].concat(), now).unwrap();
     }
 }
 
@@ -77,7 +77,7 @@ fn closed_streams_earn_no_control_frames() {
     for (sent, received) in [(&reset[..], &[][..]), (&[], &reset), (&[], &end)] {
         for filler in [&end, &frame(DATA, 0, 1), &frame(HEADERS, END_HEADERS, 1)] {
             let mut frames = client_tracker(now);
-            frames.on_received(&[&frame(HEADERS, END_HEADERS, 3), received].concat(), now).expect("a request");
+            frames.on_received(&[&frame(HEADERS, END_HEADERS, 3), received].concat(), now).unwrap();
             frames.on_sent(sent);
             let (count, flood) = count_until_flood(&mut frames, &[&filler[..], &frame(PING, 0, 8)].concat(), now);
             assert!(count <= CONTROL_BURST && flood == FloodKind::Control, "{count} after {filler:?}");
@@ -91,7 +91,7 @@ fn upstream_data_earns_control_frames_until_reset() {
     let mut frames = FrameTracker::new(PeerRole::Server, now);
     frames.on_sent(&[&[0; PREFACE_LEN][..], &frame(HEADERS, END_HEADERS | END_STREAM, 3)].concat());
     let unit = [frame(DATA, 0, 1), frame(PING, 0, 8)].concat();
-    frames.on_received(&unit.repeat(10_000), now).expect("the stream is open");
+    frames.on_received(&unit.repeat(10_000), now).unwrap();
     frames.on_sent(&frame(RST_STREAM, 0, 4));
     assert_eq!(count_until_flood(&mut frames, &unit, now), (CONTROL_BURST - 1, FloodKind::Control));
 }
@@ -101,11 +101,11 @@ fn reports_each_rejected_stream_once() {
     let now = Instant::now();
     let mut frames = client_tracker(now);
     let stream_frame = |kind, stream: u8, payload: &[u8]| {
-        let length = u8::try_from(payload.len()).expect("short");
+        let length = u8::try_from(payload.len()).unwrap();
         [&[0, 0, length, kind, 4, 0, 0, 0, stream], payload].concat()
     };
     for stream in [1, 3, 5, 7, 1] {
-        frames.on_received(&stream_frame(HEADERS, stream, b"xyz"), now).expect("within the budget");
+        frames.on_received(&stream_frame(HEADERS, stream, b"xyz"), now).unwrap();
     }
     frames.mark_delivered(1);
     for stream in [1, 5, 7, 7] {
@@ -113,9 +113,9 @@ fn reports_each_rejected_stream_once() {
             frames.on_sent(&[byte]);
         }
     }
-    // An answer, and then a reset for what its caller still sends.
+    // A response, followed by a reset because the client is still sending.
     frames.on_sent(&[stream_frame(HEADERS, 3, b"431"), stream_frame(RST_STREAM, 3, &[0, 0, 0, 1])].concat());
-    // The last stream was a request after all, but was reset before that was seen.
+    // Stream 7 was delivered after all, but its reset was observed first.
     frames.mark_delivered(7);
     assert_eq!(
         [(); 3].map(|()| frames.pop_rejection()),
@@ -132,24 +132,25 @@ fn reports_undelivered_streams_on_close() {
     let bytes = [
         headers(END_HEADERS, 1),
         headers(END_HEADERS, 3),
-        // A head in two frames, a stream that is reset again, and trailers of an earlier stream.
+        // A header block split over two frames, a stream that the client resets, and trailers on an
+        // earlier stream.
         headers(0, 5),
         continuation(END_HEADERS, 5),
         headers(END_HEADERS, 7),
         vec![0, 0, 4, RST_STREAM, 0, 0, 0, 0, 7, 0, 0, 0, 8],
         headers(END_HEADERS, 3),
-        // A head whose last byte does not come.
+        // A header block that is missing its last byte.
         headers(0, 9),
         continuation(END_HEADERS, 9)[..9].to_vec(),
     ]
     .concat();
     for byte in bytes {
-        frames.on_received(&[byte], now).expect("within the budget");
+        frames.on_received(&[byte], now).unwrap();
     }
     frames.mark_delivered(1);
     assert_eq!([(); 4].map(|()| frames.pop_dropped()), [Some(3), Some(5), Some(7), None]);
-    // The last byte of that head.
-    frames.on_received(b"x", now).expect("within the budget");
+    // Complete that header block.
+    frames.on_received(b"x", now).unwrap();
     assert_eq!(frames.pop_dropped(), Some(9));
 }
 
@@ -157,7 +158,7 @@ fn reports_undelivered_streams_on_close() {
 fn reports_rejection_during_partial_frame() {
     let now = Instant::now();
     let mut frames = client_tracker(now);
-    frames.on_received(&[&frame(HEADERS, END_HEADERS, 3)[..], &[0]].concat(), now).expect("within the budget");
+    frames.on_received(&[&frame(HEADERS, END_HEADERS, 3)[..], &[0]].concat(), now).unwrap();
     assert!(frames.on_sent(&frame(RST_STREAM, 0, 4)));
 }
 
@@ -167,7 +168,10 @@ fn limits_response_headers_per_request() {
     let mut frames = FrameTracker::new(PeerRole::Server, now);
     frames.on_sent(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
     frames.on_sent(&[frame(SETTINGS, 0, 6), frame(HEADERS, 4, 7), frame(HEADERS, 4, 7)].concat());
-    assert_eq!(count_until_flood(&mut frames, &frame(HEADERS, 4, 3), now), (2 * HEADERS_PER_REQUEST, FloodKind::Headers));
+    assert_eq!(
+        count_until_flood(&mut frames, &frame(HEADERS, 4, 3), now),
+        (2 * HEADERS_PER_REQUEST, FloodKind::Headers)
+    );
 }
 
 #[test]
@@ -178,7 +182,8 @@ fn counts_independently_of_read_size() {
         let mut frames = FrameTracker::new(PeerRole::Client, now);
         let mut chunks = flood.chunks(chunk_size);
         let rejected_at = chunks.position(|chunk| frames.on_received(chunk, now).is_err());
-        // The head of the last PING is where it ends, nine bytes before its payload.
+        // The flood is detected at the last PING's frame header, whose final byte is nine bytes
+        // from the end.
         assert_eq!(rejected_at, Some((flood.len() - 9) / chunk_size), "{chunk_size}");
     }
 }

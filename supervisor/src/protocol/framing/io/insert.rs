@@ -1,4 +1,4 @@
-//! Adds to the output of a server what its library cannot send.
+//! Splices interim responses and trailers into hyper's output.
 
 use std::io;
 use std::task::{Context, Poll, ready};
@@ -9,12 +9,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::GatedIo;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
-    /// Whether something may have to go out before or within the next write.
+    /// Returns whether output may have to be inserted before or within the next write.
     pub(super) fn has_inserts(&self) -> bool {
         self.inserts.has_pending() || !self.current_insert.is_empty()
     }
 
-    /// Writes what belongs before the next byte of the library.
+    /// Writes the inserts that must precede hyper's next byte.
     pub(super) fn poll_inserts(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.current_insert.is_empty() && self.inserts.has_pending() {
             self.current_insert = self.take_sendable_interim();
@@ -32,16 +32,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Interim answers, if the only request without an answer is the one that they belong to: the library may still hold the
-    /// answer to another one.
+    /// Takes the queued interim responses, discarding them unless their request is the only
+    /// outstanding one. Otherwise hyper may still be buffering the response to another request.
     fn take_sendable_interim(&self) -> Bytes {
         let interim = self.inserts.take_interim();
         let can_send = self.exchange.outstanding() == 1 && self.exchange.response_gate().between_messages();
         if can_send && self.unscanned.is_empty() { interim.into() } else { Bytes::new() }
     }
 
-    /// Takes `buf` if the trailers that wait belong into it. All of it is written at once: Java's client closes a
-    /// connection on which the end of an answer comes in pieces.
+    /// If the queued trailers belong within `buf`, queues `buf` with them spliced in and returns
+    /// `true`.
+    ///
+    /// Everything is written at once, because Java's HTTP client closes the connection if the end
+    /// of a response arrives in pieces.
     pub(super) fn splice_trailers(&mut self, buf: &[u8]) -> bool {
         if !self.inserts.has_trailers() {
             return false;

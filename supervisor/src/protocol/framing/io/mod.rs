@@ -1,17 +1,21 @@
-//! The gate around a stream: what hyper reads has passed it, and what hyper writes tells it which answers are out.
+//! An I/O wrapper that applies the gate to a stream. hyper reads only validated bytes, and its
+//! writes tell the gate which responses have been sent.
 //!
-//! Nobody has to call anything while a connection runs. The wrapper sees both directions, so it knows by itself when a
-//! CONNECT or an upgrade was accepted (the rest passes unscanned) or not (HTTP goes on after an upgrade, the connection
-//! ends after a CONNECT), and which answer belongs to a HEAD.
+//! The wrapper sees both directions, so it needs no outside input. It knows which response belongs
+//! to a HEAD request and whether a CONNECT or upgrade succeeded. After a success, all bytes pass
+//! unscanned. HTTP resumes after a declined upgrade, and the connection closes after a failed
+//! CONNECT.
 //!
-//! On a refused request at a message boundary the wrapper waits until every earlier request is answered, writes the `400`
-//! itself, closes its side and drains what the client still sends for a moment, so that a reset does not overtake the
-//! answer; only then the reader gets the end of the stream. (It cannot leave that to the reader: hyper drops a stream
-//! without closing it when any request on it named an upgrade.) In the middle of a body the reader gets an error. An answer
-//! that did not wait for the end of its request, such as a denial, is protected from a reset in the same way.
+//! When a request is rejected at a message boundary, the wrapper waits for all earlier responses,
+//! writes the `400` itself and performs a lingering close, so that a reset cannot overtake the
+//! response. Only then does the reader see EOF. This cannot be left to hyper, which drops a stream
+//! without shutting it down if any request on it asked for an upgrade. A rejection within a body
+//! surfaces as a read error. An early response, such as a denial sent before the request is
+//! complete, gets the same lingering close.
 //!
-//! A server that refuses an upload answers, closes and does not care about the rest. So that its answer is read although
-//! writing fails, what can no longer be written to it is dropped; the connection is never used again.
+//! A server that rejects an upload may respond and close without reading the rest. So that its
+//! response can still be read, data that can no longer be written is discarded, and the connection
+//! is not reused.
 
 mod insert;
 mod patience;
@@ -26,20 +30,24 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::closing::LingeringClose;
 use super::deadline::LazyTimer;
-use super::{ExchangeTracker, RejectionDiagnostic, Gate, GateHandle, InsertQueue, MessageLimits, ReadState, RejectReason, rejection_response};
+use super::{
+    ExchangeTracker, Gate, GateHandle, InsertQueue, MessageLimits, ReadState, RejectReason, RejectionDiagnostic,
+    rejection_response,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// Reads requests, writes answers.
+    /// Reads requests and writes responses.
     Server,
-    /// Reads answers, writes requests.
+    /// Reads responses and writes requests.
     Client,
 }
 
-/// Makes the last answer of a refused client, as bytes, and the decision id in it.
+/// Builds the final response for a rejected client. Returns the decision ID and the serialized
+/// response.
 pub type RejectionResponder = fn(&RejectionDiagnostic) -> (String, Vec<u8>);
 
-/// A stream behind a gate. See the module's text.
+/// A stream whose HTTP/1 framing is validated in both directions.
 #[derive(Debug)]
 pub struct GatedIo<S> {
     inner: S,
@@ -47,51 +55,54 @@ pub struct GatedIo<S> {
     exchange: ExchangeTracker,
     limits: MessageLimits,
     handle: GateHandle,
-    /// Bytes read and not passed on; the first `ready` of them may be.
+    /// Bytes read but not yet delivered. The first `released` of them have passed the gate.
     read_buf: BytesMut,
     released: usize,
-    /// Written bytes that begin a head or chunk line whose end is still to come.
+    /// Bytes already written that form an incomplete head or chunk-size line.
     unscanned: BytesMut,
     inserts: InsertQueue,
-    /// The part of `inserts` that is being written.
+    /// The queued insert that is currently being written.
     current_insert: Bytes,
     head_timer: LazyTimer,
-    /// Runs while nothing is written to a client that has ended its side.
+    /// Measures the time since the last write to a half-closed client.
     half_close_timer: LazyTimer,
-    /// The peer made no room for what was written last.
+    /// Whether the last write was blocked by the peer.
     write_blocked: bool,
     read_waker: Option<Waker>,
     closing: Option<LingeringClose>,
-    /// The server takes no more bytes.
+    /// Whether the server has stopped reading.
     peer_stopped_reading: bool,
-    /// An answer is under way that ends only with the connection.
+    /// Whether a close-delimited response is in progress.
     is_close_delimited: bool,
     close_delimited_hook: Option<fn(&S, bool)>,
     rejection_responder: RejectionResponder,
-    /// Bytes that were taken from the writer and go out in another spelling, before anything else.
+    /// Normalized bytes that were accepted from the writer and must be written before anything
+    /// else.
     replacement: Bytes,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
-    /// Around a stream that a server serves.
+    /// Wraps the server side of a connection.
     pub fn server(inner: S, limits: MessageLimits) -> Self {
         Self::new(inner, Role::Server, limits)
     }
 
-    /// Around a stream that a client opened.
+    /// Wraps the client side of a connection.
     pub fn client(inner: S, limits: MessageLimits) -> Self {
         Self::new(inner, Role::Client, limits)
     }
 
-    /// An answer that ends only with the connection looks whole whenever the stream ends. `mark` is called when such an
-    /// answer begins, and with `false` once all of it is written. If the stream ends between the two, it must not look
-    /// like an end in good order.
+    /// Sets a hook that is called with `true` when a close-delimited response starts and with
+    /// `false` once it is fully written.
+    ///
+    /// Such a response looks complete whenever the stream ends, so between the two calls the stream
+    /// must not appear to close gracefully.
     #[must_use]
     pub fn with_close_delimited_hook(self, hook: fn(&S, bool)) -> Self {
         Self { close_delimited_hook: Some(hook), ..self }
     }
 
-    /// A refused client is told so by `last_answer`, instead of in general words.
+    /// Replaces the generic response that is sent to a rejected client.
     #[must_use]
     pub fn with_rejection_responder(self, rejection_responder: RejectionResponder) -> Self {
         Self { rejection_responder, ..self }
@@ -127,37 +138,37 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         }
     }
 
-    /// A view for the services behind the gate.
+    /// Returns a read-only handle for the services behind the gate.
     pub fn handle(&self) -> GateHandle {
         self.handle.clone()
     }
 
-    /// Where the services behind the gate leave what their library cannot send.
+    /// Returns the queue for output that hyper cannot send.
     pub fn inserts(&self) -> InsertQueue {
         self.inserts.clone()
     }
 
-    /// The stream itself.
+    /// Returns a reference to the underlying stream.
     pub fn get_ref(&self) -> &S {
         &self.inner
     }
 
-    /// The stream, and the bytes that were read from it and not passed on: after an accepted CONNECT or upgrade they are
-    /// the first bytes of the tunnel.
+    /// Returns the stream and any bytes read but not delivered. After a successful CONNECT or
+    /// upgrade, those are the start of the tunnel.
     pub fn into_parts(self) -> (S, Bytes) {
         (self.inner, self.read_buf.freeze())
     }
 
-    /// The stream alone; bytes that were read and not passed on are lost.
+    /// Returns the stream, discarding any undelivered bytes.
     pub fn into_inner(self) -> S {
         self.inner
     }
 
-    /// Closes this side and reads and forgets what the peer still sends, each for a bounded time. For a stream that comes back
-    /// from hyper after a CONNECT was refused.
+    /// Performs a lingering close. For a stream recovered from hyper after a failed CONNECT.
     ///
     /// # Errors
-    /// When this side cannot be closed, or not in time.
+    ///
+    /// Fails if the shutdown fails or times out.
     pub async fn close(mut self) -> io::Result<()> {
         let mut closing = self.closing.take().unwrap_or_else(|| LingeringClose::with_response(Bytes::new()));
         std::future::poll_fn(|cx| closing.poll(&mut self.inner, cx)).await
@@ -170,7 +181,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         }
     }
 
-    /// Shows inbound bytes to the gate: how many of them may be passed on.
+    /// Passes inbound bytes to the gate and returns how many it releases.
     fn scan(exchange: &mut ExchangeTracker, role: Role, bytes: &[u8]) -> Result<usize, RejectReason> {
         match role {
             Role::Server => exchange.scan_requests(bytes),
@@ -201,7 +212,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         self.handle.set_awaits_request_body(self.exchange.awaits_request_body());
     }
 
-    /// `bytes` begin with what was refused.
+    /// Records the first rejection. `bytes` start at the rejected data.
     fn record_rejection(&mut self, reason: RejectReason, bytes: &[u8]) {
         if self.handle.rejection().is_some() {
             return;
@@ -213,7 +224,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         }
     }
 
-    /// Writes the end of the ready bytes in the spelling that the reader accepts.
+    /// Applies the gate's replacement, if any, to the end of the released bytes.
     fn apply_replacement(&mut self) {
         let Some(replacement) = self.exchange.take_replacement() else { return };
         let rest = self.read_buf.split_off(self.released);
@@ -223,7 +234,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         self.read_buf.extend_from_slice(&rest);
     }
 
-    /// Passes on what is released of the held bytes, or says that there is nothing.
+    /// Copies released bytes from the read buffer into `buf`. Returns `false` if there are none.
     fn deliver_buffered(&mut self, buf: &mut ReadBuf<'_>) -> bool {
         if self.released == 0 && !self.read_buf.is_empty() && self.handle.rejection().is_none() {
             let read_buf = std::mem::take(&mut self.read_buf);
@@ -236,13 +247,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         self.read_buf.advance(count);
         self.released -= count;
         if self.read_buf.is_empty() {
-            // An idle connection holds no buffer.
+            // Free the buffer while the connection is idle.
             self.read_buf = BytesMut::new();
         }
         count > 0
     }
 
-    /// Keeps of the bytes that were read into `buf` behind `before` only what is released; true if that is any.
+    /// Scans the bytes read into `buf` after `before` and moves the unreleased ones to the read
+    /// buffer. Returns whether any remain in `buf`.
     fn filter_read(&mut self, buf: &mut ReadBuf<'_>, before: usize) -> bool {
         let mut release = 0;
         if self.read_buf.is_empty() {
@@ -260,7 +272,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         release > 0
     }
 
-    /// What the reader gets when nothing more will come; `None` while more may come.
+    /// Returns the reader's result if the input is rejected or closed, or `None` if more may
+    /// follow.
     fn poll_terminal(&mut self, cx: &mut Context<'_>) -> Option<Poll<io::Result<()>>> {
         let reason = self.handle.rejection();
         let is_closed = self.role == Role::Server && self.exchange.read_state() == ReadState::Closed;
@@ -271,7 +284,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             return Some(Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason))));
         }
         if self.exchange.outstanding() > 0 {
-            // hyper would give up the requests in progress if it saw the end now.
+            // hyper would abort in-flight requests if it saw EOF now.
             return Some(self.park(cx));
         }
         let (handle, rejection_responder) = (&self.handle, self.rejection_responder);
@@ -282,7 +295,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             response.into()
         };
         let closing = self.closing.get_or_insert_with(|| LingeringClose::with_response(response()));
-        // If closing fails, the stream has ended all the same.
+        // Report EOF even if the close fails.
         Some(closing.poll(&mut self.inner, cx).map(|_| Ok(())))
     }
 
@@ -291,8 +304,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         Poll::Pending
     }
 
-    /// Whether the client has to wait for an answer before more of its bytes are read. While the answer to a CONNECT or
-    /// an upgrade is due one read stays open, so that a client that goes away is noticed.
+    /// Returns whether reading is paused until a response is sent.
+    ///
+    /// While the response to a CONNECT or upgrade is pending, one read stays active to detect a
+    /// client disconnect.
     fn is_read_paused(&self) -> bool {
         self.role == Role::Server
             && self.exchange.read_state() == ReadState::Waiting

@@ -1,8 +1,9 @@
-//! How long a peer is waited for: for the rest of a head, and behind the end of its side.
+//! Timeouts for incomplete heads and half-closed clients.
 //!
-//! A caller may end its side behind its request and wait for the answer, as `nc -N` and `socat` do. One that goes away looks the same
-//! until something is written to it. So the reader does not get that end before all is answered, unless nothing is written for a moment:
-//! hyper then gives up the request, and the app learns that nobody waits for it.
+//! A client may half-close after its request and wait for the response, as `nc -N` and `socat` do.
+//! Until something is written to it, that is indistinguishable from a disconnect. EOF is therefore
+//! hidden from hyper until all responses are sent or output stalls. In the latter case hyper aborts
+//! the request, so the app learns that the client is gone.
 
 use std::io;
 use std::task::{Context, Poll, ready};
@@ -12,18 +13,20 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{GatedIo, RejectReason, Role};
 
-/// How long an answer may pause behind the end of its caller's side.
+/// How long a response may stall after the client has half-closed.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
-    /// Whether an end that is read now is that of a client which may wait for its answer.
+    /// Returns whether an EOF at this point could be a half-close by a client awaiting its
+    /// response.
     pub(super) fn may_be_half_close(&self) -> bool {
         let requests = self.exchange.request_gate();
         let request_complete = requests.between_messages() && !requests.is_held() && self.read_buf.is_empty();
         self.role == Role::Server && request_complete && self.exchange.outstanding() > 0
     }
 
-    /// Keeps the end of such a client from the reader, until nothing was written to it for too long.
+    /// Withholds such an EOF from the reader until nothing has been written for
+    /// [`HALF_CLOSE_TIMEOUT`].
     pub(super) fn poll_half_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.read_waker = Some(cx.waker().clone());
         self.half_close_timer.start(HALF_CLOSE_TIMEOUT);
@@ -31,14 +34,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             if !self.write_blocked {
                 return Poll::Ready(Ok(()));
             }
-            // It takes its answer more slowly than that comes, so it is there.
+            // Blocked writes mean that the client is still connected but reading slowly.
             self.half_close_timer.stop();
             self.half_close_timer.start(HALF_CLOSE_TIMEOUT);
         }
         Poll::Pending
     }
 
-    /// Runs the clock of a partial head.
+    /// Enforces the head timeout while a partial head is buffered.
     pub(super) fn poll_head_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.inbound().has_partial_head(self.read_buf.len()) {
             self.head_timer.stop();

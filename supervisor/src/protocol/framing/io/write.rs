@@ -1,4 +1,5 @@
-//! The write side of the wrapper: learns which answers are out, and goes on when a server no longer reads.
+//! The write half of the gated stream. Tracks the messages sent, and tolerates a server that has
+//! stopped reading.
 
 use std::io;
 use std::pin::Pin;
@@ -9,18 +10,18 @@ use memchr::memchr;
 use tokio::io::{AsyncRead, AsyncWrite};
 use zeroize::Zeroizing;
 
-use super::{LingeringClose, GatedIo, RejectReason, Role};
+use super::{GatedIo, LingeringClose, RejectReason, Role};
 use crate::protocol::framing::uri::unescape_head;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
-    /// Writes to the peer, and notes whether that makes room.
+    /// Writes to the peer and records whether the write was blocked.
     pub(super) fn poll_inner<T>(&mut self, write: impl FnOnce(Pin<&mut S>) -> Poll<T>) -> Poll<T> {
         let written = write(Pin::new(&mut self.inner));
         self.write_blocked = written.is_pending();
         written
     }
 
-    /// Follows what was written.
+    /// Feeds written bytes to the outbound gate.
     pub(super) fn track_written(&mut self, written: &[u8]) -> io::Result<()> {
         self.half_close_timer.stop();
         if self.unscanned.is_empty() {
@@ -49,7 +50,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
                 Role::Server => self.exchange.scan_responses(&bytes[consumed..]),
                 Role::Client => self.exchange.scan_requests(&bytes[consumed..]),
             };
-            // These bytes are written already, so nothing can replace them.
+            // These bytes have already been written, so it is too late to replace them.
             drop(self.exchange.take_replacement());
             match result {
                 Ok(0) => break,
@@ -64,8 +65,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         Ok(consumed)
     }
 
-    /// Takes `buf` if it begins with a request line whose target goes out in another spelling. The target may hold a
-    /// credential, so the copy is wiped. The rest is copied too, so that a whole head leaves no part in `unseen`.
+    /// If `buf` starts with a request line whose target must be restored to its wire form, queues
+    /// the restored copy and returns `true`.
+    ///
+    /// The copy is zeroized because the target may contain a credential. The rest of `buf` is
+    /// copied too, so that no part of a complete head ends up in `unscanned`.
     fn queue_wire_form(&mut self, buf: &[u8]) -> io::Result<bool> {
         let at_request_start = self.role == Role::Client
             && self.unscanned.is_empty()
@@ -103,7 +107,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         }
     }
 
-    /// Counts `len` bytes that could not be written as written, unless that is an error.
+    /// Handles a write error. As an HTTP client, reports `len` bytes as written so that the
+    /// response can still be read. Otherwise returns the error.
     fn handle_write_error(&mut self, error: io::Error, len: usize) -> io::Result<usize> {
         if self.role == Role::Server || self.exchange.is_raw() {
             return Err(error);
@@ -113,7 +118,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         Ok(len)
     }
 
-    /// Whether the client may still be sending a request that was answered already, such as a denied upload.
+    /// Returns whether the client may still be sending a request that already has a response, such
+    /// as a denied upload.
     fn is_client_still_sending(&self) -> bool {
         let is_complete = self.inbound().between_messages() && self.read_buf.is_empty();
         self.role == Role::Server && !self.exchange.is_raw() && !is_complete
@@ -135,7 +141,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
         if this.has_inserts() {
             ready!(this.poll_inserts(cx))?;
             if this.splice_trailers(buf) {
-                // What cannot be written now will be when the writer flushes.
+                // Anything not written now is written on the next flush.
                 return match this.poll_inserts(cx) {
                     Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
                     Poll::Ready(Ok(())) | Poll::Pending => Poll::Ready(Ok(buf.len())),
@@ -210,7 +216,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        // A server shuts down only after a whole answer. After a broken one it drops the stream.
+        // hyper shuts down only after a complete response. After a failed one it drops the stream.
         this.set_close_delimited(false);
         let still_sending = this.is_client_still_sending();
         let closing = this.closing.get_or_insert_with(|| {

@@ -1,13 +1,15 @@
-//! Copies bytes between two connections until both sides are done, one is reset, or the copy is cut.
+//! Bidirectional byte copy with half-close. Runs until both directions finish, a side is reset, or
+//! the copy is cancelled.
 //!
 //! ```text
-//! one side ends           ->  the other one is told so, and may go on
-//! one side breaks         ->  what it has said arrives whole, and then the other one is reset
-//! one side takes no more  ->  what comes for it is forgotten; what it has said arrives whole, and then its end or a reset
+//! EOF from A        ->  shut down writes to B, which may keep sending
+//! read from A fails ->  deliver all of A's data to B, then reset B
+//! write to A fails  ->  discard data for A; deliver all of A's data to B, then its EOF or reset
 //! ```
 //!
-//! All copies of a thread share one read buffer: a poll never nests. Only what a receiver does not take at once is kept, at
-//! most one buffer's worth for each direction, so an idle tunnel holds no buffer.
+//! All copies on a thread share one read buffer, which is safe because polls never nest. Only data
+//! that the receiver does not accept immediately is retained, at most one buffer per direction, so
+//! an idle tunnel holds no buffer.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -21,49 +23,49 @@ use nova_proto::frame;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use super::side::{FLUSH_TIMEOUT, CopySide};
+use super::side::{CopySide, FLUSH_TIMEOUT};
 use super::splice::{self, Pipe};
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::Stream;
 use crate::protocol::framing::deadline::LazyTimer;
 use crate::reason::Reason;
 
-/// A quarter of the CPU per byte of tokio's default of 8 KiB; more gains nothing. With the head of its record it makes 64 KiB.
+/// Uses a quarter of the CPU per byte of Tokio's 8 KiB default, and larger buffers are no faster.
+/// With the frame header, it totals 64 KiB.
 const BUFFER_SIZE: usize = 64 * 1024 - frame::HEADER_LEN;
-/// A peer that takes nothing for this long while bytes wait for it is gone.
+/// A peer that accepts no pending data for this long is considered dead.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Who still speaks to a side that takes no more gets so long to read its last words. Many programs do not look for them once
-/// a write has failed, so a reset must not be the first that they notice.
+/// Time for a peer that is still sending to read the final data from a side that has stopped
+/// accepting writes. Many programs stop reading after a failed write, so they must get the data
+/// before the reset.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 thread_local! {
     static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_SIZE]);
 }
 
-/// What a copy must keep to.
+/// Bandwidth limits and idle timeout for a copy.
 pub struct CopyLimits {
-    /// From the caller to the callee.
+    /// Limits data from the caller to the callee.
     pub up: BandwidthLimiter,
-    /// From the callee to the caller.
+    /// Limits data from the callee to the caller.
     pub down: BandwidthLimiter,
-    /// How long both sides may be silent.
+    /// How long both directions may be idle.
     pub idle: Duration,
 }
 
-/// How a copy ended.
+/// Byte counts and close reason of a finished copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyOutcome {
-    /// Bytes from the caller.
     pub from_caller: u64,
-    /// Bytes to the caller.
     pub to_caller: u64,
-    /// How it ended.
     pub close: Reason,
 }
 
-/// Carries bytes both ways, with half-close: the end of one direction ends only that direction.
+/// Copies data in both directions. EOF in one direction closes only that direction.
 ///
-/// What was read of either side already goes first. `cut` resolves to the reason why the copy must end now.
+/// Each side's buffered prefix is sent first. If `cancel` resolves, the copy ends immediately with
+/// its reason.
 pub async fn copy_bidirectional(
     mut caller: CopySide,
     mut callee: CopySide,
@@ -86,8 +88,14 @@ pub async fn copy_bidirectional(
     CopyOutcome { from_caller: up.bytes, to_caller: down.bytes, close }
 }
 
-/// Moves bytes until both sides have ended. Fails when one has broken or takes no more, once the other one has got its last words.
-async fn transfer(up: &mut Transfer<'_>, down: &mut Transfer<'_>, caller: &mut CopySide, callee: &mut CopySide) -> io::Result<()> {
+/// Copies until both directions reach EOF. If one side fails, returns the error after its remaining
+/// data has been delivered to the other.
+async fn transfer(
+    up: &mut Transfer<'_>,
+    down: &mut Transfer<'_>,
+    caller: &mut CopySide,
+    callee: &mut CopySide,
+) -> io::Result<()> {
     let (mut linger, mut flush_timer, mut last_total) = (LazyTimer::default(), LazyTimer::default(), 0);
     let result = poll_fn(|cx| {
         let polls = [up.poll(cx, caller, callee)?, down.poll(cx, callee, caller)?];
@@ -109,7 +117,7 @@ async fn transfer(up: &mut Transfer<'_>, down: &mut Transfer<'_>, caller: &mut C
     })
     .await;
     if result.is_err() {
-        // A reset would take back what is still on its way, and so would an end with input unread.
+        // A reset would discard data still in flight, as would closing with unread input.
         tokio::join!(caller.until_delivered(), callee.until_delivered());
     }
     result
@@ -123,10 +131,10 @@ fn close_reason(result: &io::Result<()>) -> Reason {
     }
 }
 
-/// When a byte moved last, in either direction.
+/// Tracks the last transfer in either direction.
 struct Activity {
     last: Cell<Instant>,
-    /// Number of directions that wait for their turn at the endpoint's rate: that is our doing, not silence.
+    /// Number of directions delayed by the bandwidth limit. Such delays do not count as idle time.
     throttled: Cell<u8>,
 }
 
@@ -139,7 +147,8 @@ impl Activity {
         self.last.set(Instant::now());
     }
 
-    /// Resolves when nothing has moved for `idle`. There is one timer per connection: bytes only note the time.
+    /// Resolves after `idle` without a transfer. Transfers only update a timestamp, so the timer is
+    /// not reset for each one.
     async fn until_idle(&self, idle: Duration) {
         loop {
             if self.throttled.get() > 0 {
@@ -154,18 +163,18 @@ impl Activity {
     }
 }
 
-/// One direction.
+/// The state of one direction of a copy.
 struct Transfer<'a> {
     limiter: &'a BandwidthLimiter,
     activity: &'a Activity,
-    /// Read and not sent on yet.
+    /// Data read but not yet written.
     pending: Bytes,
-    /// The pipe that bytes go through while many come and none has to be read.
+    /// The splice pipe, held only during bulk transfer that needs no inspection.
     pipe: Option<Pipe>,
-    /// The pause that the rate asks for before `kept` goes on.
+    /// The delay that the bandwidth limit imposes before `pending` is written.
     delay: LazyTimer,
     is_throttled: bool,
-    /// How long it waits for the receiver.
+    /// Runs while a write is blocked.
     write_timer: LazyTimer,
     needs_flush: bool,
     read_eof: bool,
@@ -174,7 +183,7 @@ struct Transfer<'a> {
 }
 
 impl<'a> Transfer<'a> {
-    /// `first` was read already.
+    /// `prefix` is data that has already been read from the source.
     fn new(limiter: &'a BandwidthLimiter, activity: &'a Activity, prefix: Bytes) -> Self {
         let mut this = Self {
             limiter,
@@ -193,12 +202,12 @@ impl<'a> Transfer<'a> {
         this
     }
 
-    /// Whether the receiver has all that it will take.
+    /// Returns whether the receiver has been sent everything that it will accept.
     fn has_delivered(&self, to: &CopySide) -> bool {
         self.is_done || to.write_error.is_some()
     }
 
-    /// Moves what can be moved now; ready when this direction has ended.
+    /// Transfers as much as possible. Ready once this direction has finished.
     fn poll(&mut self, cx: &mut Context<'_>, from: &mut CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
         while !self.is_done {
             ready!(self.poll_throttle(cx));
@@ -209,14 +218,15 @@ impl<'a> Transfer<'a> {
                 if from.write_error.is_none() {
                     return Poll::Ready(Err(error));
                 }
-                // It was known to be gone, and these were its last words.
+                // A write to this side had already failed, so treat the error as the end of its
+                // data.
                 (from.is_reset, self.read_eof) = (true, true);
             }
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Waits for the turn of what is kept, at the endpoint's rate.
+    /// Waits until the bandwidth limit allows the pending data.
     fn poll_throttle(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.delay.poll_finished(cx));
         if std::mem::take(&mut self.is_throttled) {
@@ -226,9 +236,14 @@ impl<'a> Transfer<'a> {
         Poll::Ready(())
     }
 
-    /// Sends what is kept, and then the end if it has come, or forgets it when the receiver takes no more. Fails when that
-    /// takes nothing for too long.
-    fn poll_send_with_timeout(&mut self, cx: &mut Context<'_>, from: &CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
+    /// Writes the pending data and any EOF, or discards them if writes to `to` have failed. Fails
+    /// if `to` stalls for `WRITE_TIMEOUT`.
+    fn poll_send_with_timeout(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &CopySide,
+        to: &mut CopySide,
+    ) -> Poll<io::Result<()>> {
         if to.write_error.is_none() {
             let Poll::Ready(sent) = self.poll_send(cx, from, &mut to.stream) else {
                 self.write_timer.start(WRITE_TIMEOUT);
@@ -251,7 +266,7 @@ impl<'a> Transfer<'a> {
             self.pending.advance(written);
             self.record_written(written);
         }
-        // An empty piece would keep the whole buffer that it was cut from.
+        // An empty `Bytes` would keep its backing allocation alive.
         self.pending = Bytes::new();
         while let Some(pipe) = self.pipe.as_mut().filter(|pipe| !pipe.is_empty()) {
             let written = ready!(pipe.poll_drain(cx, to))?;
@@ -267,7 +282,7 @@ impl<'a> Transfer<'a> {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes what the source has now, and fails when that does.
+    /// Reads or splices from the source, returning any read error.
     fn poll_recv(&mut self, cx: &mut Context<'_>, from: &mut CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
         let Some(pipe) = self.pipe.as_mut().filter(|_| self.limiter.chunk_size().is_none()) else {
             self.pipe = None;
@@ -282,7 +297,7 @@ impl<'a> Transfer<'a> {
         Poll::Ready(Ok(()))
     }
 
-    /// One read and, right away, one write.
+    /// Reads once and immediately attempts one write.
     fn poll_copy(
         &mut self,
         cx: &mut Context<'_>,
@@ -318,7 +333,7 @@ impl<'a> Transfer<'a> {
         Poll::Ready(Ok(()))
     }
 
-    /// Keeps the bytes that go next, and charges them to the endpoint's rate.
+    /// Stores `bytes` for the next write and charges them to the bandwidth limit.
     fn enqueue(&mut self, bytes: Bytes) {
         let is_limited = self.limiter.chunk_size().is_some() && !bytes.is_empty();
         let wait = if is_limited { self.limiter.charge(bytes.len()) } else { Duration::ZERO };

@@ -1,4 +1,4 @@
-//! Copies to a side that closes while it is still spoken to.
+//! Copying to a peer that closes while data is still being sent to it.
 
 use std::future::pending;
 
@@ -11,30 +11,30 @@ use crate::endpoint::table::tests::endpoint;
 use crate::limits::flow::Flow;
 
 pub(crate) async fn tcp_pair() -> (TcpStream, TcpStream) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     let (connected, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
-    (connected.expect("connected"), accepted.expect("accepted").0)
+    (connected.unwrap(), accepted.unwrap().0)
 }
 
-/// A connection to a server that has said "too much" and is gone.
+/// Returns a connection to a server that sent "too much" and closed.
 pub(crate) async fn closed_upstream(is_reset: bool) -> TcpStream {
     let (mut callee, mut server) = tcp_pair().await;
-    server.write_all(b"too much").await.expect("sent");
+    server.write_all(b"too much").await.unwrap();
     if is_reset {
-        // Whoever closes with bytes unread resets.
-        callee.write_all(b"unread").await.expect("sent");
-        server.readable().await.expect("bytes");
+        // Closing with unread data sends a reset.
+        callee.write_all(b"unread").await.unwrap();
+        server.readable().await.unwrap();
         drop(server);
     } else {
         drop(server);
-        // Sent before the end has come, the same brings a reset.
-        while !callee.ready(Interest::READABLE).await.expect("open").is_read_closed() {
+        // Wait for the FIN. A write that arrived before the close would cause a reset instead.
+        while !callee.ready(Interest::READABLE).await.unwrap().is_read_closed() {
             tokio::task::yield_now().await;
         }
-        callee.write_all(b"too late").await.expect("sent");
+        callee.write_all(b"too late").await.unwrap();
     }
-    callee.ready(Interest::ERROR).await.expect("closed");
+    callee.ready(Interest::ERROR).await.unwrap();
     callee
 }
 
@@ -48,11 +48,11 @@ pub(crate) fn copy_limits() -> CopyLimits {
 async fn delivers_data_before_eof_or_reset() {
     for is_reset in [true, false] {
         let ((mut app, caller), callee) = (tcp_pair().await, closed_upstream(is_reset).await);
-        app.write_all(b"more").await.expect("sent");
-        caller.readable().await.expect("bytes");
+        app.write_all(b"more").await.unwrap();
+        caller.readable().await.unwrap();
         let copy = copy_bidirectional(Stream::Tcp(caller).into(), Stream::Tcp(callee).into(), copy_limits(), pending());
-        // The app never ends, and holds nothing up.
-        let outcome = timeout(Duration::from_secs(20), copy).await.expect("nobody hears it");
+        // The app never closes, which must not block the copy.
+        let outcome = timeout(Duration::from_secs(20), copy).await.unwrap();
         assert_eq!((outcome.to_caller, outcome.close), (8, Reason::Reset));
         let mut received = Vec::new();
         let end = app.read_to_end(&mut received).await;
@@ -62,13 +62,13 @@ async fn delivers_data_before_eof_or_reset() {
 
 #[tokio::test]
 async fn delivers_long_response_before_reset() {
-    /// Less than the kernel keeps for a connection.
+    /// Small enough to fit in the kernel's socket buffers.
     const RESPONSE_LEN: usize = 3 * 1024 * 1024;
     for keeps_sending in [false, true] {
         let ((mut app, caller), (mut callee, mut server)) = (tcp_pair().await, tcp_pair().await);
-        callee.write_all(b"unread").await.expect("sent");
+        callee.write_all(b"unread").await.unwrap();
         let respond = async move {
-            server.write_all(&vec![7; RESPONSE_LEN]).await.expect("sent");
+            server.write_all(&vec![7; RESPONSE_LEN]).await.unwrap();
             let server = Stream::Tcp(server);
             while server.unsent_bytes() > 0 {
                 sleep(Duration::from_millis(1)).await;
@@ -87,7 +87,7 @@ async fn delivers_long_response_before_reset() {
         };
         let copy = copy_bidirectional(Stream::Tcp(caller).into(), Stream::Tcp(callee).into(), copy_limits(), pending());
         let all = async { tokio::join!(copy, respond, reading) };
-        let (outcome, (), received) = timeout(Duration::from_secs(60), all).await.expect("an end");
+        let (outcome, (), received) = timeout(Duration::from_secs(60), all).await.unwrap();
         assert_eq!((outcome.close, received), (Reason::Reset, RESPONSE_LEN));
     }
 }

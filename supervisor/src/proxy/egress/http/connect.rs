@@ -1,4 +1,4 @@
-//! CONNECT: the answer, then the tunnel.
+//! HTTP CONNECT handling.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use nova_model::host::Authority;
 
-use super::run_tunnel;
 use super::prepare::record_host_mismatch;
+use super::run_tunnel;
 use crate::conn::body::ResponseBody;
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{into_raw_stream, until_close_deadline};
@@ -19,8 +19,13 @@ use crate::proxy::egress::{GuestConnection, tunnel};
 use crate::proxy::serve::CallState;
 use crate::reason::Reason;
 
-/// Decides a CONNECT by its target alone (its Host is ignored), dials, answers, and leaves the tunnel to a task of its own.
-pub(super) async fn handle(guest: &Rc<GuestConnection>, request: Request<Incoming>, call: &CallState) -> Response<ResponseBody> {
+/// Authorizes a CONNECT request by its target (`Host` is ignored), dials, responds, and spawns a
+/// task for the tunnel.
+pub(super) async fn handle(
+    guest: &Rc<GuestConnection>,
+    request: Request<Incoming>,
+    call: &CallState,
+) -> Response<ResponseBody> {
     let mut record = guest.open_record();
     record.set_request("CONNECT", "");
     let target = request.uri().authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
@@ -39,7 +44,12 @@ pub(super) async fn handle(guest: &Rc<GuestConnection>, request: Request<Incomin
         Err(reason) => {
             guest.throttle_denial().await;
             call.set_denied_upgrade(hyper::upgrade::on(request));
-            return with_connection_close(error_response(&mut record, reason, Some(&format!("CONNECT {target}")), ErrorFormat::Problem));
+            return with_connection_close(error_response(
+                &mut record,
+                reason,
+                Some(&format!("CONNECT {target}")),
+                ErrorFormat::Problem,
+            ));
         }
     };
     record.set_status(200);
@@ -50,11 +60,11 @@ pub(super) async fn handle(guest: &Rc<GuestConnection>, request: Request<Incomin
         let tunneling = async {
             match into_raw_stream(upgrade).await {
                 Some(client) => run_tunnel(guest, opened, client, record).await,
-                // The app went away before the tunnel started.
+                // The app disconnected before the tunnel started.
                 None => record.set_close_reason(Reason::Aborted),
             }
         };
-        // Whatever the tunnel waits for, it ends with the endpoint.
+        // Abort the tunnel when the endpoint closes, whichever step it is in.
         tokio::select! {
             biased;
             () = tunneling => {}
@@ -64,7 +74,8 @@ pub(super) async fn handle(guest: &Rc<GuestConnection>, request: Request<Incomin
     established_response()
 }
 
-/// A port is always required: guessing one would decide on something the app did not say.
+/// Parses a CONNECT target. The port is required, since a default would authorize a destination
+/// that the app never named.
 fn parse_target(target: &str) -> Option<(Authority, u16)> {
     let authority = Authority::parse(target).ok()?;
     let port = authority.port()?;
@@ -77,7 +88,8 @@ fn established_response() -> Response<ResponseBody> {
     response
 }
 
-/// What an app sends after a CONNECT that was refused belongs to the tunnel it wanted, never to a next request.
+/// Adds `Connection: close`. Bytes that follow a denied CONNECT were meant for the tunnel and must
+/// not be parsed as another request.
 fn with_connection_close(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
     response.headers_mut().insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
     response

@@ -1,8 +1,8 @@
-//! HTTP from an app: absolute-form requests to the proxy, CONNECT, and requests inside a tunnel. `serve` carries the
-//! connection; this module decides each request and says where it goes.
+//! Egress HTTP: absolute-form proxy requests, CONNECT, and requests inside a tunnel.
 //!
-//! Every request goes through [`Connection::checked`]: there is no second way to the decision, and no second place where what
-//! is sent is made.
+//! The `serve` module drives the connection, while this one authorizes and routes each request.
+//! `Connection::authorize` is the only path to a decision and the only place that builds the
+//! upstream request.
 
 mod connect;
 mod prepare;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use http::{Method, Request, Response};
 use hyper::body::Incoming;
 
-use super::tunnel::{self, TunnelTarget, OpenTunnel};
+use super::tunnel::{self, OpenTunnel, TunnelTarget};
 use super::{GuestConnection, credential};
 use crate::audit::{AuditSink, Record};
 use crate::authz::{Decider, Permit};
@@ -26,36 +26,38 @@ use crate::limits::flow::Flow;
 use crate::net::stream::{PlaintextProof, PrefixedStream, Stream};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve;
-use crate::proxy::serve::{CallState, AuthorityCache, PreparedRequest, ProxySide};
+use crate::proxy::serve::{AuthorityCache, CallState, PreparedRequest, ProxySide};
 use crate::reason::Reason;
 
-/// What the requests of a connection are allowed to name.
+/// Determines which destinations a connection's requests may target.
 pub(super) enum HttpMode {
     /// The proxy port: any destination, in absolute form.
     Proxy,
-    /// The egress socket: as the proxy port, in HTTP/2 as well, which clients of `unix://` speak at once, and as a server is asked, since
-    /// clients of Unix sockets know no proxies.
+    /// The egress Unix socket. Like the proxy port, but also accepts HTTP/2, which `unix://`
+    /// clients use with prior knowledge, and origin-form requests, since Unix socket clients have
+    /// no proxy support.
     Socket,
     /// Inside a tunnel: the tunnel's destination only.
     Tunnel(TunnelTarget),
 }
 
-/// What is the same for every request of a connection.
+/// State shared by all requests on a connection.
 struct Connection {
     guest: Rc<GuestConnection>,
-    /// The workload's id, for decision inputs.
+    /// The workload ID, for decision inputs.
     workload: Arc<str>,
     mode: HttpMode,
-    /// Proof that the requests come without TLS; none: the supervisor answered the app's TLS.
+    /// Proof that requests arrive in cleartext. `None` if the supervisor terminated the app's TLS.
     plaintext: Option<PlaintextProof>,
     limits: HttpLimits,
     quota: Rc<UpstreamQuota>,
     authority_cache: AuthorityCache,
-    /// The connection came while the endpoint drained. Only its first request is served: the app may need it to finish.
+    /// Whether the connection was opened during a drain. Only its first request is served, since
+    /// the app may need that to finish its work.
     opened_while_draining: bool,
 }
 
-/// Carries an opened tunnel to its end: as bytes, or as the requests inside it.
+/// Runs an open tunnel to completion, either copying bytes or serving the HTTP requests inside it.
 pub(super) async fn run_tunnel(guest: Rc<GuestConnection>, opened: OpenTunnel, client: PrefixedStream, record: Record) {
     if let Some((client, inside)) = tunnel::run(&guest, opened, client, record).await {
         // Boxed, because the future that serves a CONNECT contains this one.
@@ -63,9 +65,10 @@ pub(super) async fn run_tunnel(guest: Rc<GuestConnection>, opened: OpenTunnel, c
     }
 }
 
-/// Serves HTTP until the connection ends, its endpoint closes, or what is on its way is no longer allowed.
+/// Serves HTTP until the connection or its endpoint closes, or an in-flight request is revoked.
 pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mode: HttpMode) {
-    let close_watcher = CloseWatcher::new(&guest.endpoint, &guest.egress.policy).with_eviction(guest.endpoint.register_evictable(None));
+    let close_watcher =
+        CloseWatcher::new(&guest.endpoint, &guest.egress.policy).with_eviction(guest.endpoint.register_evictable(None));
     let limits = HttpLimits::new(&guest.endpoint, &guest.spec.limits, Flow::FromGuest);
     let opened_while_draining = guest.endpoint.stage() >= EndpointStage::Draining;
     let connection = Connection {
@@ -79,7 +82,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mo
         opened_while_draining,
     };
     let outcome = match connection.mode {
-        // Proxies are spoken to in HTTP/1.
+        // Clients use HTTP/1 with a forward proxy.
         HttpMode::Proxy => serve::serve_http1(&connection, stream, close_watcher).await,
         HttpMode::Socket | HttpMode::Tunnel(_) => serve::serve(&connection, stream, close_watcher).await,
     };
@@ -117,7 +120,8 @@ impl ProxySide for Connection {
         &self.guest.egress.audit
     }
 
-    /// False if the supervisor answered the app's TLS and the policy now wants that TLS to reach the destination.
+    /// Returns `false` if the supervisor terminated the app's TLS but the policy now requires
+    /// passthrough.
     fn is_still_allowed(&self) -> bool {
         match &self.mode {
             HttpMode::Tunnel(TunnelTarget { host, port }) if self.plaintext.is_none() => {
@@ -139,7 +143,11 @@ impl ProxySide for Connection {
         self.guest.open_record()
     }
 
-    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
+    fn prepare(
+        &self,
+        request: Request<InboundBody>,
+        call: &CallState,
+    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         self.authorize(request, call)
     }
 

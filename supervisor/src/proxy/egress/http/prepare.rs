@@ -1,4 +1,4 @@
-//! One request: checked, decided, and re-made from what was decided.
+//! Validates and authorizes an egress request, then rebuilds it from the authorized values.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use nova_model::host::{Authority, Host};
 use super::{Connection, HttpMode};
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::conn::body::{ContinueSignal, InboundBody, ResponseBody, RequestBody};
+use crate::conn::body::{ContinueSignal, InboundBody, RequestBody, ResponseBody};
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{canonical_path, literal_path};
 use crate::credentials::BodyAction;
@@ -24,14 +24,19 @@ use crate::proxy::copy::ForwardRequest;
 use crate::proxy::egress::credential;
 use crate::proxy::egress::tunnel::TunnelTarget;
 use crate::proxy::serve::{
-    RequestSummary, CallState, ParsedAuthority, PreparedRequest, scheme_uses_tls, is_websocket_upgrade, body_rules, check_fields, method_override, request_input,
-    rewrite_target,
+    CallState, ParsedAuthority, PreparedRequest, RequestSummary, body_rules, check_fields, is_websocket_upgrade,
+    method_override, request_input, rewrite_target, scheme_uses_tls,
 };
 use crate::reason::Reason;
 
 impl Connection {
-    /// Checks, decides and re-makes a request; `Err` is the refusal to answer with. What is decided is what is sent.
-    pub(super) fn authorize(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
+    /// Validates, authorizes and rebuilds a request, so that exactly the authorized request is
+    /// sent. `Err` holds the denial response.
+    pub(super) fn authorize(
+        &self,
+        request: Request<InboundBody>,
+        call: &CallState,
+    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.guest.open_record();
         if self.plaintext.is_none() {
             record.mark_intercepted();
@@ -40,9 +45,15 @@ impl Connection {
         let error_format = ErrorFormat::from_headers(request.headers());
         let expects_continue = headers::expects_continue(request.headers());
         match self.check_and_rebuild(request, call, &mut record) {
-            Ok((permit, forward, body)) => {
-                Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary: Some(summary) })
-            }
+            Ok((permit, forward, body)) => Ok(PreparedRequest {
+                permit,
+                forward,
+                body,
+                record,
+                error_format,
+                expects_continue,
+                summary: Some(summary),
+            }),
             Err(reason) => {
                 record.deny(reason);
                 Err(Box::new(error_response(&mut record, reason, Some(&summary.format()), error_format)))
@@ -62,15 +73,25 @@ impl Connection {
         let is_websocket = is_websocket_upgrade(&head);
         if self.is_on_socket() {
             let has_fixed_destination = matches!(self.mode, HttpMode::Tunnel(_));
-            remove_dummy_authority(&mut head, |authority| is_socket_authority(authority) || (has_fixed_destination && is_dummy_authority(authority)));
+            remove_dummy_authority(&mut head, |authority| {
+                is_socket_authority(authority) || (has_fixed_destination && is_dummy_authority(authority))
+            });
         }
         let destination = self.destination(&head, is_websocket, record)?;
-        // Inside a tunnel the scheme is ignored: the tunnel decides on TLS.
-        let is_https = !matches!(self.mode, HttpMode::Tunnel(_)) && scheme_uses_tls(&head.uri, is_websocket) == Some(true);
+        // Inside a tunnel the scheme is ignored, because the tunnel determines whether TLS is used.
+        let is_https =
+            !matches!(self.mode, HttpMode::Tunnel(_)) && scheme_uses_tls(&head.uri, is_websocket) == Some(true);
         let port = self.port(&destination.authority).or(is_https.then_some(443));
         record.set_dest(destination.authority.host().as_str(), port.unwrap_or(80));
         let method_override = method_override(&head, record)?;
-        let query = PolicyQuery { host: destination.authority.host(), port, is_https, head: &head, method_override, is_websocket };
+        let query = PolicyQuery {
+            host: destination.authority.host(),
+            port,
+            is_https,
+            head: &head,
+            method_override,
+            is_websocket,
+        };
         let path = self.select_path(&query, record)?;
         record.set_request(head.method.as_str(), path.path());
         if headers::requests_datagrams(&head.headers) {
@@ -91,20 +112,26 @@ impl Connection {
         let protocol = UpstreamProtocol::for_permit(&permit, head.version);
         finalize_head(&mut head, &destination, &path)?;
         let rules = body_rules(&self.limits, &body, protocol);
-        let can_await_continue = expects_continue && protocol != UpstreamProtocol::Http2 && matches!(body, InboundBody::Http1(_));
+        let can_await_continue =
+            expects_continue && protocol != UpstreamProtocol::Http2 && matches!(body, InboundBody::Http1(_));
         let (body, meter) = RequestBody::new(body);
         let (body, body_action) = credential::inject(&permit, &mut head, body.with_rules(rules), record)?;
         let secret = credential::prepare_leak_check(&permit, &mut head);
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
         let request = Request::from_parts(head, body);
-        // A body that is read here does not wait until the destination wants it.
-        let request = if can_await_continue && !body_action.requires_buffering() { with_expect_continue(request) } else { request };
+        // A body that is buffered here does not wait for the upstream's `100 Continue`.
+        let request = if can_await_continue && !body_action.requires_buffering() {
+            with_expect_continue(request)
+        } else {
+            request
+        };
         let (quota, in_flight) = (Rc::clone(&self.quota), call.in_flight());
         let forward = ForwardRequest { request, meter, pool, quota, in_flight, secret };
         Ok((permit, forward, body_action))
     }
 
-    /// Whether the requests come over a socket of the node, whose clients may know no host. Inside a CONNECT they do.
+    /// Returns whether requests arrive directly on a node-local socket, whose clients may not know
+    /// a host name. This is false inside a CONNECT tunnel.
     pub(super) fn is_on_socket(&self) -> bool {
         matches!(
             (&self.mode, &self.guest.app_socket),
@@ -112,11 +139,16 @@ impl Connection {
         )
     }
 
-    /// The destination, from the one place that may name it.
-    fn destination(&self, head: &request::Parts, is_websocket: bool, record: &mut Record) -> Result<Rc<ParsedAuthority>, Reason> {
+    /// Extracts the destination from the one source that is authoritative in this mode.
+    fn destination(
+        &self,
+        head: &request::Parts,
+        is_websocket: bool,
+        record: &mut Record,
+    ) -> Result<Rc<ParsedAuthority>, Reason> {
         let request::Parts { uri, headers, .. } = head;
         match &self.mode {
-            // As a server is asked: clients of Unix sockets know no proxies.
+            // Origin form, since Unix socket clients have no proxy support.
             HttpMode::Socket if uri.authority().is_none() => {
                 let Some(host) = headers.get(header::HOST) else {
                     record.set_detail("authority_mismatch");
@@ -126,7 +158,7 @@ impl Connection {
                 self.authority_cache.get_or_parse(host.as_bytes())
             }
             HttpMode::Proxy | HttpMode::Socket => {
-                // On the port, origin form is a request to the proxy itself.
+                // On the proxy port, an origin-form request addresses the proxy itself.
                 if scheme_uses_tls(uri, is_websocket).is_none() {
                     return Err(Reason::Unsupported);
                 }
@@ -146,7 +178,7 @@ impl Connection {
                     first.get_or_insert(destination);
                 }
                 match first {
-                    // Whatever its client knows of it, the socket leads to one destination.
+                    // The socket has a fixed destination, so the client need not name it.
                     None if self.is_on_socket() => {
                         self.authority_cache.get_or_parse(Authority::new(host, *port).to_string().as_bytes())
                     }
@@ -163,7 +195,8 @@ impl Connection {
         }
     }
 
-    /// Returns the path to decide and forward: the literal one if a rule grants it, otherwise the canonical one.
+    /// Returns the path to authorize and forward: the literal path if a rule grants it, otherwise
+    /// the canonical one.
     fn select_path(&self, query: &PolicyQuery<'_>, record: &mut Record) -> Result<CanonicalPath, Reason> {
         let request::Parts { method, uri, .. } = query.head;
         let Some(literal) = literal_path(method, uri) else { return canonical_path(method, uri, record) };
@@ -175,13 +208,15 @@ impl Connection {
             return Ok(literal);
         }
         canonical_path(method, uri, record).inspect_err(|_| {
-            let message = format!("{}; keys of an object store need a rule with literal_paths", record.fault_text());
+            let message = format!("{}; object store keys require a rule with literal_paths", record.fault_text());
             record.set_fault(message);
         })
     }
 
-    /// Decides on the named port. Without one it is 80, or 443 with TLS when 80 has no rule at all and 443 has: an upgrade
-    /// that the record notes. It never goes the other way.
+    /// Authorizes the request for its explicit port, or for port 80 if it has none.
+    ///
+    /// If no rule covers port 80 but one covers 443, a request without a port is upgraded to TLS,
+    /// which the audit record notes. Requests are never downgraded.
     fn decide(&self, query: &PolicyQuery<'_>, path: &CanonicalPath, record: &mut Record) -> Result<Permit, Reason> {
         let (decider, host) = (&self.guest.egress.decider, query.host);
         let input_for_port = |port| query.input(&self.workload, port, path);
@@ -195,7 +230,7 @@ impl Connection {
             decision => return decision,
         }
         record.set_dest(host.as_str(), 443);
-        // `None` instead of the proof that the request came without TLS: then it cannot leave without TLS either.
+        // Omitting the cleartext proof ensures that the request cannot be forwarded without TLS.
         let permit = decider.decide_request(input_for_port(443), None, record).map_err(|reason| match reason {
             Reason::TlsDowngrade => Reason::NoGrant,
             other => other,
@@ -205,20 +240,22 @@ impl Connection {
     }
 }
 
-/// What an app is told whose client has named nothing but the socket.
-const NO_HOST_MESSAGE: &str = "the call names no host: set Host or the authority to the destination, or call on the socket of a dependency, which leads to it by itself";
+/// Error message for a request whose only authority is the socket path.
+const NO_HOST_MESSAGE: &str =
+    "request has no host: set Host or :authority to the destination, or use a dependency's socket, which implies it";
 
-/// Whether an authority is one that people make up for clients that need some host in a URL: `http://docker/` or `http://unix/`.
+/// Returns whether `authority` is a dummy host for clients that require one in the URL, as in
+/// `http://docker/` or `http://unix/`.
 fn is_dummy_authority(authority: &[u8]) -> bool {
     !authority.iter().any(|byte| matches!(byte, b'.' | b'['))
 }
 
-/// Takes the authorities out of a head that name no host.
+/// Removes the URI authority and the `Host` header if they match `is_dummy`.
 fn remove_dummy_authority(head: &mut request::Parts, is_dummy: impl Fn(&[u8]) -> bool) {
     if head.uri.authority().is_some_and(|authority| is_dummy(authority.as_str().as_bytes())) {
         let mut parts = std::mem::take(&mut head.uri).into_parts();
         (parts.scheme, parts.authority) = (None, None);
-        // Without scheme and host, a path is an address by itself.
+        // A path alone is a valid URI.
         head.uri = Uri::from_parts(parts).unwrap_or_default();
     }
     if head.headers.get(header::HOST).is_some_and(|authority| is_dummy(authority.as_bytes())) {
@@ -226,7 +263,7 @@ fn remove_dummy_authority(head: &mut request::Parts, is_dummy: impl Fn(&[u8]) ->
     }
 }
 
-/// What a request asks for.
+/// The request attributes that a policy decision is based on.
 struct PolicyQuery<'a> {
     host: &'a Host,
     port: Option<u16>,
@@ -252,28 +289,33 @@ impl PolicyQuery<'_> {
             None if self.is_websocket => "a WebSocket handshake needs a rule with `upgrade: [websocket]`".to_owned(),
             None => return,
         };
-        record.set_fault(format!("no rule grants this call; {hint}"));
+        record.set_fault(format!("no rule grants this request; {hint}"));
     }
 }
 
-/// Notes that Host names something else than the target of a request, which alone decides.
+/// Notes in the audit record when `Host` differs from the request target. Only the target is used
+/// for the decision.
 pub(super) fn record_host_mismatch(headers: &HeaderMap, target: &Authority, default_port: u16, record: &mut Record) {
     let Some(host) = headers.get(header::HOST) else { return };
     let host = host.to_str().ok().and_then(|host| Authority::parse(host).ok());
-    let matches_target = |authority: &Authority| authority.host() == target.host() && authority.port_or(default_port) == target.port_or(default_port);
+    let matches_target = |authority: &Authority| {
+        authority.host() == target.host() && authority.port_or(default_port) == target.port_or(default_port)
+    };
     if !host.as_ref().is_some_and(matches_target) {
         record.set_detail("host_mismatch");
     }
 }
 
-/// The last step on every way to a destination: gives the head of a permitted request the form in which it is sent. What an
-/// app must not have a say in is put into it here, after everything that came from the app was checked.
+/// Rewrites the head of a permitted request into its outgoing form.
+///
+/// Every forwarded request passes through here last. Values that the app must not control are set
+/// here, after all app input has been checked.
 fn finalize_head(head: &mut request::Parts, destination: &ParsedAuthority, path: &CanonicalPath) -> Result<(), Reason> {
     join_cookies(&mut head.headers);
     rewrite_target(head, destination.canonical.clone(), path)
 }
 
-/// Passes an app's `Expect: 100-continue` on: its body is sent only when the destination wants it.
+/// Forwards the app's `Expect: 100-continue`, holding back the body until the upstream asks for it.
 fn with_expect_continue(request: Request<RequestBody>) -> Request<RequestBody> {
     let mut request = request.map(|body| body.with_continue_signal(ContinueSignal::default()));
     request.headers_mut().insert(header::EXPECT, HeaderValue::from_static(headers::CONTINUE));

@@ -1,4 +1,5 @@
-//! The start of an opaque tunnel: either side may speak first, and the client's bytes pass through a [`Tracker`].
+//! The opening phase of an opaque tunnel. Either side may send first, and the client's bytes pass
+//! through an [`SniTracker`].
 
 use std::io;
 use std::time::Duration;
@@ -12,11 +13,12 @@ use crate::protocol::client_hello::{ExpectedTls, SniTracker, SniViolation};
 use crate::proxy::copy::{CopyLimits, CopySide};
 use crate::reason::Reason;
 
-/// How long the likely start of a ClientHello waits for its rest, so that the upstream normally sees no part of a
-/// refused one. It is forwarded afterwards, in case it is a complete message of another protocol.
+/// How long to withhold a likely ClientHello prefix while waiting for the rest, so that the
+/// upstream normally sees no part of a rejected one. It is then forwarded, in case it is a complete
+/// message of another protocol.
 const PREFIX_DELAY: Duration = Duration::from_millis(500);
 
-/// A tunnel whose start has been carried.
+/// Both sides of a tunnel during its opening phase.
 pub(super) struct TunnelOpening {
     pub(super) caller: CopySide,
     pub(super) callee: CopySide,
@@ -26,11 +28,11 @@ pub(super) struct TunnelOpening {
     pub(super) to_caller: u64,
 }
 
-/// The reason why a tunnel ends before it is copied.
+/// The reason a tunnel ended during its opening phase.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OpeningError {
     Rejected(SniViolation),
-    /// A reset or a timeout, which the copy would not observe again.
+    /// A reset or timeout, which the copy loop would not observe again.
     Closed(Reason),
 }
 
@@ -39,7 +41,8 @@ impl TunnelOpening {
         Self { caller: caller.into(), callee: callee.into(), from_caller: 0, to_caller: 0 }
     }
 
-    /// Carries the tunnel until the client can send no further ClientHello. Leaves unsent bytes in `caller.first`.
+    /// Forwards data until the client can send no further ClientHello. Unsent client bytes remain
+    /// buffered in `caller`.
     pub(super) async fn check(&mut self, expected: ExpectedTls<'_>, bounds: &CopyLimits) -> Result<(), OpeningError> {
         let mut tracker = SniTracker::new(expected);
         tracker.client_sent(&std::mem::take(&mut self.caller.prefix))?;
@@ -50,7 +53,8 @@ impl TunnelOpening {
             let checked = if should_delay { Vec::new() } else { tracker.take_checked() };
             if !checked.is_empty() {
                 match send(&mut self.callee, &checked, &bounds.up, bounds.idle).await? {
-                    // The upstream accepts nothing more. The copy delivers what it sent last.
+                    // The upstream has stopped reading. The copy loop delivers its remaining
+                    // output.
                     0 => break,
                     sent => self.from_caller += sent as u64,
                 }
@@ -94,8 +98,10 @@ impl From<io::Error> for OpeningError {
     }
 }
 
-/// Sends at the endpoint's rate, and says how much: nothing when the receiver takes no more. Fails when it does not take
-/// all within `idle`.
+/// Writes `bytes` subject to the endpoint's bandwidth limit.
+///
+/// Returns the number written, or 0 if the peer has stopped reading. Fails if the write does not
+/// finish within `idle`.
 async fn send(peer: &mut CopySide, bytes: &[u8], limiter: &BandwidthLimiter, idle: Duration) -> io::Result<usize> {
     if limiter.chunk_size().is_some() {
         tokio::time::sleep(limiter.charge(bytes.len())).await;
@@ -108,8 +114,11 @@ async fn send(peer: &mut CopySide, bytes: &[u8], limiter: &BandwidthLimiter, idl
     sent.map(|()| bytes.len()).or_else(|error| handle_write_error(peer, error))
 }
 
-/// No failure where the receiver takes no more for good: it may have said something before, and the copy finds out again. A reset is noted
-/// for it, since the kernel tells of that only once.
+/// Maps a broken pipe or reset to a zero-length write, since the peer may have sent data that still
+/// has to be delivered.
+///
+/// The copy loop hits a broken pipe again by itself. A reset is saved for it, because the kernel
+/// reports that only once.
 fn handle_write_error(peer: &mut CopySide, error: io::Error) -> io::Result<usize> {
     match error.kind() {
         io::ErrorKind::BrokenPipe => {}
@@ -126,7 +135,7 @@ mod tests {
     use super::*;
     use crate::protocol::client_hello::tests::client_hello;
     use crate::proxy::copy::copy_bidirectional;
-    use crate::proxy::copy::stream::tests::{copy_limits, tcp_pair, closed_upstream};
+    use crate::proxy::copy::stream::tests::{closed_upstream, copy_limits, tcp_pair};
 
     #[tokio::test]
     async fn flushes_upstream_data_before_reset() {
@@ -136,7 +145,9 @@ mod tests {
         let mut opening = TunnelOpening::new(caller, Stream::Tcp(callee));
         assert_eq!(opening.check(ExpectedTls::Name("api.test"), &bounds).await, Ok(()));
         let copy = copy_bidirectional(opening.caller, opening.callee, bounds, pending());
-        let outcome = tokio::time::timeout(Duration::from_secs(20), copy).await.expect("the app is not waited for");
+        let outcome = tokio::time::timeout(Duration::from_secs(20), copy)
+            .await
+            .expect("copy should finish without waiting for the app");
         assert_eq!(outcome.close, Reason::Reset);
         let mut received = Vec::new();
         let end = app.read_to_end(&mut received).await;

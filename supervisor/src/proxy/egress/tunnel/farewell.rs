@@ -1,4 +1,4 @@
-//! What an app is told when its tunnel may not go on.
+//! Sends a final error to the app when its tunnel is rejected.
 
 use std::time::Duration;
 
@@ -11,26 +11,30 @@ use crate::net::stream::Stream;
 use crate::protocol::client_hello;
 use crate::reason::Reason;
 
-/// How long an app may take to read why its tunnel ends.
+/// Timeout for delivering the error to the app.
 const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ends a tunnel in which the app sent something that may not pass, and tells the app why.
+/// Sends the app an error for `reason`, if there is one, and closes the tunnel.
 pub(super) async fn close_with_error(mut client: Stream, reason: Reason, record: &mut Entry) {
     let Some(payload) = error_payload(reason, record) else { return client.abort().await };
     let sending = async {
         client.write_all(&payload).await?;
         client.shutdown().await?;
-        // What the app still sends would turn the end into a reset, which overtakes the text.
+        // Drain the app's data. Closing with unread data sends a reset, which could overtake the
+        // error.
         let mut discard = [0; 4096];
         while client.read(&mut discard).await? > 0 {}
         Ok::<_, std::io::Error>(())
     };
-    // It does not matter whether the app reads it.
+    // Delivery is best effort.
     let _ = tokio::time::timeout(REJECT_TIMEOUT, sending).await;
 }
 
-/// The answer to TLS that may not pass. TLS to a workload is a mistake that the app's author can correct, so it is
-/// text: TLS libraries fail on it, and logs, traces and some libraries show it. Else it is an alert, which all name.
+/// Returns the bytes to send in response to a rejected TLS handshake.
+///
+/// TLS to a workload is an error that the app's author can fix, so it gets a plaintext explanation.
+/// The handshake fails on it, and it shows up in logs, traces and some TLS libraries' errors. Other
+/// cases get an alert, which every TLS library reports by name.
 fn error_payload(reason: Reason, record: &mut Entry) -> Option<Vec<u8>> {
     match reason {
         Reason::AppTlsToWorkload => Some(raw_error_response(record, reason, "TLS")),

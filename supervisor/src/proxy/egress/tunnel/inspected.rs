@@ -1,4 +1,5 @@
-//! A tunnel whose rules look at requests: what the app says must be plaintext, or TLS that a rule lets us answer.
+//! Tunnels governed by HTTP rules. The app must send cleartext, or TLS that a rule allows the
+//! supervisor to intercept.
 
 use std::time::Duration;
 
@@ -14,10 +15,11 @@ use crate::protocol::client_hello::HANDSHAKE;
 use crate::proxy::egress::{GuestConnection, intercept, unless_drained};
 use crate::reason::Reason;
 
-/// How long an app may take to send its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The app's side with at least one byte of plaintext; `None`: the tunnel is over, and `record` says why.
+/// Returns the app's stream with at least one byte of plaintext buffered.
+///
+/// Returns `None` if the tunnel was closed instead, with the reason in `record`.
 pub(super) async fn into_plaintext(
     guest: &GuestConnection,
     client: PrefixedStream,
@@ -27,7 +29,7 @@ pub(super) async fn into_plaintext(
     record: &mut Record,
 ) -> Option<PrefixedStream> {
     let client = read_first_bytes(guest, client, record).await?;
-    // The HTTP parser refuses other protocols.
+    // Anything that is not TLS goes to the HTTP parser, which rejects other protocols.
     if client.prefix().first() != Some(&HANDSHAKE) {
         return Some(client);
     }
@@ -41,7 +43,8 @@ pub(super) async fn into_plaintext(
     None
 }
 
-/// Whether the active policy lets the supervisor answer the app's TLS in such a tunnel. True while there is no policy.
+/// Returns whether the active policy intercepts TLS to `host:port`. Returns `true` if no policy is
+/// loaded.
 pub(crate) fn is_intercepted(guest: &GuestConnection, host: &Host, port: u16) -> bool {
     let Some(policy) = guest.egress.policy.load() else { return true };
     let workload = guest.spec.workload.id.as_str();
@@ -53,7 +56,11 @@ pub(crate) fn is_intercepted(guest: &GuestConnection, host: &Host, port: u16) ->
 }
 
 /// Waits for the app's first bytes.
-async fn read_first_bytes(guest: &GuestConnection, client: PrefixedStream, record: &mut Record) -> Option<PrefixedStream> {
+async fn read_first_bytes(
+    guest: &GuestConnection,
+    client: PrefixedStream,
+    record: &mut Record,
+) -> Option<PrefixedStream> {
     let (first, mut stream) = client.into_parts();
     let mut first = first.to_vec();
     if first.is_empty() {

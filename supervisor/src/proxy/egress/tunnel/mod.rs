@@ -1,10 +1,10 @@
-//! A tunnel to one destination, however it was asked for: CONNECT, SOCKS5 or a fixed dependency.
+//! Tunnels to a single destination, opened by CONNECT, SOCKS5 or a declared dependency.
 //!
 //! ```text
-//! open   decide(opaque) -> granted: dial                                                        -> Opaque
-//!                      \-> only rules with an `http` block: decide(connect), nothing is dialled -> Inspected
-//! carry  Opaque:    `opaque`     the first bytes are checked, then all are copied under the one permit
-//!        Inspected: `inspected`  the app's TLS is answered or refused, then `http` serves the requests inside, each decided
+//! open  decide(opaque) -> granted: dial                                               -> Opaque
+//!                     \-> only rules with an `http` block: decide(connect), no dial   -> Inspected
+//! run   Opaque:    check the first bytes, then copy everything under the one permit
+//!       Inspected: terminate or reject the app's TLS, then authorize each inner HTTP request
 //! ```
 
 mod begin;
@@ -23,31 +23,35 @@ use crate::authz::Permit;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::reason::Reason;
 
-/// What a tunnel turned out to be.
+/// An authorized tunnel.
 pub(super) enum OpenTunnel {
-    /// A rule without an `http` block: bytes are copied.
+    /// Granted by a rule without an `http` block. Bytes are copied unchanged.
     Opaque { permit: Permit, upstream: Stream },
-    /// Only rules with an `http` block: requests are decided one by one, nothing is dialled yet.
+    /// Covered only by rules with an `http` block. Each request is authorized separately, and
+    /// nothing has been dialed yet.
     Inspected { host: Host, port: u16, to_workload: bool, intercept: bool },
 }
 
-/// Where the requests inside a tunnel go.
+/// The destination of the requests inside a tunnel.
 pub(super) struct TunnelTarget {
-    /// Host of the tunnel.
     pub(super) host: Host,
-    /// Port of the tunnel.
     pub(super) port: u16,
 }
 
-/// Decides and, for an opaque tunnel, dials.
-pub(super) async fn open(guest: &GuestConnection, host: &Host, port: u16, record: &mut Record) -> Result<OpenTunnel, Reason> {
+/// Authorizes a tunnel and, if it is opaque, dials the upstream.
+pub(super) async fn open(
+    guest: &GuestConnection,
+    host: &Host,
+    port: u16,
+    record: &mut Record,
+) -> Result<OpenTunnel, Reason> {
     record.set_dest(host.as_str(), port);
     let decider = &guest.egress.decider;
     let input = Input::egress_connect(guest.spec.workload.id.as_str(), host, port);
     let permit = match decider.decide(input.opaque(), record) {
         Ok(permit) => permit,
         Err(Reason::NeedsOpaqueGrant) => {
-            // Opens nothing by itself: each request inside is decided before anything is dialled.
+            // This permit is never used to dial. Each inner request needs its own.
             let connect_permit = decider.decide(input, record)?;
             let targets = connect_permit.policy().egress_targets(guest.spec.workload.id.as_str(), host, port);
             let (mut to_workload, mut intercept) = (false, false);
@@ -65,8 +69,13 @@ pub(super) async fn open(guest: &GuestConnection, host: &Host, port: u16, record
     Ok(OpenTunnel::Opaque { permit, upstream })
 }
 
-/// As [`open`], for a name that is not checked yet.
-pub(super) async fn open_by_name(guest: &GuestConnection, name: &str, port: u16, record: &mut Record) -> Result<OpenTunnel, Reason> {
+/// Like [`open`], but parses the host name first.
+pub(super) async fn open_by_name(
+    guest: &GuestConnection,
+    name: &str,
+    port: u16,
+    record: &mut Record,
+) -> Result<OpenTunnel, Reason> {
     let Ok(host) = Host::parse(name) else {
         record.deny(Reason::BadDestination);
         return Err(Reason::BadDestination);
@@ -74,8 +83,10 @@ pub(super) async fn open_by_name(guest: &GuestConnection, name: &str, port: u16,
     open(guest, &host, port, record).await
 }
 
-/// Carries an opaque tunnel to its end. For an inspected tunnel, returns the app's side with at least one byte of
-/// plaintext. `None`: the tunnel is over, and `record` says why.
+/// Runs an opaque tunnel to completion and returns `None`.
+///
+/// For an inspected tunnel, returns the app's stream with at least one byte of plaintext buffered,
+/// or `None` if the tunnel closed first. The audit record then holds the reason.
 pub(super) async fn run(
     guest: &GuestConnection,
     opened: OpenTunnel,
@@ -89,7 +100,8 @@ pub(super) async fn run(
         }
         OpenTunnel::Inspected { host, port, to_workload, intercept } => {
             let destination = TunnelTarget { host, port };
-            let client = inspected::into_plaintext(guest, client, &destination, to_workload, intercept, &mut record).await?;
+            let client =
+                inspected::into_plaintext(guest, client, &destination, to_workload, intercept, &mut record).await?;
             Some((client, destination))
         }
     }

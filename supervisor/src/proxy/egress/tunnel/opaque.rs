@@ -1,9 +1,10 @@
-//! An opaque tunnel: its begin is checked, then all bytes are copied under one permit.
+//! Opaque tunnels: the opening bytes are checked for SNI, then everything is copied under one
+//! permit.
 
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 
-use super::begin::{TunnelOpening, OpeningError};
+use super::begin::{OpeningError, TunnelOpening};
 use super::farewell::close_with_error;
 use crate::audit::Record;
 use crate::authz::{Permit, until_revoked};
@@ -19,8 +20,14 @@ use crate::proxy::egress::GuestConnection;
 use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
-/// Carries the tunnel to its end.
-pub(super) async fn run(guest: &GuestConnection, permit: Permit, upstream: Stream, client: PrefixedStream, mut record: Record) {
+/// Runs the tunnel to completion.
+pub(super) async fn run(
+    guest: &GuestConnection,
+    permit: Permit,
+    upstream: Stream,
+    client: PrefixedStream,
+    mut record: Record,
+) {
     let mut close_watcher = CloseWatcher::new(&guest.endpoint, &guest.egress.policy);
     record.write_open();
     let bounds = CopyLimits {
@@ -54,7 +61,8 @@ pub(super) async fn run(guest: &GuestConnection, permit: Permit, upstream: Strea
         }
     }
     let mut record = record.into_sent();
-    let outcome = copy::copy_bidirectional(opening.caller, opening.callee, bounds, until_terminated(&mut close_watcher)).await;
+    let outcome =
+        copy::copy_bidirectional(opening.caller, opening.callee, bounds, until_terminated(&mut close_watcher)).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);
     guest.set_close_reason(outcome.close);
@@ -70,7 +78,7 @@ fn expected_tls(permit: &Permit) -> ExpectedTls<'_> {
     }
 }
 
-/// Records the violation, tells the client, and closes both sides.
+/// Records the violation, sends the client an error, and closes both sides.
 async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniViolation, record: Record) {
     let reason = if violation == SniViolation::UnexpectedTls { Reason::AppTlsToWorkload } else { Reason::SniMismatch };
     guest.set_close_reason(reason);
@@ -84,7 +92,9 @@ async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniV
         }
         SniViolation::NoName => {
             record.set_detail(client_hello::NO_SNI);
-            record.set_fault("the ClientHello has no server name; send SNI, or add `sni: optional` to the rule".to_owned());
+            record.set_fault(
+                "the ClientHello has no server name; send SNI, or add `sni: optional` to the rule".to_owned(),
+            );
         }
         SniViolation::Malformed => record.set_detail(client_hello::MALFORMED),
         SniViolation::TooLong => record.set_detail(client_hello::TOO_LONG),

@@ -1,5 +1,7 @@
-//! HTTP on a port, in both versions: every request is checked, decided and re-made before the app sees it. `serve`
-//! carries the connection; this module decides each request and says where it goes.
+//! Inbound HTTP/1.1 and HTTP/2.
+//!
+//! Every request is validated, authorized and rebuilt before it reaches the app. The shared HTTP
+//! server drives the connection; this module authorizes and routes each request.
 
 mod prepare;
 
@@ -15,11 +17,11 @@ use nova_engine::input::Direction;
 use super::origin::ForwardedHeaders;
 use super::token::BearerAuth;
 use super::{Ingress, xfcc};
-use crate::audit::{AuditSink, RecordKind, Record};
+use crate::audit::{AuditSink, Record, RecordKind};
 use crate::authz::{Decider, Permit};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::{Caller, HttpLimits, Identified};
-use crate::dial::{PoolKey, Pool, UpstreamProtocol};
+use crate::dial::{Pool, PoolKey, UpstreamProtocol};
 use crate::endpoint::port::OpenPort;
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec};
@@ -27,10 +29,10 @@ use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
 use crate::proxy::serve;
-use crate::proxy::serve::{CallState, AuthorityCache, PreparedRequest, ProxySide};
+use crate::proxy::serve::{AuthorityCache, CallState, PreparedRequest, ProxySide};
 use crate::reason::Reason;
 
-/// What is the same for every request of a connection, computed once.
+/// Per-connection state shared by all requests.
 struct Connection<'a> {
     ingress: &'a Ingress,
     endpoint: Arc<Endpoint>,
@@ -38,19 +40,19 @@ struct Connection<'a> {
     caller: Caller,
     connect_permit: Permit,
     bearer: BearerAuth,
-    /// The version of HTTP that the app speaks.
+    /// The app's HTTP version.
     protocol: UpstreamProtocol,
     pool: Rc<Pool>,
     quota: Rc<UpstreamQuota>,
     xfcc: Option<HeaderValue>,
     origin: ForwardedHeaders,
     bounds: HttpLimits,
-    /// Whether a request was allowed.
+    /// Whether any request has been allowed.
     served: Cell<bool>,
     authority_cache: AuthorityCache,
 }
 
-/// Serves the connection until it ends, the endpoint closes, or the policy no longer allows it.
+/// Serves the connection until it ends, the endpoint closes or the policy revokes it.
 pub(super) async fn serve(
     ingress: &Ingress,
     mut conn: Identified,
@@ -59,7 +61,9 @@ pub(super) async fn serve(
     stream: Stream,
     protocol: UpstreamProtocol,
 ) {
-    let close_watcher = ingress.close_watcher(&conn, port).with_eviction(conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip())));
+    let close_watcher = ingress
+        .close_watcher(&conn, port)
+        .with_eviction(conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip())));
     let bounds = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
         pool: pool_for(ingress, &conn, &connect_permit, protocol, bounds.response_head),
@@ -84,7 +88,7 @@ pub(super) async fn serve(
         conn.record.mark_served();
     }
     if let Some(rejection) = outcome.violation {
-        // No denial if a request was allowed before: that has reached the app.
+        // If an earlier request already reached the app, record a failure rather than a denial.
         if has_served {
             conn.record.fail(Reason::Malformed)
         } else {
@@ -134,7 +138,11 @@ impl ProxySide for Connection<'_> {
         record
     }
 
-    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
+    fn prepare(
+        &self,
+        request: Request<InboundBody>,
+        call: &CallState,
+    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         self.prepare_request(request, call)
     }
 
@@ -171,16 +179,27 @@ impl Connection<'_> {
     }
 }
 
-/// Connections to the app for this caller. One without an identity shares none: its address may be another's next time.
-fn pool_for(ingress: &Ingress, conn: &Identified, connect_permit: &Permit, protocol: UpstreamProtocol, limits: MessageLimits) -> Rc<Pool> {
+/// Returns the pool of app connections for this caller.
+///
+/// Anonymous callers get a private pool, because their address may later belong to a different
+/// client.
+fn pool_for(
+    ingress: &Ingress,
+    conn: &Identified,
+    connect_permit: &Permit,
+    protocol: UpstreamProtocol,
+    limits: MessageLimits,
+) -> Rc<Pool> {
     let pools = ingress.dialer.pools();
     match &conn.caller.identity {
-        Some(identity) => pools.get(PoolKey::for_guest(&conn.spec, connect_permit, &identity.cert_sha256, protocol, limits)),
+        Some(identity) => {
+            pools.get(PoolKey::for_guest(&conn.spec, connect_permit, &identity.cert_sha256, protocol, limits))
+        }
         None => pools.new_private((&conn.spec.pod_uid, conn.spec.generation), protocol, limits),
     }
 }
 
-/// What the app is told about the origin of this caller's requests.
+/// Builds the forwarding headers for this caller's requests.
 fn origin(conn: &Identified, connect_permit: &Permit) -> ForwardedHeaders {
     let port = connect_permit.input().port().and_then(|name| conn.spec.workload.port(name));
     let is_tls = port.is_some_and(|port| port.mode.properties().tls);

@@ -1,4 +1,4 @@
-//! One request: checked, decided, and re-made from what was decided.
+//! Validation, authorization and rewriting of an inbound request.
 
 use std::rc::Rc;
 
@@ -9,7 +9,7 @@ use nova_model::host::Authority;
 use super::Connection;
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::conn::body::{InboundBody, ResponseBody, RequestBody};
+use crate::conn::body::{InboundBody, RequestBody, ResponseBody};
 use crate::conn::canonical_path;
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::credentials::BodyAction;
@@ -18,20 +18,34 @@ use crate::protocol::headers;
 use crate::protocol::headers::join_cookies;
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
-    CallState, ParsedAuthority, PreparedRequest, is_websocket_upgrade, body_rules, check_fields, method_override, request_input, rewrite_target,
+    CallState, ParsedAuthority, PreparedRequest, body_rules, check_fields, is_websocket_upgrade, method_override,
+    request_input, rewrite_target,
 };
 use crate::reason::Reason;
 
 impl Connection<'_> {
-    /// Checks, decides and re-makes a request; `Err` is the refusal to answer with. What is decided is what is sent.
-    pub(super) fn prepare_request(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
+    /// Validates and authorizes a request, then rebuilds it from the authorized values so that the
+    /// app receives exactly the request that the policy evaluated.
+    ///
+    /// On denial, returns the response to send to the client.
+    pub(super) fn prepare_request(
+        &self,
+        request: Request<InboundBody>,
+        call: &CallState,
+    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.open_record();
         let format = ErrorFormat::from_headers(request.headers());
         let has_expect = request.headers().contains_key(header::EXPECT);
         match self.authorize(request, call, &mut record) {
-            Ok((permit, forward)) => {
-                Ok(PreparedRequest { permit, forward, body: BodyAction::Pass, record, error_format: format, expects_continue: has_expect, summary: None })
-            }
+            Ok((permit, forward)) => Ok(PreparedRequest {
+                permit,
+                forward,
+                body: BodyAction::Pass,
+                record,
+                error_format: format,
+                expects_continue: has_expect,
+                summary: None,
+            }),
             Err(reason) => {
                 record.deny(reason);
                 Err(Box::new(error_response(&mut record, reason, None, format)))
@@ -39,7 +53,12 @@ impl Connection<'_> {
         }
     }
 
-    fn authorize(&self, request: Request<InboundBody>, call: &CallState, record: &mut Record) -> Result<(Permit, ForwardRequest), Reason> {
+    fn authorize(
+        &self,
+        request: Request<InboundBody>,
+        call: &CallState,
+        record: &mut Record,
+    ) -> Result<(Permit, ForwardRequest), Reason> {
         let (mut head, body) = request.into_parts();
         record.set_request(head.method.as_str(), "");
         check_fields(&head, &body, &self.bounds.request_head, record)?;
@@ -51,7 +70,7 @@ impl Connection<'_> {
                 return Err(reason);
             }
         };
-        // The host that the caller named, and the port that it really called.
+        // Record the host from the request, but the port that the connection arrived on.
         record.set_dest(authority.authority.host().as_str(), self.local_port().1);
         let path = canonical_path(&head.method, &head.uri, record)?;
         record.set_request(head.method.as_str(), path.path());
@@ -86,8 +105,10 @@ impl Connection<'_> {
         Ok((permit, forward))
     }
 
-    /// The one destination that a request names: in its target, in Host, or in both, and then both say the same. A
-    /// request of HTTP/1.0 may name none, as health checks of load balancers do: it means the workload.
+    /// Returns the request's authority, from the request target or the `Host` header.
+    ///
+    /// If both are present they must agree. An HTTP/1.0 request may have neither, as is common for
+    /// load balancer health checks, and then defaults to the workload ID.
     fn request_authority(&self, head: &request::Parts, record: &mut Record) -> Result<Rc<ParsedAuthority>, Reason> {
         let uri = &head.uri;
         let target = uri.authority().map(|target| target.as_str());
@@ -111,7 +132,7 @@ impl Connection<'_> {
         Err(Reason::BadDestination)
     }
 
-    /// Name and number of the port that was called.
+    /// Returns the name and number of the port that accepted the connection.
     pub(super) fn local_port(&self) -> (&str, u16) {
         let name = self.connect_permit.input().port().unwrap_or_default();
         let number = self.spec.workload.port(name).map(|port| port.port);

@@ -1,4 +1,4 @@
-//! Envoy as a forward proxy: one listener for each thing that a row asks of it.
+//! Configures Envoy as a forward proxy, with one listener per benchmark configuration.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -10,13 +10,14 @@ use super::{Hosts, LARGE_PATH, LOCKED_PATH, ORDERS_PATH};
 use crate::bench::stand::{Proxy, Testbed, WORKERS, path_string};
 use crate::bench::upstream::BEARER_TOKEN;
 
-/// Sockets in the folder of the stand.
+/// Socket names in the testbed directory.
 pub(super) const PLAIN_SOCKET: &str = "envoy-open.sock";
 pub(super) const TLS_SOCKET: &str = "envoy-tls.sock";
 pub(super) const CREDENTIAL_SOCKET: &str = "envoy-key.sock";
 pub(super) const INTERCEPT_SOCKET: &str = "envoy-look.sock";
 
-/// More connections than are ever opened: its default of 1,024 would be measured instead of the proxy.
+/// Circuit breaker threshold, above any connection count in the benchmark. Envoy's default of 1,024
+/// would limit the results.
 const MAX_CONNECTIONS: u32 = 20_000;
 
 pub(super) fn start(
@@ -49,7 +50,11 @@ pub(super) fn start(
 
 fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr, tcp_addr: SocketAddr) -> Value {
     let pipe = |name: &str| json!({"pipe": {"path": dir.join(name)}});
-    let plain_rules = [allow_get(&hosts.plain_host(), ORDERS_PATH), allow_get(&hosts.plain_host(), LARGE_PATH), allow_connect(&hosts.raw_host())];
+    let plain_rules = [
+        allow_get(&hosts.plain_host(), ORDERS_PATH),
+        allow_get(&hosts.plain_host(), LARGE_PATH),
+        allow_connect(&hosts.raw_host()),
+    ];
     let tls_rules = [allow_get(&hosts.tls_host(), ORDERS_PATH)];
     let credential_rules = [allow_get(&hosts.credential_host(), LOCKED_PATH)];
     let intercept_rules = [allow_get(&hosts.intercept_host(), ORDERS_PATH)];
@@ -86,7 +91,7 @@ fn header(name: &str, value: &str) -> Value {
     json!({"header": {"name": name, "string_match": {"exact": value}}})
 }
 
-/// What is done with requests: where they may go, and what is added to them.
+/// HTTP connection manager settings: RBAC permissions, routes and added headers.
 struct HcmConfig {
     permissions: Vec<Value>,
     virtual_host: Value,
@@ -165,7 +170,7 @@ fn cluster(name: &str, dns: SocketAddr, tls: Option<Value>) -> Value {
     cluster
 }
 
-/// One cache of names, by the same server that the supervisor asks.
+/// Returns the shared DNS cache configuration, which uses the same DNS server as the supervisor.
 fn dns_cache_config(dns: SocketAddr) -> Value {
     json!({
         "name": "names",

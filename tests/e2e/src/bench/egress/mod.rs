@@ -1,7 +1,7 @@
-//! Calls of a workload: Envoy as a forward proxy and the supervisor's egress.
+//! Egress benchmark: compares the supervisor with Envoy as a forward proxy.
 //!
 //! ```text
-//! callers --+-- Envoy ------------- Unix socket or TCP --+
+//! clients --+-- Envoy ------------- Unix socket or TCP --+
 //!           +-- nova-supervisor --- guest link ----------+-- upstream, plain or TLS
 //!           +-- nova-relay, muxer, nova-supervisor ------+
 //! ```
@@ -21,9 +21,9 @@ use tokio_rustls::TlsConnector;
 
 use super::call::{Target, Transport, Tunnel};
 use super::caller::Client;
-use super::case::{Case, Pattern, Denial, Row};
+use super::case::{Case, Denial, Pattern, Row};
 use super::load::block_on;
-use super::stand::{IdleCase, Proxy, Testbed, TOKEN, free_address, path_string};
+use super::stand::{IdleCase, Proxy, TOKEN, Testbed, free_address, path_string};
 use super::upstream::{BEARER_TOKEN, Upstream};
 use crate::lab::files::write_secret;
 use crate::lab::pki::Ca;
@@ -36,7 +36,8 @@ const ORDERS_PATH: &str = "/v1/orders/";
 const LARGE_PATH: &str = "/large";
 const LOCKED_PATH: &str = "/v1/locked";
 
-/// The upstream's names and ports. Every name is the same host; which one is called says which rule is meant.
+/// The upstream's ports. All host names resolve to the same upstream; the name only selects the
+/// policy rule.
 struct Hosts {
     plain_port: u16,
     tls_port: u16,
@@ -64,7 +65,7 @@ impl Hosts {
     }
 }
 
-/// The ways out, and whom an app inside of TLS believes.
+/// The routes through each proxy, and the TLS connectors for intercepted connections.
 struct Routes {
     dir: std::path::PathBuf,
     envoy_tcp: SocketAddr,
@@ -75,7 +76,7 @@ struct Routes {
     relayed_pod_ca_connector: TlsConnector,
 }
 
-/// Starts upstream and proxies.
+/// Starts the upstream and the proxies.
 pub(super) fn start(bins: &Path, envoy: &Path) -> anyhow::Result<Testbed> {
     let mut testbed = Testbed::new()?;
     let dir = testbed.dir().to_owned();
@@ -111,13 +112,19 @@ fn start_dns(testbed: &mut Testbed, bins: &Path) -> anyhow::Result<SocketAddr> {
         argv.extend(["--record".into(), format!("{name}.bench.test=127.0.0.1")]);
     }
     testbed.start("dns", &argv)?;
-    // It answers TCP as well.
+    // The DNS server also listens on TCP.
     testbed.wait_for_port("dns", addr)?;
     Ok(addr)
 }
 
-/// Gives the proxy port of the guest behind the relay.
-fn start_nova(testbed: &mut Testbed, bins: &Path, ca: &Ca, hosts: &Hosts, dns: SocketAddr) -> anyhow::Result<SocketAddr> {
+/// Starts the supervisor and a relayed guest. Returns the address of the relay's proxy port.
+fn start_nova(
+    testbed: &mut Testbed,
+    bins: &Path,
+    ca: &Ca,
+    hosts: &Hosts,
+    dns: SocketAddr,
+) -> anyhow::Result<SocketAddr> {
     let dir = testbed.dir().to_owned();
     let extra_config = format!(
         "\n[resolver]\nservers = [\"{dns}\"]\n\n[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n\n[credentials]\ndir = \"{}\"\n",
@@ -209,8 +216,16 @@ impl Routes {
             ]
         };
         let mut plain_rows = proxied(&self.hosts.plain_host(), "/v1/orders/42", self.envoy(envoy::PLAIN_SOCKET));
-        plain_rows
-            .insert(1, absolute_form_row("Envoy, TCP", ENVOY, Transport::Tcp(self.envoy_tcp), &self.hosts.plain_host(), "/v1/orders/42"));
+        plain_rows.insert(
+            1,
+            absolute_form_row(
+                "Envoy, TCP",
+                ENVOY,
+                Transport::Tcp(self.envoy_tcp),
+                &self.hosts.plain_host(),
+                "/v1/orders/42",
+            ),
+        );
         let tls_rows = proxied(&self.hosts.tls_host(), "/v1/orders/42", self.envoy(envoy::TLS_SOCKET));
         let credential_rows = proxied(&self.hosts.credential_host(), LOCKED_PATH, self.envoy(envoy::CREDENTIAL_SOCKET));
         let tunnel_rows = |path: &str, method: &str| self.tunnel_rows(&format!("{method} {path} HTTP/1.1"));
@@ -219,32 +234,35 @@ impl Routes {
         let denied = Tunnel::Socks("other.bench.test".into(), plain);
         new_tunnels.insert(
             2,
-            self.tunnel_row("nova, SOCKS5, guest link", NOVA, self.nova(), (socks, denied), "GET /v1/orders/42 HTTP/1.1"),
+            self.tunnel_row(
+                "nova, SOCKS5, guest link",
+                NOVA,
+                self.nova(),
+                (socks, denied),
+                "GET /v1/orders/42 HTTP/1.1",
+            ),
         );
         for row in new_tunnels.iter_mut().filter(|row| row.proxy == NOVA) {
             row.audit_kind = Some("close");
         }
         let case = |id, title, clients, pattern, rows| Case { id, title, clients, pattern, rows };
         Ok(vec![
-            keep_alive("absolute-form", "absolute form, plaintext to the destination, keep-alive", 64, plain_rows),
-            keep_alive("tls", "absolute form, TLS to the destination, keep-alive", 64, tls_rows),
-            keep_alive("credential", "the same with a credential put in", 64, credential_rows),
-            keep_alive(
-                "intercepted",
-                "the app's own TLS answered, TLS to the destination, keep-alive",
-                64,
-                self.intercepted_rows()?,
-            ),
+            keep_alive("absolute-form", "absolute form, plaintext upstream, keep-alive", 64, plain_rows),
+            keep_alive("tls", "absolute form, TLS upstream, keep-alive", 64, tls_rows),
+            keep_alive("credential", "absolute form, TLS upstream, credential injection", 64, credential_rows),
+            keep_alive("intercepted", "TLS interception, TLS upstream, keep-alive", 64, self.intercepted_rows()?),
             case("new-tunnel", "new tunnel for each request", 64, Pattern::ConnectionPerRequest, new_tunnels),
-            keep_alive("megabyte", "1 MiB answers in tunnels", 16, tunnel_rows("/large", "GET")),
-            case("download", "512 MiB answers in one tunnel", 1, Pattern::Download, tunnel_rows("/huge", "GET")),
+            keep_alive("megabyte", "1 MiB responses in tunnels", 16, tunnel_rows("/large", "GET")),
+            case("download", "512 MiB responses in one tunnel", 1, Pattern::Download, tunnel_rows("/huge", "GET")),
             case("upload", "upload in one tunnel", 1, Pattern::Upload, tunnel_rows("/sink", "POST")),
         ])
     }
 
     fn tunnel_rows(&self, request_line: &str) -> Vec<Row> {
         let connect_to = |host: &str| Tunnel::Connect(format!("{host}.bench.test:{}", self.hosts.plain_port));
-        let row = |name, proxy, transport| self.tunnel_row(name, proxy, transport, (connect_to("raw"), connect_to("other")), request_line);
+        let row = |name, proxy, transport| {
+            self.tunnel_row(name, proxy, transport, (connect_to("raw"), connect_to("other")), request_line)
+        };
         vec![
             row("Envoy, CONNECT, Unix socket", ENVOY, self.envoy(envoy::PLAIN_SOCKET)),
             row("nova, CONNECT, guest link", NOVA, self.nova()),
@@ -260,15 +278,18 @@ impl Routes {
         (allowed, denied): (Tunnel, Tunnel),
         request_line: &str,
     ) -> Row {
-        let request = format!("{request_line}\r\nhost: {}\r\ncontent-length: {}\r\n\r\n", self.hosts.raw_host(), u64::MAX >> 8);
-        let request = if request_line.starts_with("POST") { request } else { request_head(request_line, &self.hosts.raw_host()) };
+        let request =
+            format!("{request_line}\r\nhost: {}\r\ncontent-length: {}\r\n\r\n", self.hosts.raw_host(), u64::MAX >> 8);
+        let request =
+            if request_line.starts_with("POST") { request } else { request_head(request_line, &self.hosts.raw_host()) };
         let relayed = proxy == NOVA && matches!(transport, Transport::Tcp(_));
         let target = Target { transport, tunnel: Some(allowed), tls: None, request: request.into() };
         let denials = vec![(Target { tunnel: Some(denied), ..target.clone() }, Denial::ConnectFails)];
         Row { name, proxy, relayed, target, denied: denials, audit_kind: None }
     }
 
-    /// A peer that answers TLS in a tunnel is asked without the tunnel, which costs it nothing per request.
+    /// Builds the TLS interception rows. Envoy terminates TLS without a tunnel, which does not
+    /// affect its cost per request.
     fn intercepted_rows(&self) -> anyhow::Result<Vec<Row>> {
         let host = self.hosts.intercept_host();
         let name = ServerName::try_from("look.bench.test")?;
@@ -278,8 +299,9 @@ impl Routes {
             let request = |request_line: &str| request_head(request_line, &host).into();
             let tls = Some((name.clone(), tls.clone()));
             let target = Target { transport, tunnel, tls, request: request("GET /v1/orders/42 HTTP/1.1") };
-            let denials = ["POST /v1/orders/42 HTTP/1.1", "GET /v2/orders/42 HTTP/1.1"]
-                .map(|request_line| (target.with_request(&request_head(request_line, &host)), Denial::ForbiddenOrClosed));
+            let denials = ["POST /v1/orders/42 HTTP/1.1", "GET /v2/orders/42 HTTP/1.1"].map(|request_line| {
+                (target.with_request(&request_head(request_line, &host)), Denial::ForbiddenOrClosed)
+            });
             let audit_kind = (proxy == NOVA).then_some("request");
             Row { name: row_name, proxy, relayed, target, denied: denials.into(), audit_kind }
         };
@@ -300,7 +322,11 @@ impl Routes {
             request: request_head("GET /v1/orders/42 HTTP/1.1", &self.hosts.raw_host()).into(),
         };
         vec![
-            IdleCase { name: "Envoy, connection to the proxy", proxy: ENVOY, target: persistent(self.envoy(envoy::PLAIN_SOCKET)) },
+            IdleCase {
+                name: "Envoy, connection to the proxy",
+                proxy: ENVOY,
+                target: persistent(self.envoy(envoy::PLAIN_SOCKET)),
+            },
             IdleCase { name: "nova, connection to the proxy", proxy: NOVA, target: persistent(self.nova()) },
             IdleCase { name: "Envoy, CONNECT tunnel", proxy: ENVOY, target: tunnel(self.envoy(envoy::PLAIN_SOCKET)) },
             IdleCase { name: "nova, CONNECT tunnel", proxy: NOVA, target: tunnel(self.nova()) },
@@ -308,7 +334,7 @@ impl Routes {
     }
 }
 
-/// Requests in absolute form.
+/// Builds a row that sends absolute-form requests.
 fn absolute_form_row(name: &'static str, proxy: usize, transport: Transport, host: &str, path: &'static str) -> Row {
     let relayed = proxy == NOVA && matches!(transport, Transport::Tcp(_));
     let target = absolute_target(transport, host, "GET", path);
@@ -316,7 +342,10 @@ fn absolute_form_row(name: &'static str, proxy: usize, transport: Transport, hos
     let denials = vec![
         (absolute_target(target.transport.clone(), host, "POST", path), Denial::ForbiddenOrClosed),
         (absolute_target(target.transport.clone(), host, "GET", "/v2/orders/42"), Denial::ForbiddenOrClosed),
-        (absolute_target(target.transport.clone(), &format!("other.bench.test:{port}"), "GET", path), Denial::ForbiddenOrClosed),
+        (
+            absolute_target(target.transport.clone(), &format!("other.bench.test:{port}"), "GET", path),
+            Denial::ForbiddenOrClosed,
+        ),
     ];
     Row { name, proxy, relayed, target, denied: denials, audit_kind: (proxy == NOVA).then_some("request") }
 }
@@ -330,20 +359,19 @@ fn request_head(request_line: &str, host: &str) -> String {
     format!("{request_line}\r\nhost: {host}\r\nuser-agent: nova-lab\r\naccept: */*\r\n\r\n")
 }
 
-/// Said of the whole section.
-pub(super) const DESCRIPTION: &str = "\
-64 callers (16 for 1 MiB answers, one for long streams); callers, proxy and destination share the same cores, so what comes \
-per second is context and CPU per request, tunnel or MiB is the figure. Every proxy has two threads, asks the same DNS server, \
-was seen to serve what its rules name, and to refuse another method, path, host and tunnel. TLS is 1.3 with P-256.
-
-- Envoy: dynamic forward proxy, RBAC on authority, method and path (CONNECT: authority), no log. With a credential: a header that \
-its route adds. It speaks no SOCKS5. In the place of a tunnel whose TLS is answered it has a listener that answers TLS, with one \
-certificate.
-- nova: the request gate, canonical path, one decision per request or tunnel (signed bundle, Rego), the address guard, the first \
-bytes of tunnels, headers cleaned, one audit line per request and two per tunnel in a file; the bench fails when one is missing.
-- CPU is user and system time of the proxy's process, all threads. *guest link*: the caller says the relay's hello itself, so there \
-is one hop as with Envoy. *through nova-relay*: the real relay and an emulated muxer in between, with framing; their CPU comes on \
-top and is given behind the plus.
-- ratio: CPU divided by that of Envoy over a Unix socket in the same round; the median, and the range.
-- RSS: one process serves all rows of a proxy.
-";
+/// Introduction to this suite's section of the report.
+pub(super) const DESCRIPTION: &str = "64 clients (16 for 1 MiB responses, one for long streams). Clients, proxy and upstream share the same \
+     cores, so throughput is only indicative; the primary metric is CPU time per request, tunnel or MiB. Each \
+     proxy runs two threads and uses the same DNS server. Before measuring, each is checked to allow the \
+     requests in its rules and to deny any other method, path, host or tunnel. TLS is 1.3 with P-256.\n\n- \
+     Envoy: dynamic forward proxy, RBAC on authority, method and path (authority only for CONNECT), no access \
+     log. Credential injection is a header added by the route. Envoy does not support SOCKS5. Instead of an \
+     intercepted tunnel, it uses a listener that terminates TLS with a single certificate.\n- nova: HTTP \
+     framing validation, path canonicalization, one decision per request or tunnel (signed bundle, Rego), the \
+     SSRF guard, inspection of each tunnel's first bytes, header sanitizing, and an audit file with one \
+     record per request and two per tunnel. The benchmark fails if a record is missing.\n- CPU is the user \
+     and system time of all threads of the proxy process. *guest link*: the client sends the relay hello \
+     itself, so there is one hop, as with Envoy. *through nova-relay*: traffic also passes through the real \
+     relay and an emulated muxer, with framing; their additional CPU time is shown after the plus sign.\n- \
+     ratio: CPU time divided by that of Envoy over a Unix socket in the same round, as median and range.\n- \
+     RSS: a single process serves all rows of a proxy.\n";

@@ -1,4 +1,4 @@
-//! Whom an app believes whose TLS is answered by a proxy.
+//! Trust roots for clients whose TLS is intercepted by a proxy.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 use crate::bench::call::Transport;
 use crate::bench::load::block_on;
 
-/// The CA of a pod, as the supervisor tells it to the guest.
+/// Fetches the pod CA from the supervisor over the guest link.
 pub(super) fn fetch_pod_ca(transport: &Transport) -> anyhow::Result<String> {
     block_on(async {
         let mut stream = transport.open(HelloKind::Trust).await?;
@@ -23,7 +23,8 @@ pub(super) fn fetch_pod_ca(transport: &Transport) -> anyhow::Result<String> {
     })
 }
 
-/// An app that believes this CA. Every connection is a full handshake: no proxy may profit from resumption.
+/// Returns a connector that trusts `ca`. Resumption is disabled so that neither proxy benefits from
+/// it.
 pub(super) fn connector(ca: &str) -> anyhow::Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {

@@ -1,4 +1,5 @@
-//! Who calls: one caller that the rule names, one that no rule names, one of another CA.
+//! Client identities for the ingress benchmark: allowed, denied by policy, and issued by an
+//! untrusted CA.
 
 use std::sync::Arc;
 
@@ -10,29 +11,29 @@ use tokio_rustls::TlsConnector;
 
 use crate::lab::pki::Ca;
 
-/// Name of the callee in every server certificate.
+/// DNS name of the default callee.
 pub(super) const CALLEE: &str = "service-a.t.nova";
-/// Name of the callee behind the relay.
+/// DNS name of the callee behind the relay.
 pub(super) const CALLEE_BEHIND_RELAY: &str = "service-b.t.nova";
-/// Name of the callee that runs on the node.
+/// DNS name of the callee that runs on the node.
 pub(super) const CALLEE_ON_NODE: &str = "service-c.t.nova";
 
-/// The certificates of a run.
+/// The CA and client identities for one run.
 pub(super) struct ClientIdentities {
-    /// The CA of both proxies.
+    /// The CA that both proxies trust.
     pub(super) ca: Ca,
-    /// May call.
+    /// A client that the policy allows.
     pub(super) allowed: TlsConnector,
-    /// Known, and no rule lets it call.
+    /// A client with a valid certificate but no matching rule.
     pub(super) denied: TlsConnector,
-    /// Says that it is x, with another CA.
+    /// A client that claims the allowed identity with a certificate from another CA.
     pub(super) untrusted: TlsConnector,
 }
 
 impl ClientIdentities {
     pub(super) fn new() -> anyhow::Result<Self> {
         let ca = Ca::new("bench CA", Some("spiffe://dev.invalid"))?;
-        let untrusted_ca = Ca::new("stranger CA", Some("spiffe://dev.invalid"))?;
+        let untrusted_ca = Ca::new("untrusted CA", Some("spiffe://dev.invalid"))?;
         let (x, y) = ("spiffe://dev.invalid/t/t/w/x", "spiffe://dev.invalid/t/t/w/y");
         Ok(Self {
             allowed: connector(&ca, &ca.leaf_named("client-x", Some(x), None)?)?,
@@ -43,7 +44,7 @@ impl ClientIdentities {
     }
 }
 
-/// Every connection is a full handshake: neither proxy may profit from resumption.
+/// Builds a connector with resumption disabled, so that neither proxy benefits from it.
 fn connector(ca: &Ca, identity: &str) -> anyhow::Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.certificate().as_bytes())?)?;

@@ -1,7 +1,7 @@
-//! Calls to a workload: HAProxy and the supervisor's ingress.
+//! Ingress benchmark: compares the supervisor with HAProxy.
 //!
 //! ```text
-//! callers (64, TLS 1.3, client certificates) --+-- HAProxy ----------- Unix socket or TCP --+
+//! clients (64, TLS 1.3, client certificates) --+-- HAProxy ----------- Unix socket or TCP --+
 //!                                              +-- nova-supervisor --- Unix socket ---------+-- upstream
 //!                                              +-- nova-supervisor --- guest link ----------+
 //!                                              +-- nova-supervisor --- muxer, nova-relay ---+
@@ -20,8 +20,8 @@ use tokio_rustls::TlsConnector;
 
 use self::callers::{CALLEE, CALLEE_BEHIND_RELAY, CALLEE_ON_NODE, ClientIdentities};
 use super::call::{Target, Transport};
-use super::case::{Case, Pattern, Denial, Row};
-use super::stand::{IdleCase, Proxy, Testbed, TOKEN, WORKERS, first_line, free_address, path_string};
+use super::case::{Case, Denial, Pattern, Row};
+use super::stand::{IdleCase, Proxy, TOKEN, Testbed, WORKERS, first_line, free_address, path_string};
 use super::upstream::Upstream;
 use crate::lab::files::write_secret;
 use crate::lab::spawn::run;
@@ -29,7 +29,7 @@ use crate::lab::spawn::run;
 const HAPROXY: usize = 0;
 const NOVA: usize = 1;
 
-/// What a case asks for.
+/// The parameters of one case.
 struct CaseSpec {
     id: &'static str,
     title: &'static str,
@@ -56,10 +56,17 @@ const CASES: [CaseSpec; 3] = [
         path: "/v1/orders/42",
         headers: "connection: close\r\n",
     },
-    CaseSpec { id: "megabyte", title: "1 MiB answers", clients: 16, pattern: Pattern::KeepAlive, path: "/large", headers: "" },
+    CaseSpec {
+        id: "megabyte",
+        title: "1 MiB responses",
+        clients: 16,
+        pattern: Pattern::KeepAlive,
+        path: "/large",
+        headers: "",
+    },
 ];
 
-/// One way in.
+/// One route through a proxy to the app.
 struct Route {
     name: &'static str,
     proxy: usize,
@@ -68,7 +75,7 @@ struct Route {
     callee: &'static str,
 }
 
-/// Starts upstream and proxies.
+/// Starts the upstream and the proxies.
 pub(super) fn start(bins: &Path) -> anyhow::Result<Testbed> {
     let clients = ClientIdentities::new()?;
     let mut testbed = Testbed::new()?;
@@ -109,7 +116,13 @@ pub(super) fn start(bins: &Path) -> anyhow::Result<Testbed> {
     testbed.cases = CASES.iter().map(|spec| build_case(spec, &routes, &clients)).collect::<anyhow::Result<_>>()?;
     testbed.idle = [&routes[0], &routes[3]]
         .into_iter()
-        .map(|route| Ok(IdleCase { name: route.name, proxy: route.proxy, target: build_target(&CASES[0], route, &clients.allowed)? }))
+        .map(|route| {
+            Ok(IdleCase {
+                name: route.name,
+                proxy: route.proxy,
+                target: build_target(&CASES[0], route, &clients.allowed)?,
+            })
+        })
         .collect::<anyhow::Result<_>>()?;
     Ok(testbed)
 }
@@ -188,7 +201,8 @@ const RULES: &str = "rules:
     http: { methods: [GET], paths: [\"/v1/orders/**\", /large] }
 ";
 
-/// The bench has no carrier: its folder is on a disk.
+/// The benchmark runs without the CSI driver, so the socket directory is on an ordinary file
+/// system.
 const SOCKETS_CONFIG: &str = "
 [sockets]
 root = \"sockets\"
@@ -229,19 +243,18 @@ fn endpoint_on_node(addr: SocketAddr) -> String {
     )
 }
 
-/// Said of the whole section.
-pub(super) const DESCRIPTION: &str = "\
-64 callers (16 for 1 MiB answers) with TLS 1.3 and P-256 client certificates, no resumption; callers, proxy and app share \
-the same cores, so requests/s are context and CPU per request is the figure. Every proxy has two threads, was seen to serve \
-the caller that its rule names, and to refuse another caller and a certificate of another CA.
-
-- HAProxy: client certificate required, ACL on its CN and on the method, no log, no header added.
-- nova: the caller's SPIFFE ID, the request gate, canonical path, one decision per request (signed bundle, Rego), identity \
-headers replaced, one audit line per request in a file; the bench fails when a line is missing.
-- CPU is user and system time of the proxy's process, all threads. *guest link*: the app itself answers the link's hello, \
-so there is one hop as with HAProxy. *Unix socket*: the app runs on the node, and its socket is opened anew for each connection, \
-by its descriptor and without following links. *through nova-relay*: an emulated muxer and the real relay in between, with framing; \
-their CPU comes on top and is given behind the plus.
-- ratio: CPU per request divided by that of HAProxy over a Unix socket in the same round; the median, and the range.
-- RSS: one process serves both nova rows, one both HAProxy rows.
-";
+/// Introduction to this suite's section of the report.
+pub(super) const DESCRIPTION: &str = "64 clients (16 for 1 MiB responses) using TLS 1.3 with P-256 client certificates and no resumption. \
+     Clients, proxy and app share the same cores, so requests/s is only indicative; the primary metric is CPU \
+     time per request. Each proxy runs two threads. Before measuring, each is checked to allow the client in \
+     its rule and to deny both another client and a certificate from another CA.\n\n- HAProxy: client \
+     certificate required, ACL on its CN and on the method, no access log, no added headers.\n- nova: SPIFFE \
+     ID authentication, HTTP framing validation, path canonicalization, one decision per request (signed \
+     bundle, Rego), identity header replacement, and an audit file with one record per request. The benchmark \
+     fails if a record is missing.\n- CPU is the user and system time of all threads of the proxy process. \
+     *guest link*: the app responds to the link hello itself, so there is one hop, as with HAProxy. *Unix \
+     socket*: the app runs on the node, and its socket is reopened for each connection, by descriptor and \
+     without following symlinks. *through nova-relay*: traffic also passes through an emulated muxer and the \
+     real relay, with framing; their additional CPU time is shown after the plus sign.\n- ratio: CPU time per \
+     request divided by that of HAProxy over a Unix socket in the same round, as median and range.\n- RSS: \
+     one process serves all nova rows, and one serves both HAProxy rows.\n";
