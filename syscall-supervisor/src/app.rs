@@ -7,22 +7,22 @@ use std::time::SystemTime;
 use nova_daemon::admin;
 use nova_daemon::admin::AdminSocket;
 use nova_daemon::audit::{self, AuditLog, LogDescription, RecordBuffer};
-use nova_daemon::causes::format_error_chain;
+use nova_daemon::component::{Component, ComponentRegistry};
+use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::guest::VsockListener;
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_daemon::part::{Component, ComponentRegistry};
 use nova_daemon::pressure::AcceptPressure;
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::{self, ShutdownSignal};
 use nova_daemon::sandbox::{self, Confinement, Sandbox};
 use serde::Serialize;
 
+use crate::admin::AdminState;
 use crate::config::Config;
+use crate::decider::SyscallDecider;
 use crate::endpoints;
 use crate::guests::GuestRegistry;
-use crate::judge::SyscallDecider;
 use crate::profiles::ProfileStore;
-use crate::questions::AdminState;
 
 /// Runs the daemon until it receives a shutdown signal.
 pub(crate) fn run(config: &Config) -> Result<(), String> {

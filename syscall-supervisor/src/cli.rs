@@ -7,8 +7,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use nova_daemon::admin::AdminClient;
 use nova_daemon::terminal::{self, CliError, EXIT_CODES};
 
+use crate::admin::AdminRequest;
 use crate::config::Config;
-use crate::questions::AdminRequest;
 use crate::{app, tables};
 
 /// Default admin socket path, next to that of the network supervisor.

@@ -11,13 +11,13 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use nova_daemon::audit::{AuditLog, RecordBuffer};
-use nova_daemon::bucket::TokenBucket;
+use nova_daemon::token_bucket::TokenBucket;
 use nova_proto::syscalls::PendingCall;
 use serde::Serialize;
 
+use crate::decider::{denial, reason};
 use crate::endpoints::{AppIdentity, Endpoint};
 use crate::event::{self, AuditEvent, SyscallOutcome, Verdict};
-use crate::judge::{denial, reason};
 
 /// Each distinct event is written at most once per interval, with a repeat count.
 const DEDUP_INTERVAL: Duration = Duration::from_secs(60);

@@ -10,20 +10,20 @@
 //! Node agents use [`Config`] and [`Profiles`] to avoid starting an app that this daemon would
 //! reject.
 
+mod admin;
 mod app;
+mod approval;
 mod cli;
 mod config;
+mod counters;
+mod decider;
+mod denials;
 mod endpoints;
 mod event;
 mod guests;
-mod held;
 mod journal;
-mod judge;
 mod profiles;
-mod questions;
-mod refusals;
 mod tables;
-mod tally;
 
 pub use cli::run;
 pub use config::{Config, ProfileConfig};

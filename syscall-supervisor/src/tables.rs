@@ -4,8 +4,8 @@ use nova_daemon::terminal::{cell, table};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::held::HeldCall;
-use crate::questions::{Denial, Denials, EndpointProfile, Readiness, Replay, ReplayOutcome};
+use crate::admin::{Denial, Denials, EndpointProfile, Readiness, Replay, ReplayOutcome};
+use crate::approval::HeldCall;
 
 type FormatResult = Result<String, serde_json::Error>;
 

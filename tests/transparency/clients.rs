@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use nova_testkit::programs::{PYTHON, ProcessOutput, go_clients, java_program, run, run_with_env, script};
 use serde_json::{Value, json};
 
-use crate::calls::RequestSpec;
+use crate::requests::RequestSpec;
 use crate::task::{Target, Task};
 use crate::tools::find;
 use crate::{curl, databases, git};

@@ -9,7 +9,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use nova_testkit::programs::run;
 use serde_json::{Value, json};
 
-use crate::calls::RequestSpec;
+use crate::requests::RequestSpec;
 use crate::task::Task;
 
 /// Runs one curl process for each run of sequential requests, and one for each burst.

@@ -8,7 +8,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use nova_testkit::programs::{ProcessOutput, run};
 use serde_json::{Value, json};
 
-use crate::site::ServerEnv;
+use crate::server_env::ServerEnv;
 use crate::task::Task;
 use crate::web::apache_with;
 

@@ -6,21 +6,21 @@
 
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 
-mod calls;
 mod clients;
 mod compare;
 mod curl;
 mod databases;
+mod fixture;
 mod git;
 mod report;
+mod requests;
+mod routes;
 mod rows;
+mod server_env;
 mod servers;
-mod site;
-mod stage;
 mod table;
 mod task;
 mod tools;
-mod ways;
 mod web;
 
 use std::process::ExitCode;

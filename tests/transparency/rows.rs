@@ -5,13 +5,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde_json::Value;
 
-use crate::calls::{self, RequestSpec};
 use crate::clients::Client;
 use crate::compare::differences;
+use crate::fixture::Fixture;
+use crate::requests;
+use crate::requests::RequestSpec;
+use crate::routes::Route;
 use crate::servers::{Server, ServerKind};
-use crate::stage::Fixture;
 use crate::table::PAIRS;
-use crate::ways::Route;
 
 /// A client, a server and the route between them.
 #[derive(Clone, Copy)]
@@ -58,8 +59,8 @@ pub(crate) fn run(rows: &[Row], scope: Scope) -> impl Iterator<Item = (String, V
     let started = catch_panic(|| {
         let fixture = Fixture::start(server);
         let requests = match server.kind {
-            ServerKind::Origin => calls::for_origin(fixture.dir(), scope == Scope::Sample),
-            ServerKind::Files => calls::for_file_server(scope == Scope::Sample),
+            ServerKind::Origin => requests::for_origin(fixture.dir(), scope == Scope::Sample),
+            ServerKind::Files => requests::for_file_server(scope == Scope::Sample),
             ServerKind::Other => Vec::new(),
         };
         (fixture, requests)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use nova_testkit::programs::{KillOnDrop, PYTHON, go_clients, java_program, script};
 use nova_testkit::wait_until_within;
 
-use crate::site::ServerEnv;
+use crate::server_env::ServerEnv;
 use crate::tools::find;
 use crate::{databases, git, web};
 

@@ -1,10 +1,11 @@
 //! The table of client and server pairs, and the routes to test for each.
 
-use crate::ways::EgressMethod::{Absolute, Connect, Dependency, Socks};
-use crate::ways::Mode::{Mtls, Tcp, Tls as TlsPort};
-use crate::ways::Protocol::{Grpc, Http, Tcp as Raw};
-use crate::ways::Route::{self, In, Out};
-use crate::ways::TlsMode::{Bytes, Intercept, None, Originate, Passthrough};
+use crate::routes::EgressMethod::{Absolute, Connect, Dependency, Socks};
+use crate::routes::Mode::{Mtls, Tcp, Tls as TlsPort};
+use crate::routes::Protocol::{Grpc, Http, Tcp as Raw};
+use crate::routes::Route;
+use crate::routes::Route::{In, Out};
+use crate::routes::TlsMode::{Bytes, Intercept, None, Originate, Passthrough};
 
 /// Client, server, the routes that CI samples, and the additional routes of the full table.
 pub(crate) type Pair = (&'static str, &'static str, &'static [Route], &'static [&'static [Route]]);

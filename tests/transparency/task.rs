@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::calls::RequestSpec;
+use crate::requests::RequestSpec;
 
 /// A target and its requests. Our own client programs read this as JSON.
 #[derive(Serialize)]

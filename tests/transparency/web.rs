@@ -5,7 +5,7 @@ use std::process::Command;
 
 use nova_testkit::programs::{PYTHON, script};
 
-use crate::site::ServerEnv;
+use crate::server_env::ServerEnv;
 use crate::tools::find;
 
 pub(crate) fn http_server(env: &ServerEnv) -> Command {

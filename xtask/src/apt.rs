@@ -7,7 +7,7 @@ use std::sync::Once;
 use anyhow::{Context, bail};
 
 use crate::cache::Entry;
-use crate::{places, report};
+use crate::{paths, report};
 
 /// The guest kernel on Debian 12, from `bookworm-security`. Its default kernel, 6.1, lacks `vm.memfd_noexec`.
 pub(crate) const KERNEL_PACKAGE: &str = "linux-image-6.12-cloud-amd64";
@@ -62,7 +62,7 @@ fn update_lists() {
 
 fn check_can_install(packages: &[&str]) -> anyhow::Result<()> {
     let missing = packages.join(" ");
-    if places::find("apt-get").is_none() {
+    if paths::find("apt-get").is_none() {
         bail!("missing: {missing}; apt-get is not available, so install the equivalent packages manually");
     }
     if !nix::unistd::geteuid().is_root() {

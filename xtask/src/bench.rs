@@ -6,7 +6,7 @@ use anyhow::{bail, ensure};
 
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{lint, pinned, places, report, setup};
+use crate::{lint, paths, pinned, report, setup};
 
 const DEFAULT_SECONDS: u64 = 6;
 const DEFAULT_ROUNDS: usize = 3;
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
     let tools = if matches!(args.what, Benchmark::Syscalls) { ToolSet::Microvm } else { ToolSet::Bench };
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
-    let mut build = places::cargo();
+    let mut build = paths::cargo();
     build.args([
         "build",
         "--profile",
@@ -64,7 +64,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     ]);
     build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e"]);
     report::command("building with the production profile (takes minutes the first time)", &mut build)?;
-    let bins = places::target_dir()?.join("production");
+    let bins = paths::target_dir()?.join("production");
     let mut bench = Command::new(bins.join("nova-lab"));
     bench.arg("bench");
     match args.what {
@@ -76,7 +76,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]).arg("--bins").arg(&bins);
     match &args.case {
         Some(case) => bench.args(["--case", case]),
-        None => bench.arg("--out").arg(places::root().join("docs/benchmarks.md")),
+        None => bench.arg("--out").arg(paths::root().join("docs/benchmarks.md")),
     };
     if args.json {
         bench.arg("--json");
@@ -95,7 +95,7 @@ fn isolation(args: &Args) -> anyhow::Result<ExitCode> {
     );
     ensure!(nix::unistd::geteuid().is_root(), "`isolation` needs root");
     let all = vec!["hostile::", "serves_neighbour", "drain::idle_connections", "drain::zero", "scale::"];
-    let mut cargo = places::cargo();
+    let mut cargo = paths::cargo();
     cargo.args(["test", "--workspace", lint::WASM, "--test=node", "--no-fail-fast"]).env("NOVA_BENCH", "1");
     cargo.args(["--", "--include-ignored", "--nocapture", "--test-threads=1"]);
     let status = cargo.args(args.case.as_deref().map_or(all, |case| vec![case])).status()?;

@@ -7,7 +7,7 @@ use anyhow::bail;
 
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{places, report, setup};
+use crate::{paths, report, setup};
 
 /// Arguments of `cargo xtask demo`.
 #[derive(clap::Args)]
@@ -48,8 +48,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         setup::install(&[ToolSet::Spire])?;
     }
     // The whole workspace resolves to the same features as the tests, so they reuse this build.
-    report::command("building the workspace", places::cargo().args(["build", "--workspace", "--bins"]))?;
-    let mut demo = Command::new(places::target_dir()?.join("debug/nova-lab"));
+    report::command("building the workspace", paths::cargo().args(["build", "--workspace", "--bins"]))?;
+    let mut demo = Command::new(paths::target_dir()?.join("debug/nova-lab"));
     demo.args(["demo", "--guest", guest]).envs(Stage::default().env()?);
     demo.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));
     // Exec the lab so that it receives signals directly and can clean up.

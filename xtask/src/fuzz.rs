@@ -11,7 +11,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::{places, report};
+use crate::{paths, report};
 
 /// Compiler flags that instrument every crate for libFuzzer.
 const COVERAGE_RUSTFLAGS: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
@@ -80,7 +80,7 @@ pub(crate) fn run_targets(targets: &[String], seconds: u64) -> anyhow::Result<Ve
 
 /// Returns the names of all targets.
 pub(crate) fn targets() -> anyhow::Result<Vec<String>> {
-    let manifest = std::fs::read_to_string(places::root().join("tests/fuzz/Cargo.toml"))?;
+    let manifest = std::fs::read_to_string(paths::root().join("tests/fuzz/Cargo.toml"))?;
     let manifest: Manifest = toml::from_str(&manifest).context("tests/fuzz/Cargo.toml")?;
     Ok(manifest.bin.into_iter().map(|bin| bin.name).collect())
 }
@@ -96,8 +96,8 @@ fn select_targets(requested: &[String]) -> anyhow::Result<Vec<String>> {
 /// Builds the targets. Passing `--target` keeps build scripts and proc macros uninstrumented.
 fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
     let host = host_triple()?;
-    let dir = places::target_dir()?.join("fuzz");
-    let mut build = places::cargo();
+    let dir = paths::target_dir()?.join("fuzz");
+    let mut build = paths::cargo();
     build.args(["build", "--package", "nova-fuzz", "--features", "libfuzzer", "--target", &host]);
     for target in targets {
         build.args(["--bin", target]);
@@ -114,13 +114,13 @@ fn host_triple() -> anyhow::Result<String> {
 }
 
 fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
-    let corpus = places::work_dir("corpus")?.join(target);
-    let artifacts = places::root().join("tests/fuzz/artifacts").join(target);
+    let corpus = paths::work_dir("corpus")?.join(target);
+    let artifacts = paths::root().join("tests/fuzz/artifacts").join(target);
     std::fs::create_dir_all(&corpus)?;
     std::fs::create_dir_all(&artifacts)?;
     let mut command = Command::new(bins.join(target));
     // libFuzzer writes to the first directory and only reads the others.
-    let seeds = Some(places::root().join("tests/fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
+    let seeds = Some(paths::root().join("tests/fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
     command.arg(&corpus).args(seeds).arg(format!("-artifact_prefix={}/", artifacts.display()));
     command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_LEN}"));
     command
@@ -151,7 +151,7 @@ fn print_table(results: &[FuzzResult]) {
     println!("{:<24} {:>12} {:>8}  finding", "target", "runs", "corpus");
     for result in results {
         let finding = result.finding.as_ref().map_or("none".to_owned(), |file| {
-            let root = places::root();
+            let root = paths::root();
             file.strip_prefix(&root).unwrap_or(file).display().to_string()
         });
         println!("{:<24} {:>12} {:>8}  {finding}", result.target, result.runs, result.corpus);

@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, ensure};
 
 use crate::pinned::DENY;
-use crate::{places, report};
+use crate::{paths, report};
 
 /// The feature set that CI both lints and tests.
 pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
@@ -45,22 +45,22 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
 }
 
 fn rustfmt() -> anyhow::Result<()> {
-    execute(places::cargo().args(["fmt", "--all", "--check"])).context("run `cargo fmt --all`")
+    execute(paths::cargo().args(["fmt", "--all", "--check"])).context("run `cargo fmt --all`")
 }
 
 /// Also type-checks the fuzz targets.
 fn clippy() -> anyhow::Result<()> {
     let args = ["clippy", "--workspace", "--all-targets", WASM, "--features=nova-fuzz/targets", "--", "-D", "warnings"];
-    execute(places::cargo().args(args))?;
+    execute(paths::cargo().args(args))?;
     // The default build has no wasm engine. Only nova-policy has code that depends on the feature.
-    execute(places::cargo().args(["clippy", "--workspace", "--bin=nova-policy", "--", "-D", "warnings"]))
+    execute(paths::cargo().args(["clippy", "--workspace", "--bin=nova-policy", "--", "-D", "warnings"]))
 }
 
 fn deny() -> anyhow::Result<()> {
     let program = DENY.program()?;
     let deny = |args: &[&str]| {
         let mut command = Command::new(&program);
-        command.current_dir(places::root()).args(["--log-level", "error"]).args(args);
+        command.current_dir(paths::root()).args(["--log-level", "error"]).args(args);
         command
     };
     let online = report::quiet(&mut deny(&["fetch", "db"])).is_ok();
@@ -72,7 +72,7 @@ fn deny() -> anyhow::Result<()> {
 
 fn csi_dependencies() -> anyhow::Result<()> {
     let args = ["tree", "--locked", "--package=nova-uds-csi", "--edges=normal,no-proc-macro", "--prefix=none"];
-    let tree = report::quiet(places::cargo().args(args))?;
+    let tree = report::quiet(paths::cargo().args(args))?;
     let linked: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
     ensure!(linked.contains("tonic"), "unexpected output from cargo tree:\n{tree}");
     let allowed = CSI_DEPENDENCIES.iter().flat_map(|names| names.split_whitespace()).collect();

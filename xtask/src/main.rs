@@ -6,8 +6,8 @@ mod cache;
 mod demo;
 mod fuzz;
 mod lint;
+mod paths;
 mod pinned;
-mod places;
 mod policy_wasm;
 mod previous;
 mod report;
@@ -75,9 +75,9 @@ mod tests {
 
     #[test]
     fn documented_commands_parse() -> anyhow::Result<()> {
-        let docs = std::fs::read_dir(places::root().join("docs"))?.flatten().map(|entry| entry.path());
+        let docs = std::fs::read_dir(paths::root().join("docs"))?.flatten().map(|entry| entry.path());
         let mut commands = 0;
-        for path in docs.filter(|path| path.is_file()).chain([places::root().join("README.md")]) {
+        for path in docs.filter(|path| path.is_file()).chain([paths::root().join("README.md")]) {
             for line in std::fs::read_to_string(&path)?.lines().filter(|line| line.starts_with("cargo xtask ")) {
                 Cli::try_parse_from(line.split_whitespace().skip(1).take_while(|word| *word != "#"))?;
                 commands += 1;

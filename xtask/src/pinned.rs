@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow, ensure};
 
 use self::Source::{Conda, Crate, Custom, Go};
 use crate::cache::Entry;
-use crate::{places, report, spire};
+use crate::{paths, report, spire};
 
 /// A tool with a fixed version.
 pub(crate) struct Pinned {
@@ -87,7 +87,7 @@ impl Pinned {
     /// Returns the directory that holds all its programs: in the cache, or else on `PATH`.
     pub(crate) fn find(&self) -> Option<PathBuf> {
         let cached = Entry::new(self.name, self.version).ok().and_then(|entry| entry.get());
-        let on_path = || Some(places::find(self.programs.first()?)?.parent()?.to_owned());
+        let on_path = || Some(paths::find(self.programs.first()?)?.parent()?.to_owned());
         cached.map(|dir| dir.join("bin")).or_else(on_path).filter(|dir| self.is_in(dir))
     }
 
@@ -117,17 +117,17 @@ impl Pinned {
         let run = |verb, command: &mut Command| report::command(&format!("{verb} {name} {version}"), command).map(drop);
         match source {
             Conda(packages) => {
-                let installer = ["micromamba", "mamba", "conda"].into_iter().find_map(places::find);
+                let installer = ["micromamba", "mamba", "conda"].into_iter().find_map(paths::find);
                 let mut conda = Command::new(installer.context("install micromamba to get it from conda-forge")?);
                 conda.args(["create", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"]).arg(dir);
                 run("downloading", conda.args(packages.iter().map(|package| format!("{package}={version}"))))
             }
             Go(package) => {
                 let package = format!("{package}@v{version}");
-                run("building", places::go("install")?.arg(package).env("GOBIN", dir.join("bin")))
+                run("building", paths::go("install")?.arg(package).env("GOBIN", dir.join("bin")))
             }
             Crate => {
-                let mut cargo = places::cargo();
+                let mut cargo = paths::cargo();
                 cargo.args(["install", "--locked", "--version", version, name, "--root"]).arg(dir);
                 // A daemon with a panicked thread must exit rather than appear healthy.
                 run("building", cargo.env_remove("CARGO_TARGET_DIR").env("CARGO_PROFILE_RELEASE_PANIC", "abort"))

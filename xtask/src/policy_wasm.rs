@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, bail};
 
 use crate::pinned::OPA;
-use crate::{places, report};
+use crate::{paths, report};
 
 const REGO_DIR: &str = "policy/rego";
 const REGO_FILE: &str = "authz.rego";
@@ -31,7 +31,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if !version.lines().any(|line| line == format!("Version: {}", OPA.version)) {
         bail!("{} is not OPA {}; install that version, or micromamba", opa.display(), OPA.version);
     }
-    let dir = places::root().join(REGO_DIR);
+    let dir = paths::root().join(REGO_DIR);
     let built = build(&opa, &dir)?;
     let path = dir.join(WASM_FILE);
     if args.check {
@@ -54,7 +54,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 /// Builds in a separate directory with a relative source path, because OPA embeds paths in its
 /// output.
 fn build(opa: &Path, dir: &Path) -> anyhow::Result<Vec<u8>> {
-    let work = places::work_dir("policy-wasm")?;
+    let work = paths::work_dir("policy-wasm")?;
     std::fs::copy(dir.join(REGO_FILE), work.join(REGO_FILE))?;
     let mut build = Command::new(opa);
     build.args(["build", "-t", "wasm", "-e", ENTRY_POINT, "-o", "bundle.tar.gz", REGO_FILE]).current_dir(&work);

@@ -5,21 +5,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cache::Entry;
-use crate::{places, report};
+use crate::{paths, report};
 
 const PROGRAM: &str = "nova-supervisor";
 
 /// Builds the latest release into the cache. Returns `None` if there is no release, or no git history.
 pub(crate) fn build() -> anyhow::Result<Option<PathBuf>> {
-    let Some(tag) = latest_release(&places::root())? else {
+    let Some(tag) = latest_release(&paths::root())? else {
         eprintln!("no release tag found: the upgrade test starts from the current build");
         return Ok(None);
     };
-    let commit = report::quiet(git(&places::root()).args(["rev-parse", "--short=12", &tag]))?;
+    let commit = report::quiet(git(&paths::root()).args(["rev-parse", "--short=12", &tag]))?;
     let dir = Entry::new(PROGRAM, &format!("{tag}-{}", commit.trim()))?.get_or_install(|dir| {
         let source = dir.join("source");
-        report::quiet(git(&places::root()).args(["clone", "--branch", &tag, "."]).arg(&source))?;
-        let mut cargo = places::cargo();
+        report::quiet(git(&paths::root()).args(["clone", "--branch", &tag, "."]).arg(&source))?;
+        let mut cargo = paths::cargo();
         cargo.args(["build", "--locked", "--package", PROGRAM, "--target-dir", "target"]).current_dir(&source);
         report::command(&format!("building {PROGRAM} {tag}"), &mut cargo)?;
         fs::rename(source.join("target/debug").join(PROGRAM), dir.join(PROGRAM))?;

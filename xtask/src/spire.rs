@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::ensure;
 use serde::Deserialize;
 
-use crate::{places, report};
+use crate::{paths, report};
 
 pub(crate) const VERSION: &str = "1.15.3";
 /// Go module checksum of the SPIRE sources. Their `go.sum` pins all dependencies.
@@ -35,7 +35,7 @@ pub(crate) fn build(version: &str, dir: &Path) -> anyhow::Result<()> {
     for component in ["server", "agent"] {
         prune_catalog(&source.join("pkg").join(component).join("catalog"))?;
     }
-    let mut build = places::go("build")?;
+    let mut build = paths::go("build")?;
     build.args(["-mod=readonly", "-o"]).arg(bin);
     build.args(PROGRAMS.map(|program| format!("./cmd/{program}"))).current_dir(&source);
     report::command(&format!("building spire {version} (a few minutes)"), &mut build)?;
@@ -44,7 +44,7 @@ pub(crate) fn build(version: &str, dir: &Path) -> anyhow::Result<()> {
 
 /// Downloads and verifies the sources, and copies them to a writable directory.
 fn unpack(source: &Path) -> anyhow::Result<()> {
-    let mut download = places::go("mod")?;
+    let mut download = paths::go("mod")?;
     download.args(["download", "-json", &format!("github.com/spiffe/spire@v{VERSION}")]);
     let module: GoModule = serde_json::from_str(&report::quiet(&mut download)?)?;
     ensure!(module.sum == MODULE_SUM, "SPIRE source checksum mismatch: got {}, expected {MODULE_SUM}", module.sum);

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::pinned::{KUBERNETES, SPIRE, VHOST};
 use crate::tools::{TOOLS, Tool};
-use crate::{apt, places};
+use crate::{apt, paths};
 
 /// Builds besides the current one. Only the slowest tests use them.
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl Stage {
         let (kernel, modules) = apt::kernel().unzip();
         let kubernetes = KUBERNETES.find().zip(apt::node_dir());
         let stage = json!({
-            "qemu": places::find("qemu-system-x86_64"),
+            "qemu": paths::find("qemu-system-x86_64"),
             "kernel": kernel,
             "modules": modules,
             "vhost_device_vsock": VHOST.find().map(|dir| dir.join(VHOST.name)),
@@ -35,16 +35,16 @@ impl Stage {
             "previous": self.previous,
             "optimized": self.optimized,
         });
-        let path = std::env::join_paths([link_tools()?].into_iter().chain(places::search_path()))?;
+        let path = std::env::join_paths([link_tools()?].into_iter().chain(paths::search_path()))?;
         let mut env = vec![("NOVA_STAGE", stage.to_string().into()), ("PATH", path)];
-        env.extend(places::GO_ENV.map(|(name, value)| (name, value.into())));
+        env.extend(paths::GO_ENV.map(|(name, value)| (name, value.into())));
         Ok(env)
     }
 }
 
 /// Links the pinned programs into one directory. A whole conda prefix on `PATH` would shadow system programs.
 fn link_tools() -> anyhow::Result<PathBuf> {
-    let links = places::work_dir("bin")?;
+    let links = paths::work_dir("bin")?;
     for (_, tool) in TOOLS {
         let Tool::Cached(tool) = tool else { continue };
         let Some(dir) = tool.find().filter(|dir| *dir != links) else { continue };

@@ -7,7 +7,7 @@ use anyhow::Context;
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
 use self::ToolSet::{Bench, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
 use crate::pinned::{self, Pinned};
-use crate::{apt, places, report};
+use crate::{apt, paths, report};
 
 /// A set of tools that are used together.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -104,11 +104,11 @@ impl Tool {
     /// Returns the tool's path if it is installed.
     pub(crate) fn find(&self) -> Option<PathBuf> {
         match self {
-            Package(program, _) => places::find(program),
+            Package(program, _) => paths::find(program),
             Kernel => apt::kernel().map(|(kernel, _)| kernel),
             NodePackages => apt::node_dir(),
             Cached(tool) => tool.find(),
-            GoClients => Some(places::work_dir("bin").ok()?.join(self.name())).filter(|path| path.is_file()),
+            GoClients => Some(paths::work_dir("bin").ok()?.join(self.name())).filter(|path| path.is_file()),
         }
     }
 
@@ -124,9 +124,9 @@ impl Tool {
             Cached(tool) => tool.install().map(drop),
             // Always rebuilt, because the sources may have changed. Go's build cache makes that cheap.
             GoClients => {
-                let mut build = places::go("build").context(self.name())?;
-                build.arg("-o").arg(places::work_dir("bin")?.join(self.name()));
-                report::command("building the Go clients", build.current_dir(places::root().join("tests/clients/go")))
+                let mut build = paths::go("build").context(self.name())?;
+                build.arg("-o").arg(paths::work_dir("bin")?.join(self.name()));
+                report::command("building the Go clients", build.current_dir(paths::root().join("tests/clients/go")))
                     .map(drop)
             }
         }

@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{places, setup};
+use crate::{paths, setup};
 
 /// Arguments of `cargo xtask transparency`.
 #[derive(clap::Args)]
@@ -22,7 +22,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Interop])?;
-    let mut cargo = places::cargo();
+    let mut cargo = paths::cargo();
     cargo.args(["test", "--quiet", "--workspace", "--test", "transparency", "--", "--table"]).args(&args.only);
     cargo.envs(Stage::default().env()?);
     let status = cargo.args(args.json.then_some("--json")).status().context("cargo test")?;

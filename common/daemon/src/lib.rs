@@ -22,7 +22,7 @@
 //! See the `minimal` example for a complete daemon. [`files`], [`report`], [`spelling`] and
 //! [`error_chain`] are available without the `runtime` feature.
 
-pub mod causes;
+pub mod error_chain;
 pub mod files;
 pub mod report;
 pub mod spelling;
@@ -31,14 +31,15 @@ pub mod spelling;
 pub mod admin;
 #[cfg(feature = "audit")]
 pub mod audit;
+pub mod authority_rewrite;
 #[cfg(feature = "runtime")]
 pub mod backoff;
 #[cfg(feature = "runtime")]
 pub mod broker;
 #[cfg(feature = "runtime")]
-pub mod bucket;
-#[cfg(feature = "runtime")]
 pub mod clock;
+#[cfg(feature = "runtime")]
+pub mod component;
 #[cfg(feature = "runtime")]
 pub mod config;
 #[cfg(feature = "runtime")]
@@ -50,9 +51,9 @@ pub mod guest;
 #[cfg(feature = "runtime")]
 pub mod metrics;
 #[cfg(feature = "runtime")]
-pub mod part;
-#[cfg(feature = "runtime")]
 pub mod peer;
+#[cfg(feature = "runtime")]
+pub mod pod_socket;
 #[cfg(feature = "runtime")]
 pub mod pressure;
 #[cfg(feature = "runtime")]
@@ -64,12 +65,11 @@ pub mod sandbox;
 #[cfg(feature = "runtime")]
 pub mod secrets;
 #[cfg(feature = "runtime")]
-pub mod socket_in;
-pub mod socket_names;
-#[cfg(feature = "runtime")]
 pub mod sys;
 #[cfg(feature = "runtime")]
 pub mod terminal;
+#[cfg(feature = "runtime")]
+pub mod token_bucket;
 #[cfg(feature = "runtime")]
 pub mod unix;
 #[cfg(feature = "runtime")]

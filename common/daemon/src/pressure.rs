@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::task::coop::unconstrained;
 
-use crate::part::Component;
+use crate::component::Component;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(5);
 /// Also bounds how long it takes to notice that the shortage has ended.

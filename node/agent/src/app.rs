@@ -32,7 +32,7 @@ use crate::supervisors::{self, DedicatedSupervisors, SupervisorLauncher, Supervi
 use crate::syscalls::SyscallIntegration;
 use crate::table::EndpointTable;
 use crate::watch::FileWatch;
-use crate::{admin, apart, capability, controller, folders, server, sockets};
+use crate::{admin, capability, controller, dirs, isolation, server, sockets};
 
 /// The store of supervisor records, and the records left in it by a previous agent.
 type SupervisorState = (RecordStore<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);
@@ -48,7 +48,7 @@ pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
     options.supervisors.resolve_trust_domain();
     DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)
         .map_err(anyhow::Error::msg)?;
-    apart::check(&options).map_err(anyhow::Error::msg)?;
+    isolation::check(&options).map_err(anyhow::Error::msg)?;
     // Restrict sockets created by children to owner and group. The setgid directory assigns the
     // supervisor's group.
     umask(Mode::from_bits_truncate(0o007));
@@ -314,7 +314,7 @@ fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
 fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let run = &options.run_dir;
     let create = |path: &Path, mode: u32, gid: Option<u32>| {
-        folders::create(path, mode, None, gid).with_context(|| format!("failed to create {}", path.display()))
+        dirs::create(path, mode, None, gid).with_context(|| format!("failed to create {}", path.display()))
     };
     if fs::metadata(run).is_ok_and(|meta| meta.uid() != nix::unistd::geteuid().as_raw()) {
         bail!("{} is owned by another user: set --run-dir to a directory that you own", run.display());
@@ -339,7 +339,7 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
         // The default `[node] run_dir`, which supervisors that start unprivileged cannot create in the guest root.
         let path = options.guest_root.join(".supervisor");
         if !path.exists() {
-            folders::create(&path, 0o700, Some(uid), None)
+            dirs::create(&path, 0o700, Some(uid), None)
                 .with_context(|| format!("failed to create {}", path.display()))?;
         }
     }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Parser;
 use nova_agent::admin::client::send_request;
-use nova_agent::admin::{AdminRequest, show};
+use nova_agent::admin::{AdminRequest, display};
 use nova_agent::cli::{Cli, Command};
 use nova_agent::launch::{Launch, kill_user_processes};
 use nova_agent::mux::Mux;
@@ -95,7 +95,7 @@ fn check(placements: &Path) -> anyhow::Result<ExitCode> {
 
 fn print_status(run_dir: &Path, json: bool) -> anyhow::Result<()> {
     let Some(status) = send_request(run_dir, &AdminRequest::Status)?.status else { return Ok(()) };
-    let text = if json { serde_json::to_string(&status)? } else { show::format_status(&status) };
+    let text = if json { serde_json::to_string(&status)? } else { display::format_status(&status) };
     print(&(text + "\n"))?;
     Ok(())
 }

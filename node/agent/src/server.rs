@@ -16,9 +16,9 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::refusals::{self, LogThrottle};
-use crate::sockets;
+use crate::log_throttle::LogThrottle;
 use crate::table::{EndpointTable, SessionId};
+use crate::{log_throttle, sockets};
 
 /// Time allowed for a supervisor to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ async fn run_session(
     // The socket determines which workload a supervisor serves. Its hello is not trusted.
     if hello.dedicated_workload != dedicated {
         if log_throttle.should_log() {
-            let requested = refusals::truncate_for_log(&hello.dedicated_workload);
+            let requested = log_throttle::truncate_for_log(&hello.dedicated_workload);
             tracing::warn!(requested, served = dedicated, "rejected a supervisor on another workload's socket");
         }
         return Err(Status::permission_denied("this socket does not serve supervisors of that workload"));

@@ -6,7 +6,7 @@ use nova_proto::control::endpoint::Backend;
 use nova_proto::control::{Phase, State, UdsCarrier};
 
 use crate::common::{Agent, MockSupervisor, placement};
-use crate::stand::TestNode;
+use crate::test_node::TestNode;
 
 const POLICY: &str = "socket_policies: [{name: all, workload_id: a, uds_socket: uds/app.sock}]\n";
 

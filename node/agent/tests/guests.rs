@@ -13,7 +13,7 @@ use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::Phase;
 
 use crate::common::{Agent, MockSupervisor, placement, until, write_program};
-use crate::stand::TestNode;
+use crate::test_node::TestNode;
 
 /// Wrapper command that runs the agent as root in a new user namespace, as the demo does.
 const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];

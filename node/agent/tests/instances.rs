@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use crate::common::{leftover_pids, until};
-use crate::stand::TestNode;
+use crate::test_node::TestNode;
 
 const SHARED: (&str, u8, &str) = ("shared", 21, "");
 const DEDICATED: (&str, u8, &str) = ("own", 22, "    isolation: dedicated\n");

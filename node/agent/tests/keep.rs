@@ -11,7 +11,7 @@ use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, Phase, State};
 
 use crate::common::{Agent, MockSupervisor, leftover_pids, placement, until, write_program};
-use crate::stand::TestNode;
+use crate::test_node::TestNode;
 
 /// Wrapper command that runs the agent as root in a new user namespace, as the demo does.
 const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];

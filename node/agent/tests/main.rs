@@ -16,5 +16,5 @@ mod keep;
 mod microvm;
 mod server;
 mod spire;
-mod stand;
+mod test_node;
 mod vmm;

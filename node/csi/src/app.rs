@@ -4,20 +4,20 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nova_daemon::causes;
-use nova_daemon::part::ComponentRegistry;
+use nova_daemon::component::ComponentRegistry;
+use nova_daemon::error_chain;
 use nova_daemon::process::ShutdownSignal;
 
 use crate::broker::{Broker, BrokerOptions, ClientIds};
-use crate::carrier::VolumeProvisioner;
+use crate::metrics::DriverMetrics;
 use crate::mounts::MountTable;
 use crate::plugin::CsiPlugin;
+use crate::pod_locks::PodLocks;
+use crate::provisioner::VolumeProvisioner;
 use crate::publish::Publisher;
 use crate::registration::Registrar;
 use crate::servers::Servers;
 use crate::socket;
-use crate::tally::DriverMetrics;
-use crate::turns::PodLocks;
 
 /// The driver's startup configuration.
 pub(crate) struct Config {
@@ -62,7 +62,9 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
     let client = ClientIds { uid: broker_options.client_uid, gid: broker_options.client_gid };
     if broker_options.broker_socket.is_some() {
         check_client(client)?;
-        provisioner.restrict_root(broker_options.supervisor_gid).map_err(|error| causes::format_error_chain(&error))?;
+        provisioner
+            .restrict_root(broker_options.supervisor_gid)
+            .map_err(|error| error_chain::format_error_chain(&error))?;
     }
     let broker = Arc::new(Broker::new(provisioner.root.clone(), broker_options.supervisor_uid, client));
     let plugin = CsiPlugin {
@@ -81,7 +83,7 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
     // Register last, since the kubelet calls the driver as soon as it finds this socket.
     let registrar = Registrar::new(&paths.driver, paths.csi().display().to_string(), metrics);
     let registration = paths.registration();
-    let listener = socket::listen(&registration).map_err(|error| causes::format_error_chain(&error))?;
+    let listener = socket::listen(&registration).map_err(|error| error_chain::format_error_chain(&error))?;
     tracing::info!(driver = %paths.driver, socket = %paths.csi().display(), "waiting for the kubelet");
 
     let outcome = tokio::select! {

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::app::{self, Config, SocketPaths};
 use crate::broker::BrokerOptions;
-use crate::carrier::VolumeProvisioner;
+use crate::provisioner::VolumeProvisioner;
 use crate::servers::AdminRequest;
 
 /// Maximum volume size in bytes. Sockets take up no space.

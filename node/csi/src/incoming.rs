@@ -7,7 +7,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use nova_daemon::socket_names::AuthorityRewriter;
+use nova_daemon::authority_rewrite::AuthorityRewriter;
 use nova_daemon::unix::{UnixListener, UnixStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::Stream;

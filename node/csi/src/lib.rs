@@ -15,20 +15,20 @@
 //! depend on a supervisor and outlive the driver.
 
 pub mod broker;
-pub mod carrier;
+pub mod provisioner;
 pub mod wire;
 
 mod app;
 mod cli;
 mod incoming;
+mod metrics;
 mod mounts;
 mod plugin;
+mod pod_locks;
 mod publish;
 mod registration;
 mod servers;
 mod socket;
-mod tally;
-mod turns;
 mod volume;
 
 pub use cli::run;

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_proto::ids::PodUid;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::{Code, Request, Response, Status};
 
-use crate::carrier::ProvisionError;
+use crate::metrics::{DriverMetrics, VolumeOp};
+use crate::pod_locks::PodLocks;
+use crate::provisioner::ProvisionError;
 use crate::publish::{PublishError, Publisher};
-use crate::tally::{DriverMetrics, VolumeOp};
-use crate::turns::PodLocks;
 use crate::volume::{Target, Volume};
 use crate::wire::csi::identity_server::{Identity, IdentityServer, SERVICE_NAME as IDENTITY};
 use crate::wire::csi::node_server::{Node, NodeServer};
@@ -66,7 +66,9 @@ impl CsiPlugin {
             result
         });
         match task.await {
-            Ok(result) => result.map_err(|error| Status::new(grpc_code(&error), causes::format_error_chain(&error))),
+            Ok(result) => {
+                result.map_err(|error| Status::new(grpc_code(&error), error_chain::format_error_chain(&error)))
+            }
             Err(error) => Err(Status::internal(format!("internal driver error; please report it: {error}"))),
         }
     }

@@ -9,8 +9,8 @@ use nova_proto::ids::PodUid;
 use thiserror::Error;
 
 use crate::broker::Broker;
-use crate::carrier::{ProvisionError, VolumeProvisioner, io_error};
 use crate::mounts::{self, Mount, MountTable};
+use crate::provisioner::{ProvisionError, VolumeProvisioner, io_error};
 use crate::volume::{Target, Volume};
 
 /// An error publishing or unpublishing a volume.

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_daemon::unix::UnixListener;
 use tokio::sync::Notify;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use crate::incoming::KubeletStream;
+use crate::metrics::DriverMetrics;
 use crate::socket::{self, SocketGuard};
-use crate::tally::DriverMetrics;
 use crate::wire::registration::registration_server::{Registration, RegistrationServer};
 use crate::wire::registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 
@@ -63,7 +63,7 @@ impl Registrar {
                 backoff.wait().await;
                 match socket::listen(path) {
                     Ok(bound) => break bound,
-                    Err(error) => tracing::warn!("{}; retrying", causes::format_error_chain(&error)),
+                    Err(error) => tracing::warn!("{}; retrying", error_chain::format_error_chain(&error)),
                 }
             };
         }

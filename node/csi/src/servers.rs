@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::admin::AdminSocket;
-use nova_daemon::part::ComponentRegistry;
-use nova_daemon::{admin, causes};
+use nova_daemon::component::ComponentRegistry;
+use nova_daemon::{admin, error_chain};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
@@ -105,5 +105,5 @@ async fn stopped(mut stop: watch::Receiver<bool>) {
 }
 
 fn error_chain(error: &(dyn Error + 'static)) -> String {
-    causes::format_error_chain(error)
+    error_chain::format_error_chain(error)
 }

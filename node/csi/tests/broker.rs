@@ -16,7 +16,7 @@ use nova_daemon::broker::{BrokerClientError, request_socket, serve_brokered_list
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest, RESPONSE_LEN, decode_response};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{EGRESS_SOCKET, SocketFile};
-use nova_testkit::{TIMEOUT, unshared, wait_until};
+use nova_testkit::{TIMEOUT, namespaces, wait_until};
 use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketType};
@@ -111,7 +111,7 @@ fn socket_inode(socket: &OwnedFd) -> u64 {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn dials_only_app_sockets() {
-    if !unshared::enter_mountns(&dials_only_app_sockets) {
+    if !namespaces::enter_mountns(&dials_only_app_sockets) {
         return;
     }
     let fixture = Fixture::new(0);
@@ -147,7 +147,7 @@ fn dials_only_app_sockets() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn rejects_other_uids_and_evicts_idle_clients() {
-    if !unshared::enter_mountns(&rejects_other_uids_and_evicts_idle_clients) {
+    if !namespaces::enter_mountns(&rejects_other_uids_and_evicts_idle_clients) {
         return;
     }
     let strict = Fixture::new(1000);
@@ -176,7 +176,7 @@ fn rejects_other_uids_and_evicts_idle_clients() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn reports_full_directory() {
-    if !unshared::enter_mountns(&reports_full_directory) {
+    if !namespaces::enter_mountns(&reports_full_directory) {
         return;
     }
     let fixture = Fixture::new(0);
@@ -237,7 +237,7 @@ fn serves_burst_of_clients() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn shares_one_group_only_listener() {
-    if !unshared::enter_mountns(&shares_one_group_only_listener) {
+    if !namespaces::enter_mountns(&shares_one_group_only_listener) {
         return;
     }
     let fixture = Fixture::new(0);
@@ -274,7 +274,7 @@ fn shares_one_group_only_listener() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn never_dials_renamed_egress_socket() {
-    if !unshared::enter_mountns(&never_dials_renamed_egress_socket) {
+    if !namespaces::enter_mountns(&never_dials_renamed_egress_socket) {
         return;
     }
     let fixture = Fixture::new(0);
@@ -355,7 +355,7 @@ async fn run_supervisor(broker: PathBuf, id: u8) {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn keeps_accepting_across_restarts() {
-    if !unshared::enter_mountns(&keeps_accepting_across_restarts) {
+    if !namespaces::enter_mountns(&keeps_accepting_across_restarts) {
         return;
     }
     let mut fixture = Fixture::new(0);

@@ -10,7 +10,7 @@ use nova_proto::broker::{BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use nova_uds_csi::broker::{Broker, ClientIds};
-use nova_uds_csi::carrier::VolumeProvisioner;
+use nova_uds_csi::provisioner::VolumeProvisioner;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Gid, getegid, geteuid, getgroups};
 use rustix::thread::{capabilities, set_thread_groups};

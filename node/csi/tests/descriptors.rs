@@ -9,9 +9,9 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use nova_proto::broker::{BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{EGRESS_SOCKET, SocketFile};
-use nova_testkit::unshared;
+use nova_testkit::namespaces;
 use nova_uds_csi::broker::{Broker, ClientIds};
-use nova_uds_csi::carrier::VolumeProvisioner;
+use nova_uds_csi::provisioner::VolumeProvisioner;
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
@@ -27,7 +27,7 @@ fn pass_descriptor(stream: &UnixStream) -> Result<usize, Errno> {
 #[test]
 #[ignore = "kernel: needs Linux 6.16"]
 fn rejects_descriptor_passing() {
-    if !unshared::enter_mountns(&rejects_descriptor_passing) {
+    if !namespaces::enter_mountns(&rejects_descriptor_passing) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

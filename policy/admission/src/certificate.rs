@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
+use nova_daemon::component::Component;
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::{FileVersions, ReadError};
-use nova_daemon::part::Component;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

@@ -13,11 +13,11 @@
 
 pub mod api;
 pub mod certificate;
+mod connections;
 pub mod meta;
-mod places;
 pub mod pod;
 pub mod policy;
-pub mod refusal;
+pub mod rejection;
 pub mod review;
 pub mod server;
 pub mod table;

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::meta::Metadata;
-use crate::refusal::{RejectReason, Rejection};
+use crate::rejection::{RejectReason, Rejection};
 
 /// Cluster-specific names used in validation.
 #[derive(Debug, Clone)]

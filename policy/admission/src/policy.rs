@@ -4,7 +4,7 @@ use nova_proto::uds;
 use serde::Deserialize;
 
 use crate::meta::Metadata;
-use crate::refusal::{RejectReason, Rejection};
+use crate::rejection::{RejectReason, Rejection};
 
 /// API group of the resource.
 pub const GROUP: &str = "config.aether.io";

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::pod::{ClusterConfig, Pod};
 use crate::policy::{self, EndpointPolicy};
-use crate::refusal::Rejection;
+use crate::rejection::Rejection;
 
 /// The supported `AdmissionReview` version.
 pub const API_VERSION: &str = "admission.k8s.io/v1";

@@ -31,9 +31,9 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::certificate::CertificateResolver;
-use crate::places::{ConnectionSet, LastActive};
+use crate::connections::{ConnectionSet, LastActive};
 use crate::pod::ClusterConfig;
-use crate::refusal::RejectReason;
+use crate::rejection::RejectReason;
 use crate::review::{self, ObjectKind, Verdict};
 
 /// Request path for reviews.

@@ -14,9 +14,9 @@ use thiserror::Error;
 use crate::data::{EgressTarget, NodeData};
 use crate::engine::Policy;
 use crate::input::{Input, Peer};
-use crate::never::{self, MethodError};
+use crate::method_guard::MethodError;
 use crate::path::{CanonicalPath, PathError};
-use crate::{reference, suggest};
+use crate::{method_guard, reference, suggest};
 
 /// Default port for external destinations.
 const DEFAULT_PORT: u16 = 443;
@@ -118,7 +118,7 @@ impl FromStr for Query {
             [to] => (*to, Operation::Connect),
             [to, word] if word.eq_ignore_ascii_case("opaque") => (*to, Operation::Opaque),
             [to, method, target] => {
-                never::check(method, target.split_once('?').map(|(_, query)| query))?;
+                method_guard::check(method, target.split_once('?').map(|(_, query)| query))?;
                 let path = match *target {
                     "*" => CanonicalPath::asterisk(),
                     target => CanonicalPath::parse(target.as_bytes())
@@ -261,7 +261,7 @@ impl Query {
             Operation::Request(method, path) => {
                 // Parsing has rejected invalid overrides.
                 let query = path.path_and_query().split_once('?').map_or("", |(_, query)| query);
-                let overridden = never::method_override(method, [], query).unwrap_or_default();
+                let overridden = method_guard::method_override(method, [], query).unwrap_or_default();
                 connect.request(method, path).with_method_override(overridden)
             }
         }

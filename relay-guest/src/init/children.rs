@@ -19,7 +19,7 @@ use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::time::timeout;
 
 use super::config::GuestConfig;
-use super::surroundings::environment;
+use super::environment::environment;
 use super::trust::TrustFiles;
 use crate::handover::RelayFds;
 use crate::shim::config::ForwardConfig;

@@ -22,8 +22,9 @@
 
 pub mod children;
 pub mod config;
-mod folders;
-mod furnish;
+mod container_env;
+mod dirs;
+pub mod environment;
 pub mod mounts;
 pub mod net;
 pub mod ping;
@@ -32,7 +33,6 @@ mod push;
 pub mod sockets;
 pub mod source;
 mod stop;
-pub mod surroundings;
 pub mod trust;
 
 use std::convert::Infallible;
@@ -167,7 +167,7 @@ async fn run_guest(config: &GuestConfig, ready: oneshot::Sender<()>) -> Result<i
     }
     net::prepare(config.workload_ip, config.for_relay().lowest_privileged_port()).await?;
     if let Some(path) = &config.hosts_file {
-        surroundings::write_hosts(path, config).map_err(|source| InitError::Hosts { path: path.clone(), source })?;
+        environment::write_hosts(path, config).map_err(|source| InitError::Hosts { path: path.clone(), source })?;
     }
     let relay_fds = RelayFds { sockets: sockets::bind_all(config)?, tun: ping_device(config).await? };
     let mut children = Children::new()?;

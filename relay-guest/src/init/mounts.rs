@@ -13,7 +13,7 @@ use nix::sys::reboot::{RebootMode, reboot};
 use nix::unistd::sethostname;
 
 use super::config::GuestConfig;
-use super::furnish::{ImageDirs, prepare_container_env};
+use super::container_env::{ImageDirs, prepare_container_env};
 
 /// An error setting up the VM.
 #[derive(Debug, thiserror::Error)]

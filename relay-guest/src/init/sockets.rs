@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::socket::{Backlog, listen};
 
 use super::config::{GuestConfig, are_nested};
-use super::folders::create_world_readable;
+use super::dirs::create_world_readable;
 use crate::relay::link::BACKLOG;
 
 /// World-readable, but writable only by root.

@@ -19,10 +19,10 @@ use tokio::time::{sleep, timeout};
 
 use super::calls::SyscallDispatcher;
 use super::config::ForwardConfig;
-use super::handshakes::{Closer, FailureLog, PendingStart, StartQuotas};
-use super::kept::PinnedFiles;
 use super::node::NodeClient;
 use super::peer::is_privileged;
+use super::pinned::PinnedFiles;
+use super::quota::{Closer, FailureLog, PendingStart, StartQuotas};
 use super::socket::{ACK, abstract_address, read_message};
 use super::sys::notify::ARCH;
 use crate::handover::recv_with_fds;

@@ -13,8 +13,8 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{Pid, chdir, execv, getsid};
 
+use super::fixture::test_binary;
 use super::sys;
-use super::world::test_binary;
 
 /// Environment variable that is set when the test binary runs as the app.
 const APP_ENV: &str = "NOVA_TEST_APP";

@@ -4,15 +4,15 @@
 //! the profile compiler.
 
 mod app;
-mod crowd;
+mod exec_paths;
 mod filter;
-mod forms;
+mod fixture;
 mod guest;
-mod kept;
+mod hard_links;
+mod hostile_clients;
 mod node;
 mod signals;
 mod sys;
-mod world;
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -27,7 +27,7 @@ use nova_proto::syscalls::{ExecTarget, PendingCall};
 use rustix::net::sockopt::set_socket_linger;
 
 use crate::common::eventually;
-use world::Fixture;
+use fixture::Fixture;
 
 const EPERM: i32 = 1;
 const ENOENT: i32 = 2;
@@ -128,7 +128,7 @@ fn landlock_allows_rename_but_not_proc_mem() {
         EACCES,
         "memory should be protected even without execute restrictions"
     );
-    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &world::test_binary()]);
+    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &fixture::test_binary()]);
     let mut restricted = fixture.app();
     assert_eq!(restricted.run(&read_test_memory), EACCES);
     let file = fixture.path("dir/file");
@@ -250,7 +250,7 @@ fn landlock_stops_exec_path_race() {
     fs::remove_file(&marker).unwrap();
     drop(unrestricted);
 
-    let allowed_paths = [fixture.path("a").display().to_string(), world::test_binary()];
+    let allowed_paths = [fixture.path("a").display().to_string(), fixture::test_binary()];
     fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &allowed_paths[0], &allowed_paths[1]]);
     let mut restricted = fixture.app();
     for _ in 0..300 {
@@ -289,7 +289,7 @@ fn ignores_late_verdict() {
     let mut app = fixture.app();
     assert_eq!(app.run("session"), 0, "the app should be running");
     // Late enough that even a descheduled forwarder cannot see the verdict before its deadline.
-    fixture.node.set_delay(world::VERDICT_TIMEOUT * 6);
+    fixture.node.set_delay(fixture::VERDICT_TIMEOUT * 6);
     assert_eq!(app.run("session"), EPERM);
     fixture.node.set_delay(Duration::ZERO);
     assert_eq!(app.run("session"), 0, "the late verdict must not apply to the next syscall");
@@ -313,7 +313,7 @@ fn hold_time_extends_verdict_timeout() {
     let fixture = Fixture::new();
     fixture.node.set_hold(Duration::from_secs(60));
     let mut app = fixture.app();
-    fixture.node.set_delay(Duration::from_millis(world::VERDICT_TIMEOUT_MS + 1000));
+    fixture.node.set_delay(Duration::from_millis(fixture::VERDICT_TIMEOUT_MS + 1000));
     assert_eq!(app.run("session"), 0, "the hold time should extend the verdict timeout");
 }
 

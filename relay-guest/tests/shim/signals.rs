@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use super::world::Fixture;
+use super::fixture::Fixture;
 
 #[test]
 #[ignore = "root: needs real-time priority"]

@@ -3,7 +3,7 @@
 //!
 //! [`protocol`] defines the requests and responses. `nova_daemon` provides the admin socket itself.
 
-mod answers;
+mod handlers;
 pub mod protocol;
 mod replay;
 mod socket;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use nova_daemon::admin;
 use nova_daemon::admin::AdminSocket;
-use nova_daemon::part::ComponentRegistry;
+use nova_daemon::component::ComponentRegistry;
 
 use crate::conn::ConnectionRegistry;
 use crate::credentials::Credentials;
@@ -30,7 +30,7 @@ use crate::policy::bundles::BundleFeed;
 /// # Errors
 /// Fails if the socket cannot be registered with the runtime.
 pub async fn serve(socket: &AdminSocket, state: AdminState, stop: impl Future<Output = ()>) -> io::Result<()> {
-    admin::serve(socket, move |request| answers::handle(&state, request), stop).await
+    admin::serve(socket, move |request| handlers::handle(&state, request), stop).await
 }
 
 /// The shared state that admin handlers read.

@@ -7,7 +7,7 @@ use nova_daemon::admin::{AdminError, ErrorCode};
 use nova_daemon::audit;
 use nova_engine::engine::Policy;
 use nova_engine::input::Input;
-use nova_engine::never;
+use nova_engine::method_guard;
 use nova_engine::query::{Query, QueryError};
 use serde_json::Value;
 
@@ -112,7 +112,7 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
 /// always denied, since they never reach the policy.
 fn prepare_input(state: &AdminState, input: Value) -> Result<Input, AdminError> {
     let input = attach_features(parse_input(input)?, &state.capabilities);
-    never::check(input.method().unwrap_or_default(), None).map_err(|error| {
+    method_guard::check(input.method().unwrap_or_default(), None).map_err(|error| {
         AdminError::new(ErrorCode::BadInput, error.to_string(), "use the method of the actual request")
     })?;
     Ok(input)

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_daemon::part::Component;
 
 use crate::endpoint::table::EndpointTable;
 use crate::identity::{IdentitySource, Svid};

@@ -6,8 +6,8 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use nova_daemon::causes;
-use nova_daemon::part::Component;
+use nova_daemon::component::Component;
+use nova_daemon::error_chain;
 
 use super::trust::TrustManager;
 use crate::config::{Config, InterceptionConfig, Mode};
@@ -95,7 +95,7 @@ impl Diagnostics {
 /// Formats an error with its chain of sources.
 #[must_use]
 pub fn error_chain(error: impl Error) -> String {
-    causes::format_error_chain(&error)
+    error_chain::format_error_chain(&error)
 }
 
 /// Opens the configured token issuers, plus our own trust domain if the identity source provides

@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::SystemTime;
 
-use nova_daemon::part::Component;
+use nova_daemon::component::Component;
 
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
 

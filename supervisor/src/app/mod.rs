@@ -8,23 +8,23 @@
 //! The route helper must be spawned before privileges are dropped, and privileges must be dropped
 //! before any thread starts or any untrusted input is read.
 
-mod calls;
-mod data;
-mod endings;
+mod ca_expiry;
+mod components;
+mod credential_failover;
+mod data_plane;
+mod egress_sockets;
 mod guests;
 mod identities;
 mod inputs;
 mod instances;
 mod migration;
-mod parts;
-mod plane;
 pub mod preflight;
 mod sandbox;
 mod sockets;
-mod stale;
-mod start;
+mod startup_time;
 mod task;
 mod trust;
+mod worker;
 
 use std::io;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use nova_daemon::admin::{AdminSocket, AdminSocketError};
-use nova_daemon::part::{Component, ComponentRegistry};
+use nova_daemon::component::{Component, ComponentRegistry};
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{Confinement, SandboxError};
@@ -41,9 +41,9 @@ use nova_daemon::{clock, sys};
 use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
 
-use self::data::{SharedState, WorkerService};
+use self::components::ShutdownFlag;
 use self::inputs::{Inputs, error_chain};
-use self::parts::ShutdownFlag;
+use self::worker::{SharedState, WorkerService};
 use crate::admin::{self, AdminState};
 use crate::audit::{self, AuditSink, LostStreamScan};
 use crate::config::{Config, EndpointSource, RouteConfig};
@@ -198,10 +198,10 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let pressure = Arc::new(workers.pressure().clone());
     let running: [Arc<dyn Component>; 6] =
         [Arc::clone(&feed) as _, pressure, unknown_cids, routes, Arc::clone(&stopping) as _, Arc::new(confinement)];
-    let components = ComponentRegistry::new(parts::all(config, &shared, running));
+    let components = ComponentRegistry::new(components::all(config, &shared, running));
     tokio::spawn(Arc::clone(&components).watch());
     let admin_state = build_admin_state(config, &shared, feed, components);
-    let startup_timer = tokio::spawn(start::log_time_to_serving(started, Arc::clone(&shared.endpoints)));
+    let startup_timer = tokio::spawn(startup_time::log_time_to_serving(started, Arc::clone(&shared.endpoints)));
     tracing::info!(node = %config.node.id, instance = %config.node.instance, admin = %admin_socket.path().display(), "serving");
     let stopped = async {
         shutdown_signal.wait().await;
@@ -285,11 +285,11 @@ fn start_data_plane(
     config: &Config,
     shared: &SharedState,
     pair: InstancePair,
-) -> Result<(plane::NodeDataPlane, Workers), AppError> {
+) -> Result<(data_plane::NodeDataPlane, Workers), AppError> {
     let worker_state = shared.clone();
     let workers = Workers::start(config.node.workers, move || WorkerService::new(worker_state.clone()))
         .map_err(system_error("failed to start the data plane"))?;
-    let plane = plane::NodeDataPlane::new(workers.clone(), shared, config, pair);
+    let plane = data_plane::NodeDataPlane::new(workers.clone(), shared, config, pair);
     if config.guests.vsock {
         plane.listen_vsock().map_err(system_error("failed to listen on AF_VSOCK"))?;
     }
@@ -312,7 +312,7 @@ fn start_control(
     config: &Config,
     shared: &SharedState,
     routes: Arc<Routes>,
-    plane: plane::NodeDataPlane,
+    plane: data_plane::NodeDataPlane,
     pair: InstancePair,
     presence_rx: mpsc::UnboundedReceiver<(PodUid, u64, bool)>,
 ) -> ControlHandle {

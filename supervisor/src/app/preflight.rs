@@ -14,7 +14,7 @@ pub use super::inputs::error_chain;
 use crate::config::{BundleSource, Config, EndpointSource, KeySource, Mode, RouteConfig};
 use crate::control::delivery;
 use crate::control::file::{EndpointsFileError, FileSource};
-use crate::control::order::{EndpointResult, Update};
+use crate::control::update::{EndpointResult, Update};
 use crate::identity::{DevCa, IdentityConfig, IdentityRequest, SvidState};
 use crate::net::apps::AppSockets;
 use crate::net::routes::{ensure_forwarding_disabled, ensure_isolated_namespace};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_daemon::part::Component;
 use nova_proto::uds::UdsRejectReason;
 
 use crate::control::delivery::is_mismatched;

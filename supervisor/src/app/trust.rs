@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use nova_daemon::causes;
+use nova_daemon::component::Component;
+use nova_daemon::error_chain;
 use nova_daemon::file_watch::{FileVersions, versions};
-use nova_daemon::part::Component;
 use nova_engine::data::ExternalPeers;
 use nova_engine::engine::Policy;
 use nova_engine::input::LOCAL_CA;
@@ -115,7 +115,7 @@ impl Component for TrustManager {
 
     fn reload(&self) -> Result<(), String> {
         let errors = self.update(|extra| extra.load(&self.config));
-        let problems: Vec<_> = errors.iter().map(|error| causes::format_error_chain(error)).collect();
+        let problems: Vec<_> = errors.iter().map(|error| error_chain::format_error_chain(error)).collect();
         let message = || format!("keeping the previous contents: {}", problems.join("; "));
         if problems.is_empty() { Ok(()) } else { Err(message()) }
     }

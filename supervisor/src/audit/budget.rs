@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use nova_daemon::audit::LogHealth;
-use nova_daemon::bucket::TokenBucket;
+use nova_daemon::token_bucket::TokenBucket;
 use nova_proto::ids::PodUid;
 
 use crate::endpoint::EndpointSpec;

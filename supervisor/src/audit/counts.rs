@@ -6,7 +6,7 @@ use std::ops::AddAssign;
 use nova_daemon::metrics::{MetricsSnapshot, WorkloadCounters};
 use nova_engine::input::Direction;
 
-use super::line::{AuditEvent, RecordKind, Verdict};
+use super::event::{AuditEvent, RecordKind, Verdict};
 use crate::limits::memory;
 use crate::reason::Reason;
 

@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime};
 use nova_engine::input::Direction;
 use nova_proto::ids::PodUid;
 
-use super::line::{AuditEvent, RecordKind, Verdict};
+use super::event::{AuditEvent, RecordKind, Verdict};
 use super::sink::{AuditSink, next_decision_id};
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;

@@ -13,7 +13,7 @@ use nova_engine::input::Direction;
 use nova_proto::ids::PodUid;
 
 use super::budget::{AuditBudgets, EndpointBudget};
-use super::line::{AuditEvent, RecordKind, Verdict};
+use super::event::{AuditEvent, RecordKind, Verdict};
 use crate::endpoint::EndpointSpec;
 use crate::limits::Source;
 use crate::reason::Reason;

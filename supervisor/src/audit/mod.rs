@@ -12,16 +12,16 @@
 mod budget;
 mod counts;
 mod entry;
+mod event;
 mod flood;
-mod line;
-mod lost;
 mod opa;
 mod record;
+mod recovery;
 mod sink;
 
 pub use entry::Entry;
-pub use line::{AuditEvent, Dest, RecordKind, Verdict};
-pub use lost::LostStreamScan;
+pub use event::{AuditEvent, Dest, RecordKind, Verdict};
 pub use nova_daemon::audit::FLUSH_INTERVAL;
 pub use record::{AttemptRecord, Record, SentRecord};
+pub use recovery::LostStreamScan;
 pub use sink::{AuditSink, next_decision_id};

@@ -13,7 +13,7 @@ use nova_engine::input::Input;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::line::{AuditEvent, RecordKind};
+use super::event::{AuditEvent, RecordKind};
 
 /// The queried rule, in OPA's path notation.
 const DECISION_PATH: &str = "nova/authz/decision";

@@ -16,7 +16,7 @@ use nova_engine::engine::Policy;
 use nova_engine::input::{Direction, Input};
 
 use super::entry::Entry;
-use super::line::{RecordKind, Verdict};
+use super::event::{RecordKind, Verdict};
 use super::sink::AuditSink;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;

@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
+use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_daemon::part::Component;
 use nova_proto::ids::PodUid;
 use serde::Serialize;
 
 use super::budget::AuditBudgets;
 use super::counts::TrafficCounters;
+use super::event::{AuditEvent, RecordKind};
 use super::flood::{self, FloodControl, Suppressed};
-use super::line::{AuditEvent, RecordKind};
 use super::opa::DecisionLogEncoder;
 use crate::config::{AuditConfig, NodeConfig};
 use crate::endpoint::EndpointSpec;

@@ -9,15 +9,15 @@
 
 pub mod body;
 mod bounds;
-mod cut;
+mod close_watcher;
 mod event;
 mod interim;
 mod paced;
 mod peer;
 mod registry;
 pub mod reply;
-mod taken_back;
 mod target;
+mod upgrade;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,13 +30,13 @@ use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::identity::PeerIdentity;
 
 pub use bounds::HttpLimits;
-pub use cut::{CloseWatcher, until_close_deadline, until_closed, until_port_close_deadline};
+pub use close_watcher::{CloseWatcher, until_close_deadline, until_closed, until_port_close_deadline};
 pub use event::ConnectionEvent;
 pub use interim::InterimResponses;
 pub use peer::PeerWatcher;
 pub use registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};
-pub use taken_back::into_raw_stream;
 pub use target::{canonical_path, literal_path};
+pub use upgrade::into_raw_stream;
 
 /// A connection that was admitted under its endpoint's limit, with an open audit record.
 pub struct Accepted {

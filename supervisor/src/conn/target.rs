@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use http::uri::PathAndQuery;
 use http::{Method, Uri};
-use nova_engine::never;
+use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
 
 use crate::audit::Record;
@@ -19,7 +19,7 @@ use crate::reason::Reason;
 /// [`Reason::BadPath`] if the path is invalid, or [`Reason::Unsupported`] if the method is never
 /// forwarded.
 pub fn canonical_path(method: &Method, uri: &Uri, record: &mut Record) -> Result<CanonicalPath, Reason> {
-    never::check(method.as_str(), None).map_err(|_| Reason::Unsupported)?;
+    method_guard::check(method.as_str(), None).map_err(|_| Reason::Unsupported)?;
     let target = origin_form(uri);
     if target == "*" {
         return if method == Method::OPTIONS { Ok(CanonicalPath::asterisk()) } else { Err(Reason::BadPath) };
@@ -34,7 +34,7 @@ pub fn canonical_path(method: &Method, uri: &Uri, record: &mut Record) -> Result
 /// Returns the path of `uri` as an object store reads it, if that differs from [`canonical_path`].
 #[must_use]
 pub fn literal_path(method: &Method, uri: &Uri) -> Option<CanonicalPath> {
-    CanonicalPath::literal(origin_form(uri).as_bytes()).filter(|_| never::check(method.as_str(), None).is_ok())
+    CanonicalPath::literal(origin_form(uri).as_bytes()).filter(|_| method_guard::check(method.as_str(), None).is_ok())
 }
 
 fn origin_form(uri: &Uri) -> Cow<'_, str> {

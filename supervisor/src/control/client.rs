@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_daemon::grpc::UnixConnector;
 use nova_proto::control as proto;
 use nova_proto::control::supervisor_ack::Kind;
@@ -20,10 +20,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use super::board::Status;
 use super::convert;
 use super::plane::{PolicyView, Timing};
 use super::service::ControlHandle;
+use super::status_queue::Status;
 use super::stream::{StreamError, StreamValidator};
 
 /// Timeout for connecting and, separately, for the response headers of the RPC.
@@ -80,7 +80,7 @@ impl AgentClient {
         let mut backoff = Backoff::new(self.timing.min_reconnect_delay, self.timing.max_reconnect_delay);
         loop {
             let Err(error) = self.run_stream().await;
-            let (socket, error) = (self.socket.display(), causes::format_error_chain(&error));
+            let (socket, error) = (self.socket.display(), error_chain::format_error_chain(&error));
             tracing::warn!(%socket, error, "control stream is down; keeping current endpoints and reconnecting");
             self.control.set_source_error(Some(format!(
                 "not connected to the node agent at {socket}, so endpoints are not being updated: {error}; \

@@ -4,8 +4,8 @@
 use nova_model::{Backend, PortTarget};
 use nova_proto::uds::UdsRejectReason;
 
-use super::order::{EndpointResult, Rejection, Update};
-use super::why::PhaseReason;
+use super::phase::PhaseReason;
+use super::update::{EndpointResult, Rejection, Update};
 use crate::endpoint::EndpointSpec;
 use crate::net::apps::AppSockets;
 

@@ -9,10 +9,10 @@ use nova_daemon::report::{self, Report};
 use nova_model::{Backend, DEV_TRUST_DOMAIN, Guest, Placement};
 use nova_proto::ids::{BootToken, WorkloadId};
 
-use super::mistakes::Diagnostics;
-use super::order::{EndpointResult, Update};
+use super::diagnostics::Diagnostics;
+use super::phase::PhaseReason;
 use super::service::ControlHandle;
-use super::why::PhaseReason;
+use super::update::{EndpointResult, Update};
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
 /// An error from loading the endpoints file.

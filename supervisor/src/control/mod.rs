@@ -16,24 +16,24 @@
 //! * `convert` and `client` are the only modules that use the generated gRPC types.
 //! * `plane` defines the traits through which the driver uses the rest of the supervisor.
 
-pub mod board;
 pub mod client;
 pub mod convert;
 pub mod delivery;
+mod diagnostics;
 pub mod driver;
 pub mod file;
-mod lost;
-mod mistakes;
-pub mod order;
+pub mod phase;
 pub mod plane;
+mod presence;
 pub mod service;
 pub mod state_machine;
+pub mod status_queue;
 pub mod stream;
 pub mod table;
-pub mod why;
+pub mod update;
 
-pub use self::board::StatusQueue;
-pub use self::order::{EndpointKey, EndpointResult, Rejection, Update};
+pub use self::phase::{Phase, PhaseReason};
 pub use self::plane::{DataPlane, PolicyView, RouteManager, Services, Timing};
 pub use self::service::ControlHandle;
-pub use self::why::{Phase, PhaseReason};
+pub use self::status_queue::StatusQueue;
+pub use self::update::{EndpointKey, EndpointResult, Rejection, Update};

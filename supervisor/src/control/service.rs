@@ -8,16 +8,16 @@ use nova_proto::ids::PodUid;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 
-use super::board::{Status, StatusQueue};
 use super::delivery;
 use super::driver::{EndpointTask, StatusReporter};
-use super::lost::PresenceChanges;
-use super::order::{EndpointKey, Update};
+use super::phase::{Phase, PhaseReason};
 use super::plane::Services;
+use super::presence::PresenceChanges;
 use super::state_machine::{DesiredState, StopMode};
+use super::status_queue::{Status, StatusQueue};
 use super::table::{Action, AssignmentTable, PodStatus, pod_uid};
-use super::why::{Phase, PhaseReason};
-use crate::endpoint::refusals::EndpointRejection;
+use super::update::{EndpointKey, Update};
+use crate::endpoint::rejections::EndpointRejection;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 

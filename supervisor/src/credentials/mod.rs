@@ -12,10 +12,10 @@
 //! Each [`CredentialSource`] is a submodule that refreshes its own values and is constructed in
 //! [`Credentials::open`].
 
+mod directory;
 mod echo;
-mod fault;
-mod fill;
-mod folder;
+mod encode;
+mod error;
 mod forms;
 mod placeholder;
 pub mod sigv4;
@@ -28,8 +28,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
+use nova_daemon::component::Component;
 use nova_daemon::file_watch::FileVersions;
-use nova_daemon::part::Component;
 use nova_model::Workload;
 
 use crate::config::CredentialConfig;
@@ -37,10 +37,10 @@ use crate::endpoint::EndpointSpec;
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
 
+pub use self::directory::CredentialDirError;
+use self::directory::DirectorySource;
 pub use self::echo::{EchoError, EchoScanner, Secret};
-pub use self::fault::InjectionError;
-pub use self::folder::CredentialDirError;
-use self::folder::DirectorySource;
+pub use self::error::InjectionError;
 pub use self::forms::{BodyAction, Injection};
 pub use self::placeholder::{PREFIX, find_in_head, first_name};
 pub use self::value::{CredentialValue, InvalidCredentialError};

@@ -1,24 +1,24 @@
 //! Opens connections for permits. The destination is derived solely from the permit's input and
 //! granting rule, so callers of this module cannot choose another.
 
-mod ask;
 mod failure;
-mod form;
 mod happy_eyeballs;
 mod health;
 mod http;
+mod http1_fallback;
+mod http2;
 mod key;
-mod only_http1;
-mod outgoing;
+mod multiplexed;
 mod parent;
 mod ping;
 mod pool;
 mod pooled;
+mod protocol;
 mod resolve;
 mod retry_copy;
-mod shared;
-mod speaks;
+mod send_marker;
 mod tls;
+mod version;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ use nova_engine::input::Direction;
 use tokio::net::TcpStream;
 
 use self::happy_eyeballs::race;
-use self::only_http1::Http1FallbackCache;
+use self::http1_fallback::Http1FallbackCache;
 use self::resolve::SourceAddrs;
 use crate::audit::Record;
 use crate::authz::Permit;
@@ -49,17 +49,17 @@ use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 use crate::tls::{TlsVersions, TrustCell};
 
-pub use self::ask::InterimHandler;
 pub use self::failure::DialFailure;
 pub use self::health::check_health;
 pub use self::http::{HttpUpstream, SendFailure, send};
+pub use self::http2::InterimHandler;
 pub use self::key::PoolKey;
-pub use self::outgoing::SendMarker;
 pub use self::parent::{ParentProxies, ParentProxy, ParentProxyError};
 pub use self::ping::PendingPing;
 pub use self::pool::{ConnectionRequirements, Pool, Pools};
 pub use self::pooled::PooledUpstream;
-pub use self::speaks::UpstreamProtocol;
+pub use self::protocol::UpstreamProtocol;
+pub use self::send_marker::SendMarker;
 
 /// Audit details that identify the exhausted connection limit: per destination, or of the guest's
 /// relay.
@@ -276,7 +276,7 @@ impl Dialer {
         let (host, port) = destination(permit)?;
         let fallback = self.http1_fallbacks.entry(&caller.spec().pod_uid, host, port);
         let only_http1 = fallback.is_active();
-        let alpn = speaks::alpn_for_permit(permit, only_http1);
+        let alpn = protocol::alpn_for_permit(permit, only_http1);
         match permit.target() {
             None => Err(DialFailure::new(Reason::NoGrant)),
             Some(_) if !permit.originates_tls() => Ok(stream),

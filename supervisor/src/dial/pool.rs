@@ -12,8 +12,8 @@ use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
 
 use super::http::HttpUpstream;
-use super::only_http1::Http1Fallback;
-use super::shared::{Http2Connection, MaxConcurrentStreams};
+use super::http1_fallback::Http1Fallback;
+use super::multiplexed::{Http2Connection, MaxConcurrentStreams};
 use super::{PoolKey, UpstreamProtocol};
 use crate::endpoint::quota::{Lease, UpstreamQuota};
 use crate::identity::not_after;

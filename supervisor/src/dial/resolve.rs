@@ -11,7 +11,7 @@ use nova_proto::ids::SpiffeId;
 use super::happy_eyeballs::{interleave_families, shuffle};
 use super::{DialFailure, Dialer};
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
-use crate::limits::names::ResolvedName;
+use crate::limits::dns_cache::ResolvedName;
 use crate::net::dns::{AddressFamilies, LookupError};
 use crate::net::outbound;
 use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};

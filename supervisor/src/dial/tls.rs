@@ -13,7 +13,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::TlsConnector;
 
 use super::DialFailure;
-use super::speaks::Alpn;
+use super::protocol::Alpn;
 use crate::authz::Permit;
 use crate::endpoint::Endpoint;
 use crate::identity::RootSet;

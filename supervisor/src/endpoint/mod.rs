@@ -4,17 +4,17 @@ mod admission;
 pub mod bandwidth;
 pub mod port;
 pub mod quota;
-pub mod refusals;
+pub mod rejections;
+mod report;
 mod shards;
 pub mod table;
-mod troubles;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use nova_daemon::bucket::TokenBucket;
+use nova_daemon::token_bucket::TokenBucket;
 /// An endpoint's configuration, from the node agent or a file. [`Endpoint`] is its live state.
 pub use nova_model::Endpoint as EndpointSpec;
 use tokio::sync::{Semaphore, watch};
@@ -24,16 +24,16 @@ use crate::limits::arrival::AcceptLimiter;
 pub use crate::limits::arrival::AcceptPermit;
 use crate::limits::budget::{BudgetPool, ConnectionBudget, EndpointShare};
 use crate::limits::circuit_breaker::CircuitBreakers;
-use crate::limits::echoes::PingLimiter;
-pub use crate::limits::echoes::{MAX_OUTSTANDING_PINGS, PingPermit};
+use crate::limits::dns_cache::DnsCache;
 use crate::limits::eviction::EvictionSet;
 use crate::limits::fair_queue::FairQueue;
+use crate::limits::first_contact::FirstContact;
 use crate::limits::flow::Flow;
 use crate::limits::handshakes::HandshakeLimiter;
 use crate::limits::links::LinkLimiter;
 use crate::limits::memory::EndpointMemory;
-use crate::limits::names::DnsCache;
-use crate::limits::silence::FirstContact;
+use crate::limits::ping_limiter::PingLimiter;
+pub use crate::limits::ping_limiter::{MAX_OUTSTANDING_PINGS, PingPermit};
 use crate::reason::Reason;
 use crate::tls::SvidCell;
 

@@ -9,7 +9,7 @@ use nova_proto::ids::PodUid;
 use tokio::sync::watch;
 
 use super::Endpoint;
-use super::refusals::EndpointRejections;
+use super::rejections::EndpointRejections;
 use super::shards::ShardedMap;
 use crate::limits::budget::ConnectionBudget;
 

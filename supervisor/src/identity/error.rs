@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_proto::ids::{InvalidIdError, SpiffeId};
 
 use super::{IdentifyError, LeafError};
@@ -208,6 +208,6 @@ pub enum IdentityError {
 
 fn join(errors: &[IdentityError]) -> String {
     // There is no single `source`, so include each error's full chain.
-    let messages: Vec<String> = errors.iter().map(|error| causes::format_error_chain(error)).collect();
+    let messages: Vec<String> = errors.iter().map(|error| error_chain::format_error_chain(error)).collect();
     messages.join(" | ")
 }

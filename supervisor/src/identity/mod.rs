@@ -19,13 +19,13 @@ mod crl;
 mod dev_ca;
 mod disk;
 mod error;
+mod identify_error;
 mod leaf;
 mod locked_key;
 mod path;
 mod peer;
 mod pem;
 mod pod_ca;
-mod refusal;
 mod signature;
 mod signing;
 mod source;
@@ -39,10 +39,10 @@ pub use self::crl::{CrlSet, files as crl_files};
 pub use self::dev_ca::{DEV_TRUST_DOMAIN, DevCa, IssuedCertificate};
 pub(crate) use self::disk::read_secret;
 pub use self::error::IdentityError;
+pub use self::identify_error::IdentifyError;
 pub use self::leaf::{CertificateNames, LeafError, common_name, not_after};
 pub use self::peer::{CertUsage, HostRoots, PeerIdentity, identify, reidentify, verify_host};
 pub use self::pod_ca::{CaExpiry, PodCa, PodCaCell, PodCaIssuer, PodLeaf, TrustSnapshot};
-pub use self::refusal::IdentifyError;
 pub use self::source::{
     DevSource, FilesSource, IdentityConfig, SelectorTemplate, SpireConfig, SpireSource, SpireTiming, parse_trust_domain,
 };

@@ -19,9 +19,9 @@ use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::KeyUsage;
 
 use super::crl::CrlSet;
+use super::identify_error::{IdentifyError, MAX_INTERMEDIATES};
 use super::leaf::{CertificateNames, Leaf, LeafError};
 use super::path::{PeerChain, Root, ValidationTime, VerifiedPath, most_specific};
-use super::refusal::{IdentifyError, MAX_INTERMEDIATES};
 use super::trust::{RootSet, TrustBundles};
 
 /// A peer's identity, taken from its verified certificate.

@@ -8,23 +8,23 @@
 //! Keys come from a file or a URL and are refreshed on the control runtime. Data-plane threads only
 //! read them.
 
-mod fault;
-mod follow;
+mod error;
 mod issuer;
 mod keys;
 mod label;
-mod peek;
+mod refresh;
 mod source;
+mod unverified;
 
 use std::sync::Arc;
 
 use nova_proto::ids::SpiffeId;
 
-pub use fault::TokenError;
-pub use follow::RefreshTiming;
+pub use error::TokenError;
 pub use issuer::{TokenIssuer, VerifiedToken};
 pub use keys::{JwksError, KeySet};
-pub use peek::{MAX_TOKEN_LEN, UnverifiedToken};
+pub use refresh::RefreshTiming;
+pub use unverified::{MAX_TOKEN_LEN, UnverifiedToken};
 
 use crate::config::TokenConfig;
 use crate::identity::TokenKeys;

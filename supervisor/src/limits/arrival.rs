@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::bucket::TokenBucket;
+use nova_daemon::token_bucket::TokenBucket;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum accepted but not yet polled connections per endpoint, across all threads.

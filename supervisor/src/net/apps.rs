@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use nova_daemon::broker::{BrokerClientError, request_socket};
-use nova_daemon::socket_in;
+use nova_daemon::pod_socket;
 use nova_daemon::unix::UnixStream;
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{SocketFile, UdsRejectReason, socket_path};
 
-use super::waiting::BacklogQueues;
+use super::backlog::BacklogQueues;
 use crate::config::SocketConfig;
 
 /// Connector for apps' Unix sockets, with per-outcome dial counters.
@@ -91,11 +91,11 @@ impl AppSockets {
         match &config.broker {
             Some(broker) => self.open_via_broker(broker, pod, file).await,
             None => {
-                let dir = socket_in::open_dir(&config.root, pod)?;
-                if !config.any_file_system && !socket_in::is_csi_volume(dir.as_fd()) {
+                let dir = pod_socket::open_dir(&config.root, pod)?;
+                if !config.any_file_system && !pod_socket::is_csi_volume(dir.as_fd()) {
                     return Err(BrokerError::UnmanagedDir);
                 }
-                socket_in::connect_in(dir.as_fd(), file)
+                pod_socket::connect_in(dir.as_fd(), file)
             }
         }
     }

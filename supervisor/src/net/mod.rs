@@ -1,6 +1,7 @@
 //! Socket creation, DNS resolution, routes and the SSRF guard.
 
 pub mod apps;
+mod backlog;
 pub mod direct;
 pub mod dns;
 pub mod guest;
@@ -14,4 +15,3 @@ pub mod run_dir;
 pub mod slot;
 pub mod ssrf_guard;
 pub mod stream;
-mod waiting;

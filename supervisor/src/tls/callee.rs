@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use super::recent::identify_cached;
+use super::chain_cache::identify_cached;
 use super::{HandshakeError, PeerIdentity, TrustCell};
 use crate::identity::CertUsage;
 

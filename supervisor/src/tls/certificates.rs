@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
-use nova_daemon::causes;
+use nova_daemon::component::Component;
+use nova_daemon::error_chain;
 use nova_daemon::file_watch::{FileVersions, versions};
-use nova_daemon::part::Component;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
@@ -56,7 +56,7 @@ impl Component for CertificateCell {
     fn reload(&self) -> Result<(), String> {
         let result = self.read(SystemTime::now());
         let new = result.map_err(|error| {
-            format!("keeping the previous certificate and key: {}", causes::format_error_chain(&error))
+            format!("keeping the previous certificate and key: {}", error_chain::format_error_chain(&error))
         })?;
         self.current.store(Arc::new(new));
         Ok(())

@@ -10,8 +10,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
 
+use super::chain_cache::identify_cached;
 use super::failure::{WorkloadVerifyError, other_certificate_error, to_rustls};
-use super::recent::identify_cached;
 use super::web::web_roots;
 use super::{SvidCell, TLS12_AND_TLS13, TLS13_ONLY, TlsVersions, TrustCell, alpn_protocols, provider};
 use crate::identity::{CertUsage, HostRoots, RootSet, verify_host};

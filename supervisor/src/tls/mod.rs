@@ -15,11 +15,11 @@
 
 mod callee;
 mod certificates;
+mod chain_cache;
 mod client;
 mod failure;
-mod leaves;
+mod leaf_cache;
 mod peer_verifier;
-mod recent;
 mod server;
 mod svid_cell;
 mod trust_cell;
@@ -33,7 +33,7 @@ pub use self::callee::{Callee, until_distrusted};
 pub use self::certificates::{CertificateCell, Certificates};
 pub use self::client::{ExternalRoots, client_config_for_external, client_config_for_workload};
 pub use self::failure::HandshakeError;
-pub use self::leaves::LeafCache;
+pub use self::leaf_cache::LeafCache;
 pub use self::peer_verifier::{DEFAULT_PEER_GRACE, PeerVerifier, peer_identity};
 pub use self::server::{ClientAuth, TlsVersions, port_config, quickack, server_config};
 pub use self::svid_cell::SvidCell;

@@ -10,8 +10,8 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, ServerConnection, SignatureScheme};
 
+use super::chain_cache::identify_cached;
 use super::failure::to_rustls;
-use super::recent::identify_cached;
 use super::{HandshakeError, PeerIdentity, TrustCell, provider};
 use crate::identity::CertUsage;
 

@@ -8,8 +8,8 @@ use arc_swap::ArcSwap;
 use rustls::pki_types::UnixTime;
 use tokio::sync::watch;
 
+use super::chain_cache::identify_cached;
 use super::failure::HandshakeError;
-use super::recent::identify_cached;
 use crate::identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, reidentify};
 
 /// Holds the current trust bundles and notifies watchers when they change.

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use nova_daemon::admin::{AdminSocket, AdminSocketError, MAX_CLIENTS, MAX_REQUEST_LEN};
-use nova_daemon::part::{Component, ComponentRegistry};
+use nova_daemon::component::{Component, ComponentRegistry};
 use nova_engine::input::Input;
 use nova_supervisor::admin::{AdminState, serve};
 use nova_supervisor::conn::{ConnectionInfo, ConnectionRegistry};

@@ -308,12 +308,12 @@ const MOUNT_SCRIPT: &str = r#"mount -t tmpfs -o mode=755,nosuid,nodev,noexec,nos
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn accepts_read_only_csi_mount() {
-    if !nova_testkit::unshared::enter_mountns(&accepts_read_only_csi_mount) {
+    if !nova_testkit::namespaces::enter_mountns(&accepts_read_only_csi_mount) {
         return;
     }
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [writable, root] = dirs.each_ref().map(|dir| dir.path().to_str().unwrap());
-    let mounted = nova_testkit::unshared::run("sh", &["-c", MOUNT_SCRIPT, "sh", writable, root]);
+    let mounted = nova_testkit::namespaces::run("sh", &["-c", MOUNT_SCRIPT, "sh", writable, root]);
     assert!(mounted.status.success(), "{mounted:?}");
     let node = start(&format!("[sockets]\nroot = \"{root}\"\n"));
     let app = SocketApp::start(&Path::new(writable).join(POD), serve_ok);
@@ -325,5 +325,5 @@ fn accepts_read_only_csi_mount() {
     assert!(stdout.contains("connected") && stdout.contains(&format!("{root}/pod-u/app.sock")), "{stdout}");
     drop((app, node));
     // Unmount so that the temporary directories can be removed.
-    nova_testkit::unshared::run("umount", &["--lazy", root, writable]);
+    nova_testkit::namespaces::run("umount", &["--lazy", root, writable]);
 }

@@ -96,8 +96,10 @@ fn fails_closed_while_log_is_missing() {
 fn mount_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) {
     let logs = dir.join("logs");
     fs::create_dir(&logs).unwrap();
-    let mounted =
-        nova_testkit::unshared::run("mount", &["-t", "tmpfs", "-o", "size=100m", "none", &logs.display().to_string()]);
+    let mounted = nova_testkit::namespaces::run(
+        "mount",
+        &["-t", "tmpfs", "-o", "size=100m", "none", &logs.display().to_string()],
+    );
     assert!(mounted.status.success(), "{}", String::from_utf8_lossy(&mounted.stderr));
     std::os::unix::fs::symlink("logs/audit.jsonl", dir.join("audit.jsonl")).unwrap();
 }
@@ -105,7 +107,7 @@ fn mount_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa)
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn denies_new_connections_on_low_disk() {
-    if !nova_testkit::unshared::enter_netns_with_loopback(&denies_new_connections_on_low_disk) {
+    if !nova_testkit::namespaces::enter_netns_with_loopback(&denies_new_connections_on_low_disk) {
         return;
     }
     let unshared = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS);

@@ -2,7 +2,7 @@
 //! real OPA.
 
 #[allow(dead_code, reason = "shared with the tests of the policy crate")]
-#[path = "../../../policy/compiler/tests/opa/process.rs"]
+#[path = "../../../policy/compiler/tests/opa/process/mod.rs"]
 mod opa;
 
 use std::collections::BTreeSet;

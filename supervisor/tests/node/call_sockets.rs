@@ -17,8 +17,8 @@ use nova_testkit::h2::H2Conn;
 use nova_testkit::pair::SecondSupervisor;
 use nova_testkit::programs::{GrpcApp, go_clients, run};
 use nova_testkit::{
-    GuestStream, HttpResponse, Node, NodeOptions, RULES, TIMEOUT, Upstream, has_fields, read_request, read_response,
-    svids, unshared, wait_until, wait_until_within,
+    GuestStream, HttpResponse, Node, NodeOptions, RULES, TIMEOUT, Upstream, has_fields, namespaces, read_request,
+    read_response, svids, wait_until, wait_until_within,
 };
 use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use serde_json::json;
@@ -130,7 +130,7 @@ const GRPC_SOCKET: &str = "mesh.grpc.test_50051.sock";
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn serves_egress_on_pod_sockets() {
-    if !unshared::enter_mountns(&serves_egress_on_pod_sockets) {
+    if !namespaces::enter_mountns(&serves_egress_on_pod_sockets) {
         return;
     }
     let fixture = BrokerFixture::start();
@@ -179,7 +179,7 @@ fn serves_egress_on_pod_sockets() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn shares_socket_between_instances() {
-    if !unshared::enter_mountns(&shares_socket_between_instances) {
+    if !namespaces::enter_mountns(&shares_socket_between_instances) {
         return;
     }
     let fixture = BrokerFixture::start();
@@ -215,7 +215,7 @@ fn write_svids(dir: &Path, ca: &DevCa) {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn unready_instance_defers_to_peer() {
-    if !unshared::enter_mountns(&unready_instance_defers_to_peer) {
+    if !namespaces::enter_mountns(&unready_instance_defers_to_peer) {
         return;
     }
     let fixture = BrokerFixture::with_plan(NodeOptions { prepare: write_svids, ..svids::node_config() }, 10_000);
@@ -263,7 +263,7 @@ fn with_background_traffic(fixture: &mut BrokerFixture, work: impl FnOnce(&mut N
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn hands_over_to_peer_on_shutdown() {
-    if !unshared::enter_mountns(&hands_over_to_peer_on_shutdown) {
+    if !namespaces::enter_mountns(&hands_over_to_peer_on_shutdown) {
         return;
     }
     let mut fixture = BrokerFixture::with_plan(NodeOptions::default(), 600_000);
@@ -283,7 +283,7 @@ fn hands_over_to_peer_on_shutdown() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn queues_connections_during_restart() {
-    if !unshared::enter_mountns(&queues_connections_during_restart) {
+    if !namespaces::enter_mountns(&queues_connections_during_restart) {
         return;
     }
     with_background_traffic(&mut BrokerFixture::with_plan(NodeOptions::default(), 4_000), |node| {
@@ -298,7 +298,7 @@ fn queues_connections_during_restart() {
 #[test]
 #[ignore = "interop: needs the Go clients and user namespaces"]
 fn serves_grpc_client_with_unix_target() {
-    if !unshared::enter_mountns(&serves_grpc_client_with_unix_target) {
+    if !namespaces::enter_mountns(&serves_grpc_client_with_unix_target) {
         return;
     }
     let program = go_clients();

@@ -4,7 +4,7 @@
 use std::io::{Read, Write};
 
 use base64::Engine as _;
-use nova_testkit::secure::{LeafCert, TlsUpstream, dns};
+use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns};
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, Upstream, has_fields, header, issue_cert, read_head, read_raw_head,
     read_request, read_response,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nova_testkit::{
     GuestStream, Node, NodeOptions, POD_X, TIMEOUT, Upstream, boot_token, has_fields, header, read_head, read_request,
-    read_response, rows, server_config, wait_until,
+    read_response, server_config, wait_until, yaml_patch,
 };
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
@@ -407,7 +407,7 @@ fn revocation_aborts_in_flight_request() {
     let mut link = node.connect_proxy(POD_X);
     link.send(get("bearer.test", "/v1/x", ""));
     assert!(read_head(&mut link).unwrap().contains(" 200 "));
-    node.publish(&rows::edit_rule(&rules(""), "to-bearer", json!({"credential": null})));
+    node.publish(&yaml_patch::edit_rule(&rules(""), "to-bearer", json!({"credential": null})));
     link.wait_closed();
     node.wait_for_record(|record| has_fields(record, &[("credential", "bearer"), ("close", "policy_revoked")]));
 }
@@ -454,7 +454,7 @@ fn reauthorizes_after_buffering_body() {
     let head = read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 100"), "{head}");
     let get_only = json!({"http": {"methods": ["GET"], "paths": null}});
-    node.publish(&rows::edit_rule(&rules(""), "to-db", get_only));
+    node.publish(&yaml_patch::edit_rule(&rules(""), "to-db", get_only));
     link.send("hello");
     assert_eq!(read_response(&mut link).unwrap().status, 403);
     node.wait_for_record(|record| {

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use memchr::memmem::Finder;
-use nova_testkit::agent::FakeSpireAgent;
+use nova_testkit::fake_spire::FakeSpireAgent;
 use nova_testkit::{Node, NodeOptions, wait_until};
 use serde_json::json;
 

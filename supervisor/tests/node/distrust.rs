@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::secure::{TlsServer, TlsUpstream, server_tls_config};
+use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, server_tls_config};
 use nova_testkit::{
     GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, has_fields, read_head, read_request, read_response,
     read_response_with, svids, wait_until,

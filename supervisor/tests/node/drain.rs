@@ -6,7 +6,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{Event, GOAWAY, H2Conn, NO_ERROR, find_field};
-use nova_testkit::secure::{TlsServer, TlsUpstream, server_tls_config};
+use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, server_tls_config};
 use nova_testkit::{
     GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, Upstream, has_fields, issue_cert,
     read_head, read_request, read_response, wait_until,

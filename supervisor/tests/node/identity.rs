@@ -10,7 +10,7 @@ use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::{
     Node, NodeOptions, POD_A, POD_X, RULES, TlsClient, Upstream, boot_token, encode_hello, has_fields, read_response,
-    rows, svids, wait_until,
+    svids, wait_until, yaml_patch,
 };
 use serde_json::json;
 
@@ -18,7 +18,7 @@ use serde_json::json;
 fn ignores_identity_claimed_by_guest() {
     let node = Node::start();
     // Only b may call port 8080 now, but x tries to.
-    node.publish(&rows::edit_rule(RULES, "x-to-plain", json!({"to": {"port": 8081}})));
+    node.publish(&yaml_patch::edit_rule(RULES, "x-to-plain", json!({"to": {"port": 8081}})));
     let upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
     let claims = "X-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/b\r\nX-Forwarded-For: NET.31\r\nForwarded: for=b\r\n\
         X-Nova-Workload: b\r\nX-Spiffe-Id: spiffe://dev.invalid/t/t/w/b\r\nProxy-Authorization: Basic Yjpi\r\nFrom: b\r\n";
@@ -202,7 +202,7 @@ fn node_with_svid_files() -> Node {
     let plan = svids::node_config();
     let fast_health = json!({"ports": {"https": {"health": {"interval_ms": 100}}}});
     let change = json!({"trust_domain": "prod.test", "endpoints": {"service-a": fast_health, "b": fast_health}});
-    Node::start_with(NodeOptions { endpoints: rows::edit(&plan.endpoints, change), ..plan })
+    Node::start_with(NodeOptions { endpoints: yaml_patch::edit(&plan.endpoints, change), ..plan })
 }
 
 /// Returns the certificate that the workload at `NET.<octet>` presents to the client.
@@ -340,7 +340,7 @@ fn reports_svid_expiry_without_ports() {
 fn missing_svid_does_not_block_startup() {
     let plan = svids::node_config().edit_rule("b-to-plain", json!({"from": {"workload": "late"}}));
     let late = json!({"trust_domain": "prod.test", "endpoints": {"b": {"workload_id": "late"}}});
-    let node = Node::start_with(NodeOptions { endpoints: rows::edit(&plan.endpoints, late), ..plan });
+    let node = Node::start_with(NodeOptions { endpoints: yaml_patch::edit(&plan.endpoints, late), ..plan });
     wait_until("the missing file is reported", || node.warnings().contains("late.t.crt"));
     let row = node.endpoint("late").unwrap();
     assert!(

@@ -4,7 +4,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, has_fields, rows, wait_until};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, has_fields, wait_until, yaml_patch};
 use serde_json::json;
 
 use crate::intercept_support::{
@@ -54,7 +54,7 @@ fn delivers_ca_before_first_svid() {
 #[test]
 fn handshake_limit_is_per_guest() {
     let rule_for_b = json!({"id": "of-b", "from": {"workload": "b"}});
-    let rules = rows::edit_rule(&format!("{RULES}{ADDED_RULE}"), "later", rule_for_b);
+    let rules = yaml_patch::edit_rule(&format!("{RULES}{ADDED_RULE}"), "later", rule_for_b);
     let node =
         Node::start_with(NodeOptions { rules, ..plan().edit_endpoint("x", json!({"limits": {"max_handshakes": 4}})) });
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);

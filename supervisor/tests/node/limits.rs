@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{DATA, END_HEADERS, HEADERS, encode_frame};
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields, hpack_of, read_request, rows, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields, hpack_of, read_request, wait_until,
+    yaml_patch,
 };
 use serde_json::json;
 
@@ -14,7 +15,7 @@ const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\
 
 /// Returns the default plan with `limits` on service-a.
 fn plan_with_limits(limits: &str) -> NodeOptions {
-    NodeOptions::default().edit_endpoint("service-a", json!({"limits": rows::parse(limits)}))
+    NodeOptions::default().edit_endpoint("service-a", json!({"limits": yaml_patch::parse(limits)}))
 }
 
 /// Opens a TLS connection that stalls after the first byte.

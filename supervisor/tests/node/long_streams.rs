@@ -6,7 +6,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, RULES, TIMEOUT, Upstream, has_fields, rows};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, RULES, TIMEOUT, Upstream, has_fields, yaml_patch};
 use rustls::ClientConnection;
 use serde_json::Value;
 
@@ -151,7 +151,7 @@ fn revocation_does_not_corrupt_stream() {
             std::thread::sleep(Duration::from_millis(1));
         }
     });
-    node.publish(&rows::edit_rule(RULES, "x-to-tcp", Value::Null));
+    node.publish(&yaml_patch::edit_rule(RULES, "x-to-tcp", Value::Null));
     assert_eq!(reader.join().unwrap(), Err(ErrorKind::ConnectionReset));
     node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "policy_revoked")]));
 }

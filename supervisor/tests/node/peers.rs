@@ -10,8 +10,8 @@ use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::h2::{Event, NO_ERROR};
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, dial, has_fields, issue_cert, read_request, rows,
-    wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, dial, has_fields, issue_cert, read_request, wait_until,
+    yaml_patch,
 };
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber, date_time_ymd};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -325,7 +325,7 @@ fn call_as(
 #[test]
 fn matches_partner_by_dns_name_or_cn() {
     let by_dns = json!({"from": {"uri": null, "dns": "*.partner.example"}});
-    let rules = rows::edit_rule(RULES, "partner-to-a", by_dns);
+    let rules = yaml_patch::edit_rule(RULES, "partner-to-a", by_dns);
     let by_cn = "  - {id: by-cn, tenant: t, from: {external_ca: partner-ca, cn: gw-7}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: ['/v1/orders/**']}}\n";
     let node = Node::start_with(NodeOptions { rules: format!("{rules}{by_cn}"), ..NodeOptions::default() });
     // Names that match no rule, then matching names from the wrong CAs.
@@ -370,7 +370,7 @@ fn reloads_federated_bundle() {
         "rules": {"partner-to-a": {"from": {"external_ca": "fed", "uri": "spiffe://fed.test/*"}}},
     });
     let node = Node::start_with(NodeOptions {
-        rules: rows::edit(RULES, fed),
+        rules: yaml_patch::edit(RULES, fed),
         identity: "federated = [{trust_domain = \"fed.test\", bundle = \"fed.pem\", name = \"fed\"}]\n".to_owned(),
         prepare: |dir, _| {
             let fed = DevCa::generate().unwrap();

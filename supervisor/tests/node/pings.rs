@@ -5,11 +5,11 @@ use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
-use nova_testkit::unshared::enter_netns_with_loopback as inside;
+use nova_testkit::namespaces::enter_netns_with_loopback as inside;
 use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, boot_token, has_fields, wait_until};
 use serde_json::Value;
 
-use crate::wire::{EchoPacket, IcmpTap, set_sysctl};
+use crate::icmp_tap::{EchoPacket, IcmpTap, set_sysctl};
 
 /// Ping rules with a high rate limit, except for `slow`, which the rate limit test uses.
 const PING_RULES: &str = "

@@ -8,7 +8,7 @@ use nova_model::Protocol;
 use nova_proto::ids::SpiffeId;
 use nova_testkit::{
     GuestStream, HTTPS_PORT, Node, POD_A, POD_X, RAW_PORT, RULES, Upstream, has_fields, read_head, read_request,
-    read_response, rows, wait_until,
+    read_response, wait_until, yaml_patch,
 };
 use serde_json::json;
 
@@ -131,12 +131,12 @@ fn revocation_during_dial_opens_no_tunnel() {
     let node = Node::start();
     // The upstream accepts the connection but stalls the TLS handshake.
     let hanging = std::net::TcpListener::bind(format!("{}:9443", node.ip(80))).unwrap();
-    let rules = rows::edit_rule(RULES, "x-to-api", json!({"http": null, "tls": "originate"}));
+    let rules = yaml_patch::edit_rule(RULES, "x-to-api", json!({"http": null, "tls": "originate"}));
     node.publish(&rules);
     let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: x\r\n\r\n");
     let (stream, _) = hanging.accept().unwrap();
-    node.publish(&rows::edit_rule(&rules, "x-to-api", json!({"from": {"workload": "b"}})));
+    node.publish(&yaml_patch::edit_rule(&rules, "x-to-api", json!({"from": {"workload": "b"}})));
     // The handshake succeeds only after the grant is revoked.
     let config = nova_testkit::server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/api", "api.test"));
     std::thread::spawn(move || {
@@ -253,7 +253,7 @@ fn keeps_connections_when_rule_is_widened() {
     let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.read(&mut [0; 16])));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     let _open = open_all(&node);
-    let widened = rows::edit(
+    let widened = yaml_patch::edit(
         &RULES.replace("id: x-to-", "id: now-x-to-"),
         json!({"rules": {
             "now-x-to-tcp": {"to": {"addresses": ["NET.64/26", "NET.1/32"]}},

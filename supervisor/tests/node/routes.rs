@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nova_supervisor::net::routes::{RouteError, RouteHelper, Routes, verify_local};
-use nova_testkit::unshared::{enter_netns, enter_userns, run};
+use nova_testkit::namespaces::{enter_netns, enter_userns, run};
 use nova_testkit::wait_until;
 
 const SUBNET: &str = "10.64.3.0/24";

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::supervisor_ack::Kind;
-use nova_testkit::novalet::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, snapshot};
+use nova_testkit::fake_agent::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, snapshot};
 use nova_testkit::{EndpointSource, Node, NodeOptions, POD_X, guest_socket, wait_until_within};
 
 use crate::pressure::cpu_time;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::process::Command;
 
-use nova_testkit::agent::FakeSpireAgent;
+use nova_testkit::fake_spire::FakeSpireAgent;
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, issue_cert, wait_until};
 use serde_json::json;
 
@@ -78,10 +78,10 @@ fn never_logs_keys_from_agent() {
     let node = Node::start_with(NodeOptions { identity, log: "trace", ..NodeOptions::default() });
     agent.set_svids("nova:pod_uid:pod-b", &[(&spiffe_id("b"), &renewed)]);
     // A key that does not match its certificate is rejected without being logged.
-    let mut mismatched = nova_testkit::agent::svid_message(&spiffe_id("x"), &agent.issue(&spiffe_id("x")));
+    let mut mismatched = nova_testkit::fake_spire::svid_message(&spiffe_id("x"), &agent.issue(&spiffe_id("x")));
     let other = agent.issue(&spiffe_id("x"));
     mismatched.x509_svid_key = other.key_der().to_vec();
-    agent.set_response("nova:pod_uid:pod-x", nova_testkit::agent::SvidResponse::Svids(vec![mismatched], vec![]));
+    agent.set_response("nova:pod_uid:pod-x", nova_testkit::fake_spire::SvidResponse::Svids(vec![mismatched], vec![]));
     wait_until("the key is rejected", || node.log().contains("do not match"));
     let client_svid = issue_cert(&agent.ca, &spiffe_id("x"), "x.nova");
     let is_renewed = |tls: nova_testkit::TlsClient| tls.server_certificate() == renewed.chain[0];

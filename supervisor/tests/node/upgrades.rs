@@ -8,7 +8,7 @@ use std::time::Duration;
 use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::{
     AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, has_fields, read_head, read_request,
-    read_response, rows, serve_ok, wait_until,
+    read_response, serve_ok, wait_until, yaml_patch,
 };
 use serde_json::{Value, json};
 
@@ -342,7 +342,11 @@ fn closes_websocket_when_grant_is_revoked() {
     node.publish(&format!("{RULES}{WEBSOCKET_RULE}"));
     assert_echoes(&mut tls);
     // Revoke only the upgrade. The handshake request itself stays allowed.
-    node.publish(&rows::edit_rule(&format!("{RULES}{WEBSOCKET_RULE}"), "x-to-a-sockets", json!({"upgrade": null})));
+    node.publish(&yaml_patch::edit_rule(
+        &format!("{RULES}{WEBSOCKET_RULE}"),
+        "x-to-a-sockets",
+        json!({"upgrade": null}),
+    ));
     assert!(is_closed(&mut tls));
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert!(
@@ -431,7 +435,7 @@ fn applies_bandwidth_limit_and_idle_timeout() {
 #[test]
 fn completes_slow_read_after_ignored_upgrade() {
     const LENGTH: usize = 6_000_000;
-    let node = Node::start_with(crate::http1::broken_answers::with_plain_port());
+    let node = Node::start_with(crate::http1::broken_responses::with_plain_port());
     node.guest(POD_A).serve(|mut link, _| {
         if read_request(&mut link).is_ok() {
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n");

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use nova_testkit::h2::{Event, GOAWAY, H2Conn};
-use nova_testkit::secure::{LeafCert, TlsUpstream, dns, serve_h2, server_tls_config};
+use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns, serve_h2, server_tls_config};
 use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, has_fields, issue_cert, read_response};
 use serde_json::json;
 

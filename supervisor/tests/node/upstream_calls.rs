@@ -10,10 +10,10 @@ use std::time::{Duration, SystemTime};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::h2::{Event, GOAWAY, H2Conn, H2Response, REFUSED_STREAM, find_field};
-use nova_testkit::secure::{TlsServer, TlsUpstream, UpstreamConn, server_tls_config};
+use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, UpstreamConn, server_tls_config};
 use nova_testkit::{
     AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, Shared, has_fields, issue_cert, read_head,
-    read_response, rows, svids, wait_until,
+    read_response, svids, wait_until, yaml_patch,
 };
 use serde_json::json;
 
@@ -311,7 +311,7 @@ fn offers_only_http1_for_websockets() {
 /// Responds with 200 over HTTP/2, and serves one echoing WebSocket over HTTP/1.1.
 fn serve_h2_or_websocket(connection: &UpstreamConn, mut tls: TlsServer) {
     if connection.alpn == "h2" {
-        return nova_testkit::secure::serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
+        return nova_testkit::tls_upstream::serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
     }
     let Ok(request) = nova_testkit::read_request(&mut tls) else { return };
     connection.record(request.replace("\r\n", "\n"));
@@ -493,7 +493,7 @@ fn isolates_pools_per_pod() {
     // Turn b's pod into a second pod of x, with the same certificate.
     let patch = json!({"trust_domain": "prod.test", "endpoints": {"b": {"workload_id": "x", "ports": []}}});
     let node = Node::start_with(NodeOptions {
-        endpoints: rows::edit(&plan.endpoints, patch),
+        endpoints: yaml_patch::edit(&plan.endpoints, patch),
         identity: svids::IDENTITY_CONFIG.to_owned(),
         prepare: svids::write_all,
         ..plan

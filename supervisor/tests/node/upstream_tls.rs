@@ -8,12 +8,12 @@ use std::time::{Duration, SystemTime};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::DevCa;
 use nova_testkit::h2::{DATA, Event, H2Conn, HEADERS, encode_frame};
-use nova_testkit::secure::{
+use nova_testkit::tls_upstream::{
     LeafCert, TlsServer, TlsUpstream, UpstreamConn, dns, server_tls_config, server_tls_config_with_versions, uri,
 };
 use nova_testkit::{
-    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, RULES, TIMEOUT, has_fields, issue_cert, read_response, rows,
-    wait_until,
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, RULES, TIMEOUT, has_fields, issue_cert, read_response,
+    wait_until, yaml_patch,
 };
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 use rcgen::{
@@ -74,7 +74,7 @@ fn verifies_host_with_ca_of_active_rule() {
         // A different CA under the same name.
         json!({"external_cas": {"web-ca": {"pem_file": "partner-ca.pem"}}}),
     ] {
-        node.publish(&rows::edit(RULES, change.clone()));
+        node.publish(&yaml_patch::edit(RULES, change.clone()));
         let response = send_request(&mut link, API_REQUEST);
         assert_eq!(response.status, 502, "{change}");
         let record = egress_record(&node, &response);

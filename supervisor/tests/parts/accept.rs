@@ -13,7 +13,7 @@ use nova_supervisor::endpoint::port::{OpenPort, PortStage};
 use nova_supervisor::endpoint::{Admission, Endpoint, EndpointStage};
 use nova_supervisor::net::listen;
 use nova_supervisor::proxy::accept::{EgressSocket, Service, Workers};
-use nova_testkit::{TIMEOUT, unshared, wait_until};
+use nova_testkit::{TIMEOUT, namespaces, wait_until};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -107,7 +107,7 @@ impl Drop for StopGuard<'_> {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn fails_over_to_other_instance_on_drain() {
-    if !unshared::enter_netns_with_loopback(&fails_over_to_other_instance_on_drain) {
+    if !namespaces::enter_netns_with_loopback(&fails_over_to_other_instance_on_drain) {
         return;
     }
     // In production, the route helper sets this.

@@ -24,7 +24,7 @@ use nova_supervisor::net::pair::InstancePair;
 use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
 use nova_supervisor::reason::Reason;
-pub(crate) use nova_testkit::novalet::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, remove, snapshot};
+pub(crate) use nova_testkit::fake_agent::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, remove, snapshot};
 use tokio::sync::watch;
 
 /// A shared, ordered log of events.

@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use nova_daemon::part::Component;
+use nova_daemon::component::Component;
 use nova_supervisor::config::{CredentialConfig, ServiceTransport, ServiceUrl, VaultConfig, VaultLogin};
 use nova_supervisor::credentials::Credentials;
 use nova_supervisor::endpoint::table::EndpointTable;

@@ -8,7 +8,7 @@ use nova_supervisor::identity::{
     DevCa, IdentityRequest, IdentitySource, IssuedCertificate, SelectorTemplate, SpireConfig, SpireSource, SpireTiming,
     Subscription, Svid, SvidState, TokenKeys, TrustBundles,
 };
-use nova_testkit::agent::{FakeSpireAgent, SvidResponse, ca_der, svid_message};
+use nova_testkit::fake_spire::{FakeSpireAgent, SvidResponse, ca_der, svid_message};
 use nova_testkit::{TIMEOUT, issue_cert};
 use rcgen::{CertificateParams, CustomExtension, SanType};
 use tokio::sync::watch;

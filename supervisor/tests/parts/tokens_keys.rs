@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use jsonwebtoken::Algorithm;
-use nova_daemon::part::Component;
+use nova_daemon::component::Component;
 use nova_supervisor::config::{KeySource, ServiceTransport, ServiceUrl, TokenConfig};
 use nova_supervisor::jwt::{RefreshTiming, TokenError, TokenIssuers};
 use nova_supervisor::net::ssrf_guard::AddressGuard;

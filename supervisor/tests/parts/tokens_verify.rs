@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use nova_daemon::part::ComponentRegistry;
+use nova_daemon::component::ComponentRegistry;
 use nova_engine::input::Token;
 use nova_supervisor::config::{KeySource, TokenConfig};
 use nova_supervisor::identity::TokenKeys;

@@ -11,9 +11,9 @@ use nova_proto::syscalls::{
 use super::arch::{Arch, is_syscall};
 use super::decide::EXEC_SYSCALLS;
 use super::error::ProfileError;
-use super::letters::is_printable_char;
 use super::seccomp::{Rule, SYSCALL_ARG_COUNT, Seccomp};
 use super::{NovaExtension, Profile, VERSION, filter};
+use crate::printable::is_printable_char;
 
 /// Maximum number of programs, since each exec is compared against all of them.
 const MAX_PROGRAMS: usize = 4096;

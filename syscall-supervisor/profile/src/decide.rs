@@ -5,8 +5,8 @@ use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall};
 
 use super::Profile;
 use super::arch::Arch;
-use super::letters::is_printable_char;
 use super::tables::is_always_denied;
+use crate::printable::is_printable_char;
 
 const ENOENT: u16 = 2;
 /// Syscalls that execute a program.

@@ -20,7 +20,7 @@ mod decide;
 mod error;
 mod filter;
 mod formats;
-mod letters;
+mod printable;
 mod propose;
 mod schema;
 mod seccomp;
@@ -42,7 +42,7 @@ pub use decide::{SyscallDecision, SyscallReason, could_allow, decide_while_recor
 pub use error::ProfileError;
 pub use filter::{filter_for_vmm, plan_for_recording};
 pub use formats::{ImportedSeccomp, export_oci, export_spo, import};
-pub use letters::is_printable_char;
+pub use printable::is_printable_char;
 pub use propose::{OUTAGE_REASONS, Proposal, ProposalOptions, propose};
 pub use schema::schema;
 pub use seccomp::{Action, Condition, DefaultAction, Operator, Rule, Seccomp};

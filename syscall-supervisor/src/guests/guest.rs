@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use nova_daemon::bucket::TokenBucket;
 use nova_daemon::guest::{self, GuestSocket, GuestStream, ReceiveHelloError};
+use nova_daemon::token_bucket::TokenBucket;
 use nova_daemon::unix::UnixStream;
 use nova_proto::hello::HelloKind;
 use nova_proto::syscalls::{HEADER_LEN, LOADER_SUPPORTED, PendingCall, SyscallRequest, SyscallResponse, parse_header};
@@ -19,11 +19,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf, spl
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use crate::counters::SyscallCounters;
+use crate::decider::{LaunchError, SyscallDecider, denial, reason};
 use crate::endpoints::Endpoint;
 use crate::event::SyscallOutcome;
 use crate::journal::{EventKey, Journal};
-use crate::judge::{LaunchError, SyscallDecider, denial, reason};
-use crate::tally::SyscallCounters;
 
 /// Per-guest request rate, above which requests are delayed. A software build executes programs at
 /// about a tenth of this.

@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use nova_daemon::audit::AuditLog;
+use nova_daemon::component::Component;
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::FileVersions;
 use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGuests, VsockListener};
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_daemon::part::Component;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use nova_model::Backend;
 use nova_proto::ids::PodUid;
@@ -25,11 +25,12 @@ use tokio::task::AbortHandle;
 
 pub(crate) use self::guest::GuestHandler;
 use crate::config::Config;
+use crate::counters::SyscallCounters;
+use crate::decider;
+use crate::decider::{SyscallDecider, reason};
+use crate::denials::DenialTotals;
 use crate::endpoints::{self, Endpoint};
 use crate::journal::Journal;
-use crate::judge::{self, SyscallDecider, reason};
-use crate::refusals::DenialTotals;
-use crate::tally::SyscallCounters;
 
 /// Maximum connections per guest queued for the hello. Further ones stay in the listen backlog, or
 /// are closed on `AF_VSOCK`, where all guests share the backlog.
@@ -244,7 +245,7 @@ impl Component for GuestRegistry {
         }
         let missing_profile = |guest: &Arc<GuestHandler>| {
             let app = &guest.endpoint.app;
-            self.decider.profile(app).is_none().then(|| judge::missing_profile_message(app))
+            self.decider.profile(app).is_none().then(|| decider::missing_profile_message(app))
         };
         let warnings: HashSet<String> = self.list().iter().filter_map(missing_profile).collect();
         let mut warnings: Vec<_> = warnings.into_iter().collect();

@@ -7,7 +7,7 @@
 //! If a file becomes invalid, its last valid contents stay in effect. If it is removed, the profile
 //! is deactivated and no older one replaces it.
 
-mod folder;
+mod directory;
 mod revoked;
 mod serials;
 
@@ -18,14 +18,14 @@ use std::time::SystemTime;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use nova_bundle::VerifyKeys;
+use nova_daemon::component::Component;
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::FileVersions;
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_daemon::part::Component;
 use nova_profile::Profile;
 use nova_proto::ids::ImageDigest;
 
-use self::folder::ProfileDirectory;
+use self::directory::ProfileDirectory;
 use self::revoked::RevocationList;
 use crate::config::ProfileConfig;
 use crate::endpoints::AppIdentity;

@@ -8,7 +8,7 @@ use nova_proto::hello::HelloKind;
 use nova_proto::syscalls::{ExecFile, ExecTarget, MAX_MESSAGE_LEN, SyscallRequest, SyscallResponse};
 use nova_testkit::wait_until;
 
-use super::world::{GETPID, NodeOptions, POD_A, POD_B, SYSLOG, TOKEN, TestNode, X86_64};
+use crate::test_node::{GETPID, NodeOptions, POD_A, POD_B, SYSLOG, TOKEN, TestNode, X86_64};
 
 const EPERM: u16 = 1;
 /// Upper bound on the duration of a flood. The test fails if the flood is incomplete by then.

@@ -2,13 +2,13 @@
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 
 mod hostile;
-mod world;
+mod test_node;
 
 use nova_proto::syscalls::{ExecFile, ExecTarget, SyscallResponse};
 use nova_testkit::wait_until;
 use serde_json::Value;
 
-use world::{EXECVE, GETPID, MOUNT, NodeOptions, POD_A, POD_B, SOCKET, SYSLOG, TestNode, output_text};
+use test_node::{EXECVE, GETPID, MOUNT, NodeOptions, POD_A, POD_B, SOCKET, SYSLOG, TestNode, output_text};
 
 const EPERM: u16 = 1;
 
@@ -135,7 +135,7 @@ fn denies_launch_without_profile() {
     wait_until("the profile of workload a to be active", || node.serial("a") == 1);
     let mut guest = node.connect_guest(POD_B);
     let reason = guest.plan().unwrap_err();
-    assert!(reason.contains("nova-policy profile") && reason.contains(&world::image("b")), "{reason}");
+    assert!(reason.contains("nova-policy profile") && reason.contains(&test_node::image("b")), "{reason}");
     assert_eq!(guest.syscall(GETPID), EPERM);
     assert_eq!(node.wait_for_record(&["\"call\":\"getpid\""])["reason"], "no_profile");
     let ready = output_text(&node.admin("ready", &[]));
@@ -155,7 +155,10 @@ fn record_mode_allows_and_logs_syscalls() {
     assert_eq!((guest.syscall(SOCKET), guest.exec(exec_target("/bin/any", 1)), guest.syscall(MOUNT)), (0, 0, EPERM));
     for call in ["\"call\":\"socket\"", "\"program\":\"/bin/any\""] {
         let record = node.wait_for_record(&[call]);
-        assert_eq!((&record["verdict"], &record["image"]), (&Value::from("recorded"), &Value::from(world::image("a"))));
+        assert_eq!(
+            (&record["verdict"], &record["image"]),
+            (&Value::from("recorded"), &Value::from(test_node::image("a")))
+        );
     }
     assert_eq!(node.wait_for_record(&["\"call\":\"mount\""])["verdict"], "deny");
     assert!(output_text(&node.admin("ready", &[])).contains("record mode is on"));
@@ -264,7 +267,7 @@ fn lists_and_replays_denials() {
     let (syslog, execve) = (find_denial("syslog").unwrap(), find_denial("execve").unwrap());
     assert_eq!((&syslog["count"], &execve["program"]), (&Value::from(2), &Value::from("/bin/sh")));
     let table = output_text(&node.admin("denials", &[]));
-    let selector_args = format!("--workload a --image {} --from", world::image("a"));
+    let selector_args = format!("--workload a --image {} --from", test_node::image("a"));
     assert!(table.contains("nova-policy profile propose --log") && table.contains(&selector_args), "{table}");
     assert!(table.contains("since this supervisor started"), "{table}");
     let id = syslog["id"].as_str().unwrap();

@@ -21,13 +21,13 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::mount::{MsFlags, mount};
 use nova_daemon::broker::{BrokerClientError, request_socket};
-use nova_daemon::socket_in;
+use nova_daemon::pod_socket;
 use nova_e2e::lab::wait_for;
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
-use nova_uds_csi::carrier::VolumeProvisioner;
+use nova_uds_csi::provisioner::VolumeProvisioner;
 use tokio::runtime::Runtime;
 
 /// Set in the re-executed test process, which has its own mount namespace. Holds the working
@@ -147,8 +147,8 @@ impl Fixture {
 
     /// Connects the way a root supervisor does.
     fn connect_directly(&self, pod: &PodUid) -> anyhow::Result<ConnectOutcome> {
-        let dir = socket_in::open_dir(&self.provisioner.root, pod);
-        classify(dir.and_then(|dir| socket_in::connect_in(dir.as_fd(), &self.file)))
+        let dir = pod_socket::open_dir(&self.provisioner.root, pod);
+        classify(dir.and_then(|dir| pod_socket::connect_in(dir.as_fd(), &self.file)))
     }
 
     /// Connects through the broker, the way a rootless supervisor does.

@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_e2e::demo::Report;
-use nova_e2e::lab::stage::GuestKind;
+use nova_e2e::lab::artifacts::GuestKind;
 use nova_e2e::lab::wait_for;
 
 use crate::scenario::{check_all, lab};

@@ -196,7 +196,7 @@ fn documents_every_audit_reason() {
 
 #[test]
 fn documents_every_audit_field() {
-    let sources = read("supervisor/src/audit/line.rs");
+    let sources = read("supervisor/src/audit/event.rs");
     let serializer = sources.split_once("impl Serialize for Line").unwrap().1;
     let mut fields = BTreeSet::new();
     for call in [".serialize_entry(\"", "text(&mut map, \"", "known(&mut map, \""] {
@@ -211,9 +211,9 @@ fn documents_every_audit_field() {
 #[test]
 fn documents_endpoint_and_bundle_reasons() {
     let listed = [
-        ("supervisor/src/control/why.rs", "## Phases of an endpoint"),
+        ("supervisor/src/control/phase.rs", "## Phases of an endpoint"),
         ("policy/bundle/src/error.rs", "## Bundles"),
-        ("supervisor/src/policy/bundles/refusal.rs", "## Bundles"),
+        ("supervisor/src/policy/bundles/rejection.rs", "## Bundles"),
     ];
     for (file, heading) in listed {
         let documented = first_cells(section("docs/operator.md", heading));
@@ -229,7 +229,7 @@ fn documents_endpoint_and_bundle_reasons() {
 
 #[test]
 fn agent_doc_lists_valid_reasons() {
-    let source = read("supervisor/src/control/why.rs");
+    let source = read("supervisor/src/control/phase.rs");
     let reasons: BTreeSet<&str> = source
         .split("=> \"")
         .skip(1)
@@ -257,7 +257,7 @@ fn documents_syscall_keys_and_reasons() {
         names.map(str::to_owned).collect()
     };
     let mut names = literals_after("syscall-supervisor/src/config.rs", &[".optional(\"", ".required(\"", "file(\""]);
-    names.extend(literals_after("syscall-supervisor/src/judge.rs", &["&str = \""]));
+    names.extend(literals_after("syscall-supervisor/src/decider.rs", &["&str = \""]));
     names.extend(literals_after("syscall-supervisor/profile/src/decide.rs", &["=> \""]));
     assert!(names.len() > 25, "too few names found in the source: {names:?}");
     let missing: Vec<_> = names.iter().filter(|name| !reference.contains(&format!("`{name}`"))).collect();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use nova_e2e::kubernetes::{IMAGE, Node, TIMEOUT};
-use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::wait_for;
 use serde_json::{Value, json};
 

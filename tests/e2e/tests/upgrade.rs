@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::upgrade::UpgradeReport;
 
 use crate::scenario::lab;

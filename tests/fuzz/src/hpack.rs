@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use nova_daemon::socket_names::AuthorityRewriter;
+use nova_daemon::authority_rewrite::AuthorityRewriter;
 
 use crate::{HEADERS, PREFACE_LEN, frames};
 

@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::{ClientConfig, ClientConnection, StreamOwned, SupportedProtocolVersion};
 use socket2::{Domain, Socket, Type};
 
-use crate::any_server::NoVerifier;
+use crate::no_verifier::NoVerifier;
 use crate::{HttpResponse, TIMEOUT, read_response};
 
 /// Error from connecting, or from an established connection.

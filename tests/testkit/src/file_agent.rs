@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{EndpointSource, NodeOptions, boot_token, rows};
+use crate::{EndpointSource, NodeOptions, boot_token, yaml_patch};
 
 impl NodeOptions {
     /// Serves endpoints from a fake node agent shared by both supervisors. The agent runs until the
@@ -38,8 +38,10 @@ struct FileAgent {
 /// Starts the agent on the control socket in the node's directory.
 fn start(dir: &Path) {
     let text = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
-    let agent =
-        FileAgent { endpoints: rows::endpoints(&text).iter().map(endpoint).collect(), live: watch::Sender::new(0) };
+    let agent = FileAgent {
+        endpoints: yaml_patch::endpoints(&text).iter().map(endpoint).collect(),
+        live: watch::Sender::new(0),
+    };
     let socket = dir.join("novalet.sock");
     let (ready_tx, ready_rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

@@ -6,12 +6,13 @@
 #![allow(missing_docs, reason = "test helpers with self-explanatory names")]
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 
-pub mod agent;
-pub mod any_server;
+mod admin;
 mod audit_log;
 pub mod bundles;
 mod client;
 pub mod endpoint;
+pub mod fake_agent;
+pub mod fake_spire;
 mod file_agent;
 mod free_port;
 mod guest;
@@ -21,22 +22,21 @@ mod http;
 pub mod kernel;
 pub mod latency;
 pub mod muxer;
-pub mod novalet;
-mod operators;
+pub mod namespaces;
+pub mod no_verifier;
+mod options;
 pub mod pair;
-mod places;
-mod plan;
+mod paths;
 pub mod programs;
 pub mod relay;
 mod reserve;
-pub mod rows;
-pub mod secure;
 pub mod spire;
 pub mod svids;
+pub mod tls_upstream;
 pub mod tokens;
-pub mod unshared;
 mod upstream;
 pub mod vault;
+pub mod yaml_patch;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -63,9 +63,9 @@ pub use free_port::free_port;
 pub use guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_ok};
 pub use hpack::encode as hpack_of;
 pub use http::{HttpResponse, header, read_head, read_raw_head, read_request, read_response, read_response_with};
-pub use places::{supervisor_binary, workspace_binary};
-use plan::render_config;
-pub use plan::{EndpointSource, NodeOptions, RULES};
+use options::render_config;
+pub use options::{EndpointSource, NodeOptions, RULES};
+pub use paths::{supervisor_binary, workspace_binary};
 pub use reserve::{free_net, free_uids};
 pub use upstream::{Upstream, server_config};
 
@@ -109,7 +109,7 @@ impl Node {
         let net = free_net();
         let dir = tempfile::tempdir().unwrap();
         let half_close = json!({"backend": {"hybrid": {"half_close": options.half_close}}});
-        let endpoints = rows::edit_endpoint(&options.endpoints, "*", half_close).replace("NET", &net);
+        let endpoints = yaml_patch::edit_endpoint(&options.endpoints, "*", half_close).replace("NET", &net);
         let guests = [POD_X, POD_A, POD_B]
             .map(|pod| FakeGuest::start(&dir.path().join("guests").join(pod), !options.half_close))
             .into();
@@ -274,7 +274,7 @@ impl Node {
     /// Applies a merge patch (RFC 7396) to one endpoint in `endpoints.yaml`.
     pub fn edit_endpoint(&self, workload: &str, patch: Value) {
         let mut text = self.endpoints.lock().unwrap();
-        *text = rows::edit_endpoint(&text, workload, patch);
+        *text = yaml_patch::edit_endpoint(&text, workload, patch);
         self.write_file("endpoints.yaml", text.as_bytes());
     }
 
@@ -300,11 +300,11 @@ impl Node {
 
     /// Sends one request to the admin socket and returns its result.
     pub fn admin(&self, request: &Value) -> Option<Value> {
-        operators::send_request(&self.dir.path().join("admin.sock"), request)
+        admin::send_request(&self.dir.path().join("admin.sock"), request)
     }
 
     pub fn endpoint(&self, workload: &str) -> Option<Value> {
-        operators::endpoint(&self.dir.path().join("admin.sock"), workload)
+        admin::endpoint(&self.dir.path().join("admin.sock"), workload)
     }
 
     pub fn stage(&self, workload: &str) -> Option<String> {

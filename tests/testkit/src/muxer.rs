@@ -14,7 +14,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::relay::TestRelay;
-use crate::{POD_A, rows};
+use crate::{POD_A, yaml_patch};
 
 /// Replaces the fake guest of pod A in the node's directory.
 pub fn replace_guest(dir: &Path) {
@@ -34,7 +34,7 @@ pub fn replace_guest(dir: &Path) {
 /// Returns the relay's ingress targets, derived from `endpoints.yaml` as the node agent would.
 pub fn target_ports(dir: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
-    let endpoints = rows::endpoints(&text);
+    let endpoints = yaml_patch::endpoints(&text);
     let ports = endpoints.iter().filter_map(|endpoint| endpoint["ports"].as_array()).flatten();
     let targets: BTreeSet<_> = ports.filter_map(|port| port["target_port"].as_u64()).collect();
     targets.into_iter().map(|port| json!({"tcp": port})).collect()

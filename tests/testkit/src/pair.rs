@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::audit_log::AuditLog;
-use crate::{Node, operators, spawn_supervisor, wait_until};
+use crate::{Node, admin, spawn_supervisor, wait_until};
 
 /// A node's second supervisor, in slot 1, with its own directory for the store, logs and admin
 /// socket.
@@ -53,7 +53,7 @@ impl SecondSupervisor {
 
     /// Sends one request to the admin socket and returns its result.
     pub fn admin(&self, request: &Value) -> Option<Value> {
-        operators::send_request(&self.admin_socket(), request)
+        admin::send_request(&self.admin_socket(), request)
     }
 
     pub fn admin_socket(&self) -> PathBuf {
@@ -61,7 +61,7 @@ impl SecondSupervisor {
     }
 
     pub fn endpoint(&self, workload: &str) -> Option<Value> {
-        operators::endpoint(&self.admin_socket(), workload)
+        admin::endpoint(&self.admin_socket(), workload)
     }
 
     /// Returns the number of connections that count against the endpoint's limit.

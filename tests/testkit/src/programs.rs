@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-pub use crate::places::clients_dir as sources;
+pub use crate::paths::clients_dir as sources;
 
 /// Upper bound on a client's run time, including compilation.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);

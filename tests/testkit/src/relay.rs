@@ -8,7 +8,7 @@ use std::sync::mpsc;
 
 use nova_relay::handover::RelayFds;
 use nova_relay::init::config::GuestConfig;
-use nova_relay::init::surroundings::environment;
+use nova_relay::init::environment::environment;
 use nova_relay::init::trust::{self, TrustFiles};
 use nova_relay::relay::Relay as Serving;
 use serde_json::{Value, json};

@@ -17,7 +17,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::client_config_with_cert;
-use crate::places::spire_config_dir;
+use crate::paths::spire_config_dir;
 use crate::programs::{KillOnDrop, installed, server_command};
 
 /// Startup timeout. Two 100 MB binaries have to load, create a database and complete node

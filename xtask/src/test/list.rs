@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use super::group::Group;
-use crate::{places, report};
+use crate::{paths, report};
 
 /// One test of one binary.
 pub(super) struct Test {
@@ -20,7 +20,7 @@ pub(super) struct Test {
 
 /// Compiles the workspace and returns every test, ordered by binary.
 pub(super) fn build(cargo_args: &[&str]) -> anyhow::Result<Vec<Test>> {
-    let mut cargo = places::cargo();
+    let mut cargo = paths::cargo();
     cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]).args(cargo_args);
     let output = cargo.stderr(Stdio::inherit()).output().context("failed to run cargo")?;
     ensure!(output.status.success(), "failed to compile the tests");

@@ -18,7 +18,7 @@ use self::summary::Summary;
 use crate::pinned::NEXTEST;
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{fuzz, lint, places, previous, report, setup};
+use crate::{fuzz, lint, paths, previous, report, setup};
 
 /// Duration of each fuzz target in `--all`.
 const FUZZ_SECONDS: u64 = 10;
@@ -166,9 +166,9 @@ fn other_builds(selected: &[&Test]) -> anyhow::Result<Stage> {
         // Debug builds are too slow under nested emulation.
         report::command(
             "building with --release",
-            places::cargo().args(["build", "--workspace", "--bins", "--release"]),
+            paths::cargo().args(["build", "--workspace", "--bins", "--release"]),
         )?;
-        stage.optimized = Some(places::target_dir()?.join("release"));
+        stage.optimized = Some(paths::target_dir()?.join("release"));
     }
     Ok(stage)
 }

@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 
 use super::list::Test;
 use super::summary::Summary;
-use crate::{places, report};
+use crate::{paths, report};
 
 /// Most tests spend their time waiting. `.config/nextest.toml` gives CPU-bound ones several slots.
 const SLOTS_PER_CORE: usize = 4;
@@ -34,8 +34,8 @@ impl Runner<'_> {
             bail!("tests in different groups are both named {}; rename one", test.name);
         }
         // nextest's store is relative to the workspace, wherever the target directory is.
-        let junit = places::root().join("target/nextest/default/junit.xml");
-        let lock = std::fs::File::open(places::root().join(".config/nextest.toml"))?;
+        let junit = paths::root().join("target/nextest/default/junit.xml");
+        let lock = std::fs::File::open(paths::root().join(".config/nextest.toml"))?;
         if lock.try_lock().is_err() {
             eprintln!("waiting for another test run in this checkout, which writes the same report");
             lock.lock()?;
@@ -54,7 +54,7 @@ impl Runner<'_> {
             &slots(),
         ]);
         nextest.args(self.cargo_args).args(["--", "--exact"]).args(names);
-        nextest.current_dir(places::root()).envs(self.env.clone()).stdin(Stdio::null()).stdout(std::io::stderr());
+        nextest.current_dir(paths::root()).envs(self.env.clone()).stdin(Stdio::null()).stdout(std::io::stderr());
         let status = nextest.status().context("failed to run cargo-nextest")?;
         let xml = std::fs::read_to_string(&junit).with_context(|| format!("nextest ({status}) wrote no report"))?;
         let passed = read_junit(&xml, summary)?;
@@ -84,7 +84,7 @@ impl Runner<'_> {
 
     /// Runs the doctests, which have no binaries and which nextest does not support.
     pub(super) fn doctests(&self, summary: &mut Summary) -> anyhow::Result<()> {
-        let output = report::quiet(places::cargo().args(["test", "--doc"]).args(self.cargo_args))?;
+        let output = report::quiet(paths::cargo().args(["test", "--doc"]).args(self.cargo_args))?;
         let passed = output.lines().filter_map(parse_passed_count).sum();
         summary.record(passed, passed, true);
         Ok(())
@@ -101,7 +101,7 @@ impl Runner<'_> {
         command.args(["--include-ignored", "--exact", "--test-threads", threads]);
         command.args(others.flat_map(|test| ["--skip", &test.name]));
         command.current_dir(package).env("CARGO_MANIFEST_DIR", package).envs(self.env.clone());
-        eprintln!("     Running {}", binary.strip_prefix(places::root()).unwrap_or(binary).display());
+        eprintln!("     Running {}", binary.strip_prefix(paths::root()).unwrap_or(binary).display());
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
         let (mut last_line, mut failures) = (String::new(), Vec::new());
         for line in BufReader::new(child.stdout.take().context("no stdout")?).split(b'\n') {

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::find;
-use super::question::{InstanceResponse, QueryResults};
+use super::discover;
+use super::query::{InstanceResponse, QueryResults};
 use crate::metrics::MetricsSnapshot;
 use crate::terminal::{self, CliError, cell};
 
@@ -76,7 +76,7 @@ impl AdminClient {
     /// # Errors
     /// Fails if no instance responds successfully or stdout is closed.
     pub fn metrics(&self, request: &impl Serialize) -> Result<ExitCode, CliError> {
-        let mut unresponsive = find::sockets(&self.socket);
+        let mut unresponsive = discover::sockets(&self.socket);
         let mut results = QueryResults::collect(&unresponsive, request)?;
         if self.json {
             return self.print(results, |response| Ok(response.to_string()));
@@ -104,7 +104,7 @@ impl AdminClient {
     }
 
     fn query(&self, request: &impl Serialize) -> Result<QueryResults, CliError> {
-        QueryResults::collect(&find::sockets(&self.socket), request)
+        QueryResults::collect(&discover::sockets(&self.socket), request)
     }
 
     fn print(&self, results: QueryResults, render: RenderFn) -> Result<ExitCode, CliError> {

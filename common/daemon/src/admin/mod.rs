@@ -5,9 +5,9 @@
 //! requests as a serde type; a response may be any JSON value.
 
 mod client;
-mod find;
+mod discover;
 mod protocol;
-mod question;
+mod query;
 mod server;
 mod socket;
 

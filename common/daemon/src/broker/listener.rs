@@ -10,7 +10,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
 use super::{BrokerClientError, request_socket};
-use crate::causes::format_error_chain;
+use crate::error_chain::format_error_chain;
 use crate::sys::Socket;
 use crate::unix::UnixListener;
 

@@ -142,7 +142,7 @@ impl<'a> Document<'a> {
         if self.invalid_lines.contains(&line) {
             return;
         }
-        let InvalidValueError { message: message, remedy } = error;
+        let InvalidValueError { message, remedy } = error;
         let file = self.file.display().to_string();
         let diagnostic = Diagnostic { file, line, column, subject: key.to_owned(), message, remedy };
         self.diagnostics.borrow_mut().push((offset, diagnostic));

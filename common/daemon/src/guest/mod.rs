@@ -12,7 +12,7 @@ mod connect;
 mod hello;
 mod hybrid;
 mod listen;
-mod strangers;
+mod unknown_guests;
 
 use nova_proto::framed::Channel;
 
@@ -22,7 +22,7 @@ use crate::unix::UnixStream;
 pub use connect::{DialError, GuestAddress, Transport, connect, is_gone, open};
 pub use hello::{ReceiveHelloError, receive};
 pub use listen::{AcceptOutcome, HybridListener, VsockListener};
-pub use strangers::UnknownGuests;
+pub use unknown_guests::UnknownGuests;
 
 /// Kernel buffer size of an `AF_VSOCK` connection, in bytes, equal to one read of the copy loop.
 /// With the kernel's default of 256 KiB, 10,000 unread connections could pin 2.5 GiB.

@@ -22,8 +22,8 @@ use landlock::{
 };
 use nix::unistd::{AccessFlags, access};
 
+use crate::component::Component;
 use crate::config::SandboxConfig;
-use crate::part::Component;
 use crate::privileges::{self, PrivilegeError};
 
 type Rights = BitFlags<AccessFs>;

@@ -16,8 +16,8 @@
 //! ```
 
 pub mod client;
+pub mod display;
 pub mod server;
-pub mod show;
 
 use std::collections::BTreeMap;
 

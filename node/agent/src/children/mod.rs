@@ -13,9 +13,9 @@
 //! A process is identified by its PID and start time, which guards against PID reuse.
 
 mod cids;
-mod marks;
+mod managed;
+mod markers;
 mod options;
-mod owned;
 mod process;
 mod records;
 mod users;
@@ -31,9 +31,9 @@ use serde_json::Value;
 use crate::history::now_ms;
 
 pub use cids::CidAllocator;
-pub use marks::ProcessMarkers;
+pub use managed::ManagedProcess;
+pub use markers::ProcessMarkers;
 pub use options::{ChildOptions, IdRange};
-pub use owned::ManagedProcess;
 pub use process::ProcessRecord;
 pub use records::RecordStore;
 pub use users::UidAllocator;

@@ -7,14 +7,14 @@
 //! The checker does not create pods. The user places, restarts and removes them during the run, and
 //! any rule that was never exercised is reported as such.
 
-mod answers;
 mod check;
 mod options;
-mod player;
+mod responses;
 mod rules;
+mod simulator;
 mod stream;
+mod validate;
 mod view;
-mod whole;
 
 use std::process::ExitCode;
 
@@ -23,7 +23,7 @@ use serde::Serialize;
 
 pub use self::options::{ConformOptions, Scenario};
 pub use self::rules::{Outcome, Rule, Verdict};
-use player::Simulator;
+use simulator::Simulator;
 
 /// The result of a conformance run.
 #[derive(Debug, Clone, Serialize)]

@@ -8,7 +8,7 @@ use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, Phase, State};
 
 use super::rules::{Rule, RuleResults};
-use super::whole;
+use super::validate;
 use crate::generation::changed_immutable_field;
 
 /// Default drain timeout, the same as the supervisor's.
@@ -167,7 +167,7 @@ impl SlotView {
         if tracked.is_some_and(|tracked| tracked.endpoint == *endpoint) {
             return;
         }
-        let diagnostics = whole::diagnostics(endpoint);
+        let diagnostics = validate::diagnostics(endpoint);
         let violation = (!diagnostics.is_empty()).then(|| format!("{}: {diagnostics}", label(endpoint)));
         cx.results.record(Rule::WholeEndpoints, violation);
         let dedicated_to = if endpoint.isolation == "dedicated" { endpoint.workload_id.as_str() } else { "" };

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_daemon::grpc::UnixConnector;
 use nova_proto::ids::WorkloadId;
 use nova_proto::node::node_control_client::NodeControlClient;
@@ -91,7 +91,7 @@ pub(crate) async fn run(agent: Arc<Agent>, socket: PathBuf, node: String, option
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
     loop {
         let Err(error) = client.run_stream(connector.clone()).await;
-        let error = causes::format_error_chain(&error);
+        let error = error_chain::format_error_chain(&error);
         tracing::warn!(socket = %socket.display(), error, "no connection to the controller, retrying; pods keep running");
         backoff.wait().await;
     }

@@ -17,7 +17,7 @@ use tokio_stream::Stream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
-use crate::refusals::LogThrottle;
+use crate::log_throttle::LogThrottle;
 use crate::table::EndpointTable;
 
 /// A response stream forwarded from the SPIRE agent.

@@ -19,7 +19,7 @@ use std::{fmt, fs, io};
 
 use anyhow::Context;
 use clap::Args;
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_kata::push::{PushOutcome, push};
 use nova_kata::shim::{DEFAULT_SHIM_DIRS, GuestLocation, ShimError, locate_in};
 use serde_json::{Map, Value};
@@ -102,7 +102,7 @@ impl KataGuests {
             match self.locate(id).await {
                 Ok(address) => break address,
                 Err(ShimError::NotYet { .. }) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-                Err(error) => return Err(GuestError::Program(causes::format_error_chain(&error))),
+                Err(error) => return Err(GuestError::Program(error_chain::format_error_chain(&error))),
             }
         };
         if let GuestLocation::Hybrid { socket } = &address {
@@ -116,7 +116,7 @@ impl KataGuests {
 
     /// Adopts a sandbox configured by a previous agent process.
     pub(super) async fn adopt(&self, id: &str) -> Result<Guest, String> {
-        let address = self.locate(id).await.map_err(|error| causes::format_error_chain(&error))?;
+        let address = self.locate(id).await.map_err(|error| error_chain::format_error_chain(&error))?;
         Ok(self.guest(id, address, Vec::new()))
     }
 
@@ -186,7 +186,7 @@ impl Sandbox {
             PushOutcome::Unreachable(error) => {
                 format!("guest did not listen for its configuration: {error}; check its console for nova-init output")
             }
-            PushOutcome::DestroyVm(reason) => causes::format_error_chain(&reason),
+            PushOutcome::DestroyVm(reason) => error_chain::format_error_chain(&reason),
         };
         Err(GuestError::Program(reason))
     }

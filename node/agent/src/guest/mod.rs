@@ -21,7 +21,7 @@ pub use process::ProcessGuests;
 use nova_images::ImageError;
 
 use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
-use crate::folders;
+use crate::dirs;
 use crate::launch::Launch;
 use crate::placement::Placement;
 use config::{GuestConfig, LinkPorts};
@@ -70,12 +70,12 @@ impl PodDirs {
     /// `vmm_user` owns the shared directory and the `vmm` subdirectory, where the VMM creates its
     /// sockets.
     pub fn create(&self, socket_file: &str, vmm_user: Option<u32>) -> Result<(), GuestError> {
-        folders::create(&self.shared, 0o2770, vmm_user, self.gid).map_err(io_error("create", &self.shared))?;
+        dirs::create(&self.shared, 0o2770, vmm_user, self.gid).map_err(io_error("create", &self.shared))?;
         // Let the VMM's user traverse the directory to reach its own files.
         let mode = if vmm_user.is_some() { 0o711 } else { 0o700 };
-        folders::create(&self.private, mode, None, None).map_err(io_error("create", &self.private))?;
+        dirs::create(&self.private, mode, None, None).map_err(io_error("create", &self.private))?;
         let vmm_dir = self.vmm_dir();
-        folders::create(&vmm_dir, 0o700, vmm_user, vmm_user).map_err(io_error("create", &vmm_dir))?;
+        dirs::create(&vmm_dir, 0o700, vmm_user, vmm_user).map_err(io_error("create", &vmm_dir))?;
         let _ = fs::remove_file(self.shared.join(socket_file));
         Ok(())
     }

@@ -18,8 +18,8 @@
 //! adoption, and exits if the agent dies first.
 
 mod confine;
+mod monitor;
 mod mounts;
-mod stand;
 mod sys;
 mod vacate;
 

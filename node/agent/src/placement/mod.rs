@@ -5,7 +5,7 @@ use nova_proto::ids::{BootToken, WorkloadId};
 use nova_proto::uds::{self, Origin};
 use serde_json::{Value, json};
 
-mod written;
+mod serialize;
 
 /// A validated pod assignment.
 #[derive(Debug, Clone, PartialEq)]

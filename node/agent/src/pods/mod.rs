@@ -1,10 +1,10 @@
 //! Pod management: the set of pods on the node, with the desired and observed state of each.
 
 mod actor;
+mod adopt;
+mod desired;
 mod endpoint;
 mod status;
-mod take_over;
-mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -30,11 +30,11 @@ use crate::supervisors::Supervisors;
 use crate::syscalls::SyscallIntegration;
 use crate::table::EndpointTable;
 use actor::PodActor;
+use adopt::AdoptedGuest;
+pub(crate) use adopt::adoptable_addresses;
+pub(crate) use desired::DesiredState;
+use desired::{Goal, SandboxAssignment};
 pub use status::{Phase, PodStatus};
-use take_over::AdoptedGuest;
-pub(crate) use take_over::adoptable_addresses;
-pub(crate) use wanted::DesiredState;
-use wanted::{Goal, SandboxAssignment};
 
 /// Node-wide state shared by all pod actors.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
 
-use crate::folders;
+use crate::dirs;
 
 /// Name of a supervisor's private directory within its workload's directory.
 pub(super) const PRIVATE_DIR: &str = "own";
@@ -44,7 +44,7 @@ pub(super) fn hand_over(private_dir: &Path, uid: u32, gid: u32) -> io::Result<()
         }
         chown_recursive(private_dir, uid, gid)?;
     }
-    folders::create(private_dir, 0o700, Some(uid), Some(gid))
+    dirs::create(private_dir, 0o700, Some(uid), Some(gid))
 }
 
 /// Changes ownership recursively without following symlinks. Files with multiple hard links are

@@ -13,10 +13,10 @@
 //! ```
 
 mod config;
+mod dedicated;
 mod handover;
+mod managed;
 mod options;
-mod own;
-mod running;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -26,14 +26,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use nova_proto::ids::WorkloadId;
 use serde::{Deserialize, Serialize};
 
+pub use dedicated::DedicatedSupervisors;
+pub use managed::{SupervisorLauncher, SupervisorStatus};
 pub use options::SupervisorOptions;
-pub use own::DedicatedSupervisors;
-pub use running::{SupervisorLauncher, SupervisorStatus};
 
 use crate::children::ProcessRecord;
 use crate::dedicated::DedicatedInstance;
 use crate::net::flows::DedicatedNetwork;
-use running::ManagedSupervisor;
+use managed::ManagedSupervisor;
 
 /// The persisted state of a managed supervisor.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -160,7 +160,7 @@ impl Supervisors {
         };
         for (name, record) in self.take_unneeded() {
             if let Some(process) = &record.process {
-                running::stop_orphan(&name, process, "no workload needs it").await;
+                managed::stop_orphan(&name, process, "no workload needs it").await;
             }
             self.launcher.records.remove(&name);
             if let Some(dedicated) = &self.dedicated {

@@ -3,7 +3,7 @@
 //! The agent publishes its guests in the syscall supervisor's endpoints file and does not boot a
 //! guest whose app would be denied. Shared settings are read from the supervisor's configuration.
 
-mod approved;
+mod profile_cache;
 mod ready;
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use nova_proto::ids::ImageDigest;
 use nova_syscall_supervisor::{AppIdentity, Config};
 use serde_json::{Value, json};
 
-use self::approved::ProfileCache;
+use self::profile_cache::ProfileCache;
 use crate::placement::Placement;
 
 /// The agent's interface to the syscall supervisor.

@@ -6,13 +6,14 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nova_daemon::socket_in;
+use nova_daemon::pod_socket;
 use nova_daemon::sys::Socket;
 use nova_proto::broker::BrokerError;
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 
-use super::place::{self, Inode};
+use super::pod_socket;
+use super::pod_socket::Inode;
 
 /// Maximum number of listeners per pod. The volume's remaining inodes are left to the app.
 const MAX_LISTENERS_PER_POD: usize = 24;
@@ -48,7 +49,7 @@ impl Listeners {
         let mut listeners = self.lock();
         let key = (pod.clone(), file.clone());
         if let Some(listener) =
-            listeners.get_mut(&key).filter(|existing| place::inode_at(dir, file) == Some(existing.inode))
+            listeners.get_mut(&key).filter(|existing| pod_socket::inode_at(dir, file) == Some(existing.inode))
         {
             listener.last_requested = Instant::now();
             self.issued().insert(listener.inode, (pod.clone(), listener.last_requested));
@@ -59,7 +60,7 @@ impl Listeners {
         {
             return Err(BrokerError::Forbidden);
         }
-        let (socket, inode) = place::listen(dir, file)?;
+        let (socket, inode) = pod_socket::listen(dir, file)?;
         let fd = socket.try_clone().map_err(|_| BrokerError::Failed);
         let last_requested = Instant::now();
         self.issued().insert(inode, (pod.clone(), last_requested));
@@ -70,8 +71,8 @@ impl Listeners {
     /// Returns whether `socket` is one of the broker's listeners for `pod`, under any name.
     pub(super) fn is_broker_socket(&self, pod: &PodUid, socket: BorrowedFd<'_>) -> bool {
         // Compare the pod too, since device numbers of unmounted file systems are reused.
-        place::is_marked(socket)
-            || place::inode_of(socket)
+        pod_socket::is_marked(socket)
+            || pod_socket::inode_of(socket)
                 .is_some_and(|inode| self.issued().get(&inode).is_some_and(|(owner, _)| owner == pod))
     }
 
@@ -84,16 +85,16 @@ impl Listeners {
     pub(super) fn prune(&self, root: &Path) {
         self.issued().retain(|_, (_, last)| last.elapsed() < LISTENER_TTL);
         self.lock().retain(|(pod, file), listener| {
-            let dir = match socket_in::open_dir(root, pod) {
+            let dir = match pod_socket::open_dir(root, pod) {
                 Ok(dir) => dir,
                 // Any other error is local to the broker and may be transient.
                 Err(error) => return error != BrokerError::Absent,
             };
             let is_fresh = listener.last_requested.elapsed() < LISTENER_TTL;
             if !is_fresh {
-                place::remove(dir.as_fd(), file, listener.inode);
+                pod_socket::remove(dir.as_fd(), file, listener.inode);
             }
-            is_fresh && place::inode_at(dir.as_fd(), file) == Some(listener.inode)
+            is_fresh && pod_socket::inode_at(dir.as_fd(), file) == Some(listener.inode)
         });
     }
 

@@ -21,14 +21,14 @@
 mod client_ids;
 mod listeners;
 mod options;
-mod place;
+mod pod_socket;
 mod serve;
 mod socket;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
-use nova_daemon::socket_in;
+use nova_daemon::pod_socket;
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 
@@ -66,19 +66,19 @@ impl Broker {
         if *operation == BrokerOperation::Listen && !file.is_egress() {
             return Err(BrokerError::Forbidden);
         }
-        let dir = socket_in::open_dir(&self.root, pod)?;
-        if !socket_in::is_csi_volume(dir.as_fd()) {
+        let dir = pod_socket::open_dir(&self.root, pod)?;
+        if !pod_socket::is_csi_volume(dir.as_fd()) {
             return Err(BrokerError::UnmanagedDir);
         }
         match operation {
             BrokerOperation::Dial => {
-                let socket_fd = socket_in::find_in(dir.as_fd(), file)?;
+                let socket_fd = pod_socket::find_in(dir.as_fd(), file)?;
                 // An app could rename its egress socket to the ingress name. Clients would then
                 // make outbound calls with its identity, possibly in a loop.
                 if self.listeners.is_broker_socket(pod, socket_fd.as_fd()) {
                     return Err(BrokerError::NotASocket);
                 }
-                self.client.run(|| socket_in::connect_to(socket_fd.as_fd())).unwrap_or_else(|error| {
+                self.client.run(|| pod_socket::connect_to(socket_fd.as_fd())).unwrap_or_else(|error| {
                     tracing::warn!(%error, "failed to switch to --client-uid and --client-gid");
                     Err(BrokerError::Failed)
                 })

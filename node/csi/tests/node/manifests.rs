@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use nova_testkit::rows;
+use nova_testkit::yaml_patch;
 use serde_json::{Value, json};
 
 use super::fixture::DRIVER;
 
 fn manifest(name: &str) -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes").join(name);
-    rows::parse(&std::fs::read_to_string(path).unwrap())
+    yaml_patch::parse(&std::fs::read_to_string(path).unwrap())
 }
 
 fn find_by_name<'v>(list: &'v Value, name: &str) -> &'v Value {

@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nova_proto::ids::PodUid;
-use nova_uds_csi::carrier::VolumeProvisioner;
+use nova_uds_csi::provisioner::VolumeProvisioner;
 use nova_uds_csi::wire::csi::NodeUnpublishVolumeRequest;
 use tokio::task::JoinSet;
 use tonic::Code;

@@ -6,7 +6,7 @@ use nova_admission::pod::{ClusterConfig, Pod};
 use nova_admission::policy::{EndpointPolicy, GROUP, KIND, PLURAL, SOCKET_LEN_BOUNDS, VERSION};
 use nova_admission::server::PATH;
 use nova_proto::uds::{DRIVER, MANAGED_LABEL};
-use nova_testkit::rows;
+use nova_testkit::yaml_patch;
 use serde_json::{Value, json};
 
 use crate::support::admission_command;
@@ -15,7 +15,7 @@ use crate::support::admission_command;
 fn objects(file: &str) -> Vec<Value> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes").join(file);
     let text = std::fs::read_to_string(path).unwrap();
-    text.split("\n---\n").map(rows::parse).collect()
+    text.split("\n---\n").map(yaml_patch::parse).collect()
 }
 
 fn object(file: &str, kind: &str) -> Value {

@@ -1,7 +1,7 @@
 //! The `nova-policy` command line.
 
-mod ask;
 mod bundle;
+mod decide;
 mod files;
 mod import;
 mod keys;
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use nova_engine::never;
+use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
 
 /// Exit code for validation errors in the input files.
@@ -63,9 +63,9 @@ enum Command {
     Keygen(keys::KeygenArgs),
     /// Evaluate an input and print the decision
     #[command(visible_alias = "eval")]
-    Decide(ask::DecideArgs),
+    Decide(decide::DecideArgs),
     /// Print the decision for an input and why each rule did not match
-    Explain(ask::DecideArgs),
+    Explain(decide::DecideArgs),
     /// Compare a bundle with the live one and list changes to approve
     ///
     /// Exits with 0 if the bundle may be published, 3 if it is held for approval, and 2 if it is
@@ -105,8 +105,8 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
         Command::Compile { sources, node, output } => sources::compile(&sources, &node, output.as_deref()),
         Command::Bundle(command) => bundle::run(command),
         Command::Keygen(keygen) => keys::run(&keygen),
-        Command::Decide(args) => ask::decide(&args),
-        Command::Explain(args) => ask::explain(&args),
+        Command::Decide(args) => decide::decide(&args),
+        Command::Explain(args) => decide::explain(&args),
         Command::Review(review) => review::review(&review),
         Command::Approve(approve) => review::approve(&approve),
         Command::Profile(command) => profile::run(command),
@@ -115,7 +115,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
 }
 
 fn canonicalize_path(target: &str) -> anyhow::Result<ExitCode> {
-    if let Err(error) = never::check("GET", target.split_once('?').map(|(_, query)| query)) {
+    if let Err(error) = method_guard::check("GET", target.split_once('?').map(|(_, query)| query)) {
         return Ok(print_rejection(error.code(), &error));
     }
     match CanonicalPath::parse(target.as_bytes()) {

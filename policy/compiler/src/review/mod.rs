@@ -23,8 +23,8 @@ mod in_use;
 mod leaves;
 mod matcher;
 mod pattern;
+mod precedence;
 mod targets;
-mod winner;
 
 use aws_lc_rs::digest;
 use nova_bundle::{Manifest, VerifiedBundle};
@@ -156,7 +156,7 @@ fn compare_data(
     compare::compare_pairs(live, next, in_use, risks);
     audit::compare(live, next, risks);
     targets::compare(live, next, risks);
-    winner::compare(live, next, risks);
+    precedence::compare(live, next, risks);
     leaves::compare(live, next, risks);
 }
 

@@ -2,9 +2,9 @@
 //! and an ingress entry.
 
 mod check;
+mod compatibility;
 mod credentials;
 mod destination;
-mod legal;
 mod names;
 mod parse;
 mod requests;
@@ -12,8 +12,8 @@ mod schema;
 mod source;
 
 pub(crate) use check::is_foreign_uri;
-pub(crate) use legal::incompatibility;
-pub use legal::{CallerKind, PORT_SUPPORT, PortSupport};
+pub(crate) use compatibility::incompatibility;
+pub use compatibility::{CallerKind, PORT_SUPPORT, PortSupport};
 pub use schema::schema;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use nova_engine::explain;
 use nova_engine::input::*;
-use nova_engine::never::MethodError;
+use nova_engine::method_guard::MethodError;
 use nova_engine::query::*;
 use nova_model::host::Host;
 

@@ -7,8 +7,8 @@ use nova_engine::data::NodeData;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_policy::publish::EngineKind;
 
+use super::fixtures::{NOW, Signer, compile_node_data};
 use super::process;
-use super::worlds::{NOW, Signer, compile_node_data};
 
 /// A single module for all attacks, selected by `input.source`, because compiling a module takes
 /// seconds in a debug build.

@@ -14,9 +14,9 @@ use nova_engine::input::Input;
 use nova_engine::verify;
 use nova_policy::publish::EngineKind;
 
+use super::fixtures::{NOW, REGO, Signer, compile_node_data, verify_options};
 use super::process::client::RemoteEngine;
 use super::process::{self, OpaServer};
-use super::worlds::{NOW, REGO, Signer, compile_node_data, verify_options};
 
 const RULES: &str = include_str!("../data/decision-rules.yaml");
 const WORKLOADS: &str = include_str!("../data/decision-workloads.yaml");

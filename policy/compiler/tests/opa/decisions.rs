@@ -9,9 +9,9 @@ use nova_engine::input::Input;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::fixtures::{REGO, compile_node_data};
 use super::process::client::RemoteEngine;
-use super::worlds::{REGO, compile_node_data};
-use super::{process, worlds};
+use super::{fixtures, process};
 
 #[derive(Deserialize)]
 struct Suite {
@@ -61,9 +61,9 @@ fn load_suites() -> Vec<Suite> {
     suites
 }
 
-fn compile(suite: &Suite) -> worlds::TestPolicies {
+fn compile(suite: &Suite) -> fixtures::TestPolicies {
     // JSON is valid YAML, so the vectors embed the rule and workload files directly.
-    worlds::TestPolicies::new(compile_node_data(&suite.rules.to_string(), &suite.workloads.to_string(), NODE))
+    fixtures::TestPolicies::new(compile_node_data(&suite.rules.to_string(), &suite.workloads.to_string(), NODE))
 }
 
 fn assert_cases(name: &str, engine: &str, suite: &Suite, mut evaluate: impl FnMut(&Value) -> Option<Value>) {

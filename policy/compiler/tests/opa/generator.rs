@@ -9,11 +9,11 @@ use nova_engine::engine::Evaluator;
 use nova_engine::explain::explain;
 use nova_engine::input::Input;
 
+use super::fixtures::{REGO, TestPolicies, compile_node_data};
 use super::process;
 use super::process::client::RemoteEngine;
 use super::random_inputs::input;
 use super::random_rules::{rules, workloads};
-use super::worlds::{REGO, TestPolicies, compile_node_data};
 
 /// Total number of inputs per test.
 const INPUT_COUNT: usize = 10_000;

@@ -4,9 +4,9 @@
 mod budget;
 mod bundles;
 mod decisions;
+mod fixtures;
 mod generator;
 mod process;
 mod random_inputs;
 mod random_rules;
 mod wasm_file;
-mod worlds;

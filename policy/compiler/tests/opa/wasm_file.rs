@@ -4,7 +4,7 @@ use aws_lc_rs::digest;
 use nova_engine::{REGO, WASM};
 use nova_policy::publish::EngineKind;
 
-use super::worlds::{Signer, compile_node_data};
+use super::fixtures::{Signer, compile_node_data};
 use super::{budget, process};
 
 #[test]

@@ -1,12 +1,12 @@
 //! Explains a decision by listing, for each rule of the workload, which checks passed or failed.
 
-mod ways;
+mod lookups;
 
 use std::fmt;
 
 use serde::Serialize;
 
-use self::ways::RuleLookups;
+use self::lookups::RuleLookups;
 pub use crate::condition::Check;
 use crate::condition::{self, ConditionScope};
 use crate::data::NodeData;
@@ -62,7 +62,7 @@ pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     let candidates = reference::candidates(data, input);
     let decision = reference::decide(&candidates, input);
     let mut rules: Vec<RuleEvaluation> =
-        ways::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
+        lookups::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
     rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
     let omitted = rules.len().saturating_sub(MAX_RULES);
     rules.truncate(MAX_RULES);

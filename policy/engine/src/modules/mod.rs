@@ -1,10 +1,10 @@
 //! Validates a bundle's Rego modules with regorus, the engine that will evaluate them.
 
-mod shape;
+mod complexity;
 
 use nova_bundle::{BundleError, Manifest};
 
-use crate::modules::shape::ComplexityBudget;
+use crate::modules::complexity::ComplexityBudget;
 
 /// Parses every module and checks its package against the manifest's roots.
 pub(super) fn check(modules: &[(String, String)], manifest: &Manifest) -> Result<(), BundleError> {

@@ -13,8 +13,8 @@
 //! matches it.
 
 mod ambiguity;
+mod error_position;
 pub mod pattern;
-mod place;
 
 use std::sync::Arc;
 
@@ -100,7 +100,7 @@ impl PathError {
     /// Formats the error with its 1-based position in `target`, if it has one.
     #[must_use]
     pub fn describe_with_position(self, target: &[u8]) -> String {
-        let Some(offset) = place::find(self, target) else { return self.to_string() };
+        let Some(offset) = error_position::find(self, target) else { return self.to_string() };
         let byte = target.get(offset).copied().unwrap_or_default();
         let byte_label = match self {
             Self::ForbiddenByte | Self::ForbiddenQueryByte if byte.is_ascii_graphic() => {

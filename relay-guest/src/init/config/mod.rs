@@ -1,6 +1,6 @@
 //! The guest configuration, which the node agent writes for each boot.
 
-mod check;
+mod validate;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{ConfigError, Dependency, EgressSocket, HostLink, IngressTarget, token_hex};
 use crate::relay::config::{RelayConfig, default_max_connections, default_socket_dir};
-pub(crate) use check::are_nested;
+pub(crate) use validate::are_nested;
 
 /// Maximum size of the configuration, in bytes.
 const MAX_CONFIG_SIZE: u64 = 1 << 20;

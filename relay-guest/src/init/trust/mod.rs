@@ -13,9 +13,9 @@
 //! If the supervisor intercepts nothing when the app starts, no files are written and no variables
 //! are set. In a microVM the directory is a separate mount that is read-only except during updates.
 
-mod ask;
-mod place;
+mod dir;
 mod store;
+mod subscription;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -28,8 +28,8 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use tokio::time::{Instant, timeout_at};
 
-use self::ask::{CaSubscription, CaUpdate};
-use self::place::TrustDir;
+use self::dir::TrustDir;
+use self::subscription::{CaSubscription, CaUpdate};
 use super::config::GuestConfig;
 
 /// Usual locations of an image's CA bundle. The first that exists is used.

@@ -8,7 +8,7 @@
 //! counted.
 
 pub mod packet;
-mod waiting;
+mod pending;
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -24,7 +24,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use self::packet::{DropReason, MAX_PACKET_LEN};
-use self::waiting::PendingPings;
+use self::pending::PendingPings;
 use super::slots::SupervisorSlots;
 use super::stream::Stream;
 

@@ -23,10 +23,10 @@ use nova_proto::ids::{BootToken, ImageDigest, InvalidIdError, PodUid, SpiffeId, 
 use nova_proto::uds::{SocketFile, SocketRequest};
 use serde_json::Value;
 
-use super::mistakes::Diagnostics;
-use super::order::{EndpointKey, EndpointResult, Rejection, Update};
+use super::diagnostics::Diagnostics;
+use super::phase::PhaseReason;
 use super::stream::StreamError;
-use super::why::PhaseReason;
+use super::update::{EndpointKey, EndpointResult, Rejection, Update};
 
 /// A volume name (63 bytes), a separator and a file name (255 bytes).
 const MAX_DELIVERY_LEN: usize = 63 + 1 + 255;

@@ -10,7 +10,7 @@ use nova_proto::control::port::{Mode as ProtoMode, Proto};
 use nova_proto::ids::PortName;
 
 use super::{Diagnostics, port_number};
-use crate::control::why::PhaseReason;
+use crate::control::phase::PhaseReason;
 
 /// Converts an endpoint's ports and merges their health check plans. With a `Uds` backend, all
 /// ports share the app's one socket.

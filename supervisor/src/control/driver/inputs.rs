@@ -8,8 +8,8 @@ use futures_util::stream::{self, BoxStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use crate::control::phase::PhaseReason;
 use crate::control::state_machine::{DesiredState, Event, StopMode, SvidStatus};
-use crate::control::why::PhaseReason;
 use crate::identity::Subscription;
 
 pub(super) struct EventSources {

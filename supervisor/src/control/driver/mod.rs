@@ -19,11 +19,11 @@ use tokio::time::Instant;
 use self::inputs::EventSources;
 use self::ports::Ports;
 pub use self::report::StatusReporter;
-use super::lost::PresenceChanges;
-use super::order::EndpointKey;
+use super::phase::PhaseReason;
 use super::plane::Services;
+use super::presence::PresenceChanges;
 use super::state_machine::{Action, Conditions, DesiredState, EndpointStateMachine, Event, OpenError, SvidStatus};
-use super::why::PhaseReason;
+use super::update::EndpointKey;
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityRequest, Subscription, SvidState};
 

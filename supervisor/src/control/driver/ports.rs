@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use nova_model::Port;
 
+use crate::control::phase::PhaseReason;
 use crate::control::plane::DataPlane;
 use crate::control::state_machine::OpenError;
-use crate::control::why::PhaseReason;
 use crate::endpoint::Endpoint;
 
 /// Ports that are bound or listening.

@@ -3,9 +3,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::control::board::{Status, StatusQueue};
-use crate::control::order::EndpointKey;
-use crate::control::why::{Phase, PhaseReason};
+use crate::control::phase::{Phase, PhaseReason};
+use crate::control::status_queue::{Status, StatusQueue};
+use crate::control::update::EndpointKey;
 use crate::endpoint::{Endpoint, EndpointStatus};
 
 /// Publishes the status of one endpoint.

@@ -8,8 +8,8 @@ use nova_model::{HealthCheck, HealthPlan, PortTarget};
 use tokio::time::Instant;
 
 use super::events::{Action, CheckFailure, Conditions, OpenError, SvidStatus};
+use crate::control::phase::{Phase, PhaseReason};
 use crate::control::plane::Timing;
-use crate::control::why::{Phase, PhaseReason};
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::reason::Reason;
 

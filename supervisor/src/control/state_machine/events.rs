@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::control::why::{Phase, PhaseReason};
+use crate::control::phase::{Phase, PhaseReason};
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::reason::Reason;
 

@@ -30,10 +30,10 @@
 //! instead of closing.
 
 mod app;
-mod callers;
-mod ending;
 mod events;
+mod failover;
 mod route;
+mod shutdown;
 #[cfg(test)]
 mod tests;
 
@@ -44,11 +44,11 @@ use nova_model::Backend;
 use tokio::time::Instant;
 
 use self::app::AppMonitor;
-use self::callers::FailoverState;
 pub use self::events::{Action, CheckFailure, Conditions, DesiredState, Event, OpenError, StopMode, SvidStatus};
+use self::failover::FailoverState;
 use self::route::RouteState;
+use super::phase::{Phase, PhaseReason};
 use super::plane::Timing;
-use super::why::{Phase, PhaseReason};
 use crate::endpoint::EndpointStage;
 
 /// Initial and maximum interval for polling the connection count, which has no change notification.

@@ -2,7 +2,7 @@
 
 use super::events::{Action, Conditions};
 use super::{EndpointStateMachine, LifecycleState, Retry};
-use crate::control::why::{Phase, PhaseReason};
+use crate::control::phase::{Phase, PhaseReason};
 
 /// Whether this endpoint holds its route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

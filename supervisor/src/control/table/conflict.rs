@@ -3,8 +3,8 @@
 
 use nova_model::Backend;
 
-use crate::control::order::EndpointKey;
-use crate::control::why::PhaseReason;
+use crate::control::phase::PhaseReason;
+use crate::control::update::EndpointKey;
 use crate::endpoint::EndpointSpec;
 
 /// Returns the conflict, if any, between `spec` and `owner`, another pod's spec. Hybrid sockets

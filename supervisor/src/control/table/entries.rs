@@ -9,7 +9,7 @@ use nova_proto::ids::{PodUid, WorkloadId};
 
 use super::EntryState;
 use super::conflict::conflict;
-use crate::control::order::EndpointKey;
+use crate::control::update::EndpointKey;
 use crate::endpoint::EndpointSpec;
 
 #[derive(Debug, Clone)]

@@ -5,8 +5,8 @@ use std::collections::{HashMap, VecDeque};
 use nova_proto::ids::PodUid;
 
 use super::rules::{older_generation, reject};
-use crate::control::order::{EndpointKey, Rejection};
-use crate::control::why::PhaseReason;
+use crate::control::phase::PhaseReason;
+use crate::control::update::{EndpointKey, Rejection};
 use crate::endpoint::EndpointSpec;
 
 /// Pod UIDs are never reused, so a tombstone only has to outlive messages in flight.

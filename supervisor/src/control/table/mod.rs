@@ -19,11 +19,11 @@
 mod conflict;
 mod entries;
 mod history;
+mod parked;
 mod rules;
 mod snapshot;
 #[cfg(test)]
 mod tests;
-mod waiting;
 
 use nova_model::State;
 use nova_proto::ids::PodUid;
@@ -31,10 +31,10 @@ use nova_proto::ids::PodUid;
 use self::conflict::conflict;
 use self::entries::Entries;
 use self::history::History;
+use self::parked::ParkedSpecs;
 use self::rules::{check_in_place, drained, is_different_generation, older_generation, reject};
-use self::waiting::ParkedSpecs;
-use super::order::{EndpointKey, EndpointResult, Rejection, Update};
-use super::why::{Phase, PhaseReason};
+use super::phase::{Phase, PhaseReason};
+use super::update::{EndpointKey, EndpointResult, Rejection, Update};
 use crate::endpoint::EndpointSpec;
 
 /// An effect for the control service to execute.

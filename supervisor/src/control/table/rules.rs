@@ -4,8 +4,8 @@ use nova_model::State;
 
 use super::entries::Entry;
 use super::{Action, EntryState, PodStatus};
-use crate::control::order::{EndpointKey, Rejection};
-use crate::control::why::{Phase, PhaseReason};
+use crate::control::phase::{Phase, PhaseReason};
+use crate::control::update::{EndpointKey, Rejection};
 use crate::endpoint::EndpointSpec;
 
 /// Rejects changes that require a new generation: identity, address or image at any time, and the

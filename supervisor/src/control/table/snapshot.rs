@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use nova_proto::ids::PodUid;
 
 use super::{Action, AssignmentTable, pod_uid};
-use crate::control::order::{EndpointKey, EndpointResult};
+use crate::control::update::{EndpointKey, EndpointResult};
 
 impl AssignmentTable {
     pub(super) fn apply_snapshot(&mut self, epoch: u64, rows: Vec<EndpointResult>, actions: &mut Vec<Action>) {

@@ -5,7 +5,7 @@
 //! for placeholders, then insert the credential. A value is thus never mistaken for a placeholder,
 //! nor sent alongside one.
 
-mod places;
+mod substitute;
 
 use std::time::SystemTime;
 
@@ -18,9 +18,9 @@ use http::{HeaderName, HeaderValue, Uri, header};
 use nova_engine::data::{BodyKind, CredentialForm};
 use zeroize::Zeroizing;
 
-use super::fault::InjectionError;
+use super::error::InjectionError;
 use super::sigv4::{self, ChunkSigner, PayloadHash};
-use super::{Credential, fill, placeholder};
+use super::{Credential, encode, placeholder};
 use crate::protocol::headers::remove_all_spellings;
 
 /// Bytes that replacing placeholders may add to a body. That memory is allocated at once, without the client sending it.
@@ -95,16 +95,18 @@ impl Injection<'_> {
         match self.form {
             CredentialForm::Header { header } => {
                 let name = HeaderName::from_bytes(header.as_bytes()).map_err(|_| InjectionError::Form)?;
-                replace_header(head, name, || fill::secret_header(b"", text))
+                replace_header(head, name, || encode::secret_header(b"", text))
             }
             CredentialForm::Bearer => {
-                replace_header(head, header::AUTHORIZATION, || fill::secret_header(b"Bearer ", text))
+                replace_header(head, header::AUTHORIZATION, || encode::secret_header(b"Bearer ", text))
             }
             CredentialForm::Basic => replace_header(head, header::AUTHORIZATION, || {
-                fill::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(text)).as_bytes())
+                encode::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(text)).as_bytes())
             }),
             CredentialForm::Query { parameter } => replace_parameter(head, parameter, text),
-            CredentialForm::Placeholder(points) => places::substitute_head(head, points, self.credential.name(), text),
+            CredentialForm::Placeholder(points) => {
+                substitute::substitute_head(head, points, self.credential.name(), text)
+            }
             CredentialForm::Sigv4 { service, .. } => self.prepare_signature(head, service),
         }
     }
@@ -121,7 +123,7 @@ impl Injection<'_> {
         body: Vec<u8>,
         limit: usize,
     ) -> Result<Bytes, InjectionError> {
-        let value = fill::for_body(kind, self.credential.value.text().ok_or(InjectionError::Form)?);
+        let value = encode::for_body(kind, self.credential.value.text().ok_or(InjectionError::Form)?);
         let limit = limit.min(body.len() + MAX_BODY_GROWTH);
         let substituted = placeholder::substitute(&body, self.credential.name(), &value, limit)
             .map_err(|_| InjectionError::BodySize)?;
@@ -210,7 +212,7 @@ fn replace_parameter(head: &mut Parts, parameter: &str, text: &[u8]) -> Result<B
     {
         return Err(InjectionError::Placeholder);
     }
-    let escaped = fill::for_query(text);
+    let escaped = encode::for_query(text);
     let escaped = std::str::from_utf8(&escaped).map_err(|_| InjectionError::Form)?;
     let separator = if rest.is_empty() { "" } else { "&" };
     set_target(head, &[path, "?", &rest, separator, parameter, "=", escaped])?;

@@ -20,8 +20,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use zeroize::Zeroizing;
 
 pub use self::chunks::ChunkSigner;
-use super::fault::InjectionError;
-use super::fill;
+use super::encode;
+use super::error::InjectionError;
 use super::placeholder::percent_decode;
 use super::value::AwsKeys;
 use crate::protocol::framing::unescape_target;
@@ -106,7 +106,7 @@ pub(super) fn sign(
         humantime::format_rfc3339_seconds(now).to_string().chars().filter(|c| !"-:".contains(*c)).collect();
     head.headers.insert(DATE, HeaderValue::from_str(&time).ok()?);
     if let Some(session) = &keys.session {
-        head.headers.insert(TOKEN, fill::secret_header(b"", session).ok()?);
+        head.headers.insert(TOKEN, encode::secret_header(b"", session).ok()?);
     }
     if is_s3(service) {
         head.headers.insert(CONTENT_HASH, HeaderValue::from_str(&payload.0).ok()?);
@@ -115,7 +115,7 @@ pub(super) fn sign(
     let (request, names) = canonical_request(head, payload, is_s3(service), is_signed);
     let signature = signature(&request, &time, &scope, keys);
     let text = format!("AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}", keys.id);
-    head.headers.insert(header::AUTHORIZATION, fill::secret_header(b"", text.as_bytes()).ok()?);
+    head.headers.insert(header::AUTHORIZATION, encode::secret_header(b"", text.as_bytes()).ok()?);
     Some(())
 }
 
@@ -201,7 +201,7 @@ fn canonical_path(path: &str, encode_once: bool) -> String {
         if byte == b'/' {
             text.push('/')
         } else {
-            fill::percent_encode_byte(byte, &mut text)
+            encode::percent_encode_byte(byte, &mut text)
         }
         text
     })
@@ -210,7 +210,7 @@ fn canonical_path(path: &str, encode_once: bool) -> String {
 fn canonical_query(query: &str) -> String {
     let encode = |text: &str| {
         percent_decode(text.replace('+', " ").as_bytes()).into_iter().fold(String::new(), |mut text, byte| {
-            fill::percent_encode_byte(byte, &mut text);
+            encode::percent_encode_byte(byte, &mut text);
             text
         })
     };

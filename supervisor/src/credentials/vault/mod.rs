@@ -9,11 +9,11 @@
 //! gone. All requests run on a thread whose allocations are wiped when freed, because HTTP and TLS
 //! buffers contain the values.
 
+mod client;
 #[cfg(test)]
 mod fake;
-mod plan;
-mod question;
-mod round;
+mod refresh;
+mod schedule;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +23,8 @@ use std::time::{Duration, Instant, SystemTime};
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use nova_daemon::component::Component;
 use nova_daemon::file_watch::{FileVersions, versions};
-use nova_daemon::part::Component;
 use nova_daemon::secrets;
 use nova_model::Workload;
 use nova_proto::ids::{TenantId, WorkloadId};
@@ -168,11 +168,11 @@ impl CredentialSource for VaultSource {
         let run = async move {
             loop {
                 let (vault, endpoints, identity) = (Arc::clone(&self), Arc::clone(&endpoints), Arc::clone(&identity));
-                let work = move || async move { round::run(&vault, &endpoints, identity).await };
+                let work = move || async move { refresh::run(&vault, &endpoints, identity).await };
                 let Err(error) = secrets::run("credentials", work).await else { return };
                 // Report it like a store outage. The next thread continues with the cached values.
                 self.publish(&Cache { store_error: Some(error.to_string()), ..Cache::clone(&self.cache.load()) });
-                tokio::time::sleep(plan::MIN_RETRY_DELAY.min(self.config.refresh)).await;
+                tokio::time::sleep(schedule::MIN_RETRY_DELAY.min(self.config.refresh)).await;
             }
         };
         run.boxed()

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, StatusCode};
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::question::{ErrorResponse, VaultClient, VaultError};
+use super::client::{ErrorResponse, VaultClient, VaultError};
 use crate::config::VaultLogin;
-use crate::credentials::fill::secret_header;
+use crate::credentials::encode::secret_header;
 use crate::credentials::value::wiped;
 use crate::identity::{IdentitySource, read_secret};
 
@@ -86,7 +86,8 @@ impl VaultSession {
     /// Reads and renews the token in `file`. Returns `None` if it is unchanged and not due for
     /// renewal.
     async fn token_from_file(&self, client: &VaultClient, file: &Path) -> Result<Option<Token>, VaultError> {
-        let value = read_secret(file).map_err(|error| VaultError::Unavailable(causes::format_error_chain(&error)))?;
+        let value =
+            read_secret(file).map_err(|error| VaultError::Unavailable(error_chain::format_error_chain(&error)))?;
         let invalid = || {
             VaultError::Unavailable(format!(
                 "{} does not contain a valid token: write only the token to the file",

@@ -10,11 +10,11 @@ use http::{Request, Response};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
-use super::ask::{Http2SendError, InterimHandler};
-use super::form;
-use super::outgoing::SendMarker;
+use super::http2::{Http2SendError, InterimHandler};
+use super::multiplexed::{Http2Connection, StreamReservation, ZERO_STREAMS_TIMEOUT};
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
-use super::shared::{Http2Connection, StreamReservation, ZERO_STREAMS_TIMEOUT};
+use super::send_marker::SendMarker;
+use super::version;
 use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
 use crate::limits::memory;
@@ -232,7 +232,7 @@ async fn send_http1(
             return Err(SendFailure::Unsent(Box::new(request)));
         }
     }
-    form::to_http1(&mut request).map_err(|reason| SendFailure::Failed(reason, ""))?;
+    version::to_http1(&mut request).map_err(|reason| SendFailure::Failed(reason, ""))?;
     let on_interim = on_interim.clone();
     hyper::ext::on_informational(&mut request, move |response| on_interim(response.status(), response.headers()));
     let retry_copy = if was_idle { RetryCopy::from_request(&request).filter(RetryCopy::is_safe) } else { None };
@@ -261,7 +261,7 @@ async fn send_http2(
     (meter, timeout): (&RequestBodyMeter, Duration),
     was_idle: bool,
 ) -> Result<Response<UpstreamBody>, SendFailure> {
-    form::to_http2(&mut request, connection.scheme()).map_err(|reason| SendFailure::Failed(reason, ""))?;
+    version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendFailure::Failed(reason, ""))?;
     let (last_stream_id, retry_copy) = (connection.last_stream_id(), RetryCopy::from_request(&request));
     let mut response = std::pin::pin!(connection.send_request(request, on_interim));
     // Most responses arrive within this time, which avoids creating the other timers.

@@ -22,8 +22,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
-use nova_daemon::part::Component;
-use nova_daemon::{causes, file_watch};
+use nova_daemon::component::Component;
+use nova_daemon::{error_chain, file_watch};
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 use rustls::ClientConfig;
@@ -219,8 +219,9 @@ impl Component for ParentProxy {
 
     fn reload(&self) -> Result<(), String> {
         let result = ProxyFiles::read(&self.config);
-        let new = result
-            .map_err(|error| format!("keeping the previous configuration: {}", causes::format_error_chain(&error)))?;
+        let new = result.map_err(|error| {
+            format!("keeping the previous configuration: {}", error_chain::format_error_chain(&error))
+        })?;
         self.current.store(Arc::new(new));
         self.version.fetch_add(1, Ordering::Release);
         Ok(())

@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwapOption;
+use nova_daemon::component::Component;
 use nova_daemon::file_watch::{FileVersions, versions};
-use nova_daemon::part::Component;
 use rcgen::Issuer;
 use rustls::crypto::aws_lc_rs::sign::any_ecdsa_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_model::spiffe_id;
 use tokio::sync::watch;
 
@@ -70,7 +70,7 @@ impl DevSource {
     fn issue_state(&self, request: &IdentityRequest) -> SvidState {
         match self.issue(request) {
             Ok(svid) => SvidState::Ready { svid, update_error: None },
-            Err(error) => SvidState::Pending(causes::format_error_chain(&error)),
+            Err(error) => SvidState::Pending(error_chain::format_error_chain(&error)),
         }
     }
 }

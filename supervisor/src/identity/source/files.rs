@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use arc_swap::ArcSwapOption;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_daemon::file_watch::{FileWatcher, POLL_INTERVAL, ReloadReason, versions_in};
 use tokio::sync::{Notify, watch};
 
@@ -74,7 +74,7 @@ impl FilesSource {
         if reason == ReloadReason::Changed || self.bundle_error.load().is_some() {
             let bundle_error = read_bundle(&self.dir, &self.trust_domain).map(|bundles| self.store(bundles)).err();
             all_ok = bundle_error.is_none();
-            self.bundle_error.store(bundle_error.map(|error| Arc::new(causes::format_error_chain(&error))));
+            self.bundle_error.store(bundle_error.map(|error| Arc::new(error_chain::format_error_chain(&error))));
         }
         self.subscribers.update_all(|request, previous| {
             if reason == ReloadReason::Retry && matches!(previous, SvidState::Ready { update_error: None, .. }) {
@@ -102,9 +102,9 @@ impl FilesSource {
         match (self.read(request), previous) {
             (Ok(svid), _) => SvidState::Ready { svid, update_error: None },
             (Err(error), SvidState::Ready { svid, .. }) if !svid.is_expired(SystemTime::now()) => {
-                SvidState::Ready { svid: svid.clone(), update_error: Some(causes::format_error_chain(&error)) }
+                SvidState::Ready { svid: svid.clone(), update_error: Some(error_chain::format_error_chain(&error)) }
             }
-            (Err(error), _) => SvidState::Pending(causes::format_error_chain(&error)),
+            (Err(error), _) => SvidState::Pending(error_chain::format_error_chain(&error)),
         }
     }
 }

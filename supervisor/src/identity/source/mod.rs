@@ -10,9 +10,9 @@ mod spire;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nova_daemon::causes;
 use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
 use nova_daemon::config::{Section, value};
+use nova_daemon::error_chain;
 use toml::de::DeValue;
 
 pub use self::dev::DevSource;
@@ -121,7 +121,7 @@ impl IdentityConfig {
         is_dev: bool,
         dev_ca: impl FnOnce() -> Result<DevCa, String>,
     ) -> Result<Arc<dyn IdentitySource>, String> {
-        let describe = |error: IdentityError| causes::format_error_chain(&error);
+        let describe = |error: IdentityError| error_chain::format_error_chain(&error);
         Ok(match self {
             Self::Dev { .. } => Arc::new(DevSource::new(is_dev, dev_ca()?).map_err(describe)?),
             Self::Files { dir, trust_domain } => Arc::new(

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use nova_alloc::MemoryOwner;
 
-use super::callers::{CHARGE_GRANULARITY, EndpointMemory, SourceMemory};
+use super::sources::{CHARGE_GRANULARITY, EndpointMemory, SourceMemory};
 
 /// How long a connection may stay over budget, waiting for others to free memory, before it is
 /// closed.

@@ -20,19 +20,19 @@
 //! A connection that holds very little is never over budget, so a source that has exhausted its
 //! limit is instead held back at admission ([`EndpointMemory::has_capacity`]).
 
-mod callers;
 mod connection;
-mod machine;
+mod host;
+mod sources;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-pub use self::callers::EndpointMemory;
 pub use self::connection::{
     MemoryAccount, OVER_BUDGET_TIMEOUT, is_over_budget, poll_budget, tick, uncharged, until_over_budget_timeout,
     with_current_account, with_new_account,
 };
-pub use self::machine::{connection_memory_limit, trim_periodically};
+pub use self::host::{connection_memory_limit, trim_periodically};
+pub use self::sources::EndpointMemory;
 
 /// Connection memory usage at one level of the hierarchy: the process, an endpoint or a source.
 #[derive(Debug)]

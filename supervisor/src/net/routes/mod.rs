@@ -27,7 +27,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use ipnet::IpNet;
-use nova_daemon::part::Component;
+use nova_daemon::component::Component;
 
 use self::wire::{Op, Reply, Request, Status};
 use super::outbound;

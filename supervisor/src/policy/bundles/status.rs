@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use super::refusal::BundleRejection;
+use super::rejection::BundleRejection;
 
 /// Metadata of the active bundle.
 pub(super) struct ActiveBundle {

@@ -11,7 +11,7 @@ use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::ids::WorkloadId;
 
 use super::MAX_BUNDLE_BYTES;
-use super::refusal::BundleRejection;
+use super::rejection::BundleRejection;
 
 /// The keys, scope and trust domain that bundles are verified against.
 pub(super) struct Verifier {

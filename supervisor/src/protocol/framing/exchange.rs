@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::follow::Replacement;
+use super::tracker::Replacement;
 use super::{Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
 
 /// Whether more requests can currently be read from a connection.

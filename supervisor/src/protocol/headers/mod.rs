@@ -9,7 +9,7 @@ mod names;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 pub use names::register_identity_headers;
-use nova_engine::never::is_override_header;
+use nova_engine::method_guard::is_override_header;
 
 use names::{HOP_BY_HOP_HEADERS, is_identity, is_proxy_header, normalize};
 

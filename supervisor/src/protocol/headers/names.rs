@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use http::{HeaderName, header};
-use nova_engine::never::NormalizedName;
+use nova_engine::method_guard::NormalizedName;
 
 /// Headers that are hop-by-hop even if `Connection` does not list them.
 pub(super) static HOP_BY_HOP_HEADERS: [HeaderName; 7] = [

@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 
-use super::farewell::{GracefulShutdown, until_idle};
+use super::graceful::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
 use super::{CallState, NoResponse, ProxySide, ServeOutcome, forward, still_allows, upgrade};
 use crate::conn::body::{InboundBody, ResponseBody};

@@ -18,7 +18,7 @@ use h2::{Reason as Code, RecvStream};
 use http::{Method, Request, StatusCode, header, request};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use super::farewell::drain_grace_period;
+use super::graceful::drain_grace_period;
 use super::unserved::{self, UnservedGuard};
 use super::{CallState, ProxySide, ServeOutcome, sniff, still_allows, stream};
 use crate::conn::body::InboundBody;

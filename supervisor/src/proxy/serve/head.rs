@@ -2,7 +2,7 @@
 
 use http::{HeaderValue, Method, Uri, Version, header, request};
 use nova_engine::input::Input;
-use nova_engine::never;
+use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
 
 use crate::audit::Record;
@@ -39,7 +39,7 @@ pub fn check_fields(
 /// Returns [`Reason::Malformed`] if the override is ambiguous or invalid.
 pub fn method_override(head: &request::Parts, record: &mut Record) -> Result<Option<&'static str>, Reason> {
     let (values, query) = (headers::method_overrides(&head.headers), head.uri.query().unwrap_or_default());
-    never::method_override(head.method.as_str(), values, query).map_err(|error| {
+    method_guard::method_override(head.method.as_str(), values, query).map_err(|error| {
         record.set_fault(error.to_string());
         Reason::Malformed
     })

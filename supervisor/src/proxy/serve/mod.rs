@@ -14,12 +14,12 @@
 //! authorization. An allowed WebSocket upgrade leaves HTTP/1.1 on the upstream's 101 response and
 //! lasts until the connection closes.
 
+mod authority;
 mod call;
-mod farewell;
+mod graceful;
 mod h1;
 mod h2;
 mod head;
-mod named;
 mod sniff;
 mod stream;
 mod unserved;
@@ -49,13 +49,13 @@ use crate::proxy::copy;
 use crate::proxy::copy::ForwardRequest;
 use crate::reason::Reason;
 
+pub use self::authority::{AuthorityCache, ParsedAuthority};
 pub use self::call::{CallState, NoResponse};
-pub use self::farewell::drain_grace_period;
+pub use self::graceful::drain_grace_period;
 pub use self::h1::serve as serve_http1;
 pub use self::head::{
     body_rules, check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
 };
-pub use self::named::{AuthorityCache, ParsedAuthority};
 
 /// State shared by ingress and egress on one data-plane thread.
 #[derive(Clone)]

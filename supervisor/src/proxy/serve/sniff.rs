@@ -7,7 +7,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout};
 
 use super::ProxySide;
-use super::farewell::drain_grace_period;
+use super::graceful::drain_grace_period;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::net::stream::PrefixedStream;
 use crate::reason::Reason;

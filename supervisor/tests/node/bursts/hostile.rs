@@ -10,7 +10,7 @@ use nova_testkit::{
 };
 use serde_json::json;
 
-use super::stage::{BurstFixture, PLAIN_PORT};
+use super::fixture::{BurstFixture, PLAIN_PORT};
 
 const GET: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 

@@ -1,9 +1,9 @@
 //! Bursts of a thousand concurrent requests through the real supervisor and guest relays. At the
 //! default limits none may fail, even during a flood from hostile clients.
 
-mod callers;
-mod calls;
-mod crowd;
-mod guests;
+mod client;
+mod concurrent;
+mod egress;
+mod fixture;
 mod hostile;
-mod stage;
+mod ingress;

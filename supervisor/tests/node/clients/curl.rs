@@ -9,7 +9,7 @@ use nova_testkit::programs::run;
 use serde_json::{Value, json};
 
 use super::app::{BODY_LEN, CONCURRENT_REQUESTS};
-use super::stage::{ClientTarget, MTLS_PORT, PLAIN_PORT, SERVER_NAME};
+use super::fixture::{ClientTarget, MTLS_PORT, PLAIN_PORT, SERVER_NAME};
 
 pub(crate) fn run_all(curl: &Path, target: ClientTarget<'_>) -> Vec<Value> {
     let body: Vec<u8> = (0..BODY_LEN).map(|offset| u8::try_from(offset % 251).unwrap()).collect();

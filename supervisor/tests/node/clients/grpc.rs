@@ -8,7 +8,7 @@ use nova_testkit::programs::{GrpcApp, ProcessOutput, go_clients, installed, run}
 use nova_testkit::{Node, has_fields};
 use serde_json::{Value, json};
 
-use super::stage::{ClientTarget, EDGE_PORT, MTLS_PORT, SERVER_NAME, start_node};
+use super::fixture::{ClientTarget, EDGE_PORT, MTLS_PORT, SERVER_NAME, start_node};
 
 const RULES: &str = "rules:
   - id: x-calls

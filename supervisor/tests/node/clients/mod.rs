@@ -5,19 +5,19 @@
 
 mod app;
 mod curl;
+mod external_host;
+mod fixture;
 mod grpc;
-mod judge;
-mod outside;
-mod stage;
 mod tls;
+mod verify;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nova_testkit::programs::{go_clients, installed, java_program, run, script};
 
-use judge::{ClientFeatures, verify_report};
-use stage::{ClientTarget, EDGE_PORT, MTLS_PORT, PLAIN_PORT};
+use fixture::{ClientTarget, EDGE_PORT, MTLS_PORT, PLAIN_PORT};
+use verify::{ClientFeatures, verify_report};
 
 const HTTP2: &str = "HTTP/2.0";
 
@@ -28,7 +28,7 @@ fn run_client(
     features: &ClientFeatures,
     command: impl FnOnce(ClientTarget<'_>) -> Command,
 ) {
-    let (node, app) = stage::start_http_node();
+    let (node, app) = fixture::start_http_node();
     let target = ClientTarget { node: &node, port, protocol };
     let results = run(node.dir.path(), command(target).args(target.arguments())).json_lines();
     verify_report(target, &app, features, &results);
@@ -36,7 +36,7 @@ fn run_client(
 
 fn run_curl(port: u16, protocol: &'static str, features: &ClientFeatures) {
     let program = installed("curl");
-    let (node, app) = stage::start_http_node();
+    let (node, app) = fixture::start_http_node();
     let target = ClientTarget { node: &node, port, protocol };
     verify_report(target, &app, features, &curl::run_all(&program, target));
 }
@@ -58,7 +58,7 @@ fn curl_http2() {
 #[ignore = "interop: needs curl"]
 fn curl_h2c() {
     let program = installed("curl");
-    let (node, app) = stage::start_http_node();
+    let (node, app) = fixture::start_http_node();
     curl::run_separately(&program, ClientTarget { node: &node, port: PLAIN_PORT, protocol: "h2" });
     assert_eq!(app.requests().len(), 2);
 }

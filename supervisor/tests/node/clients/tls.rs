@@ -7,7 +7,8 @@ use std::process::{Command, Stdio};
 use nova_testkit::Node;
 use nova_testkit::programs::{ProcessOutput, installed, run, run_with_input};
 
-use super::stage::{self, ClientTarget, EDGE_PORT, MTLS_PORT, SERVER_NAME};
+use super::fixture;
+use super::fixture::{ClientTarget, EDGE_PORT, MTLS_PORT, SERVER_NAME};
 
 fn s_client(openssl: &Path, target: ClientTarget<'_>, args: &[&str]) -> Command {
     let mut command = Command::new(openssl);
@@ -44,7 +45,7 @@ fn assert_full_handshake(output: &ProcessOutput) {
 #[ignore = "interop: needs openssl"]
 fn openssl_cannot_resume_session() {
     let openssl = installed("openssl");
-    let (node, _app) = stage::start_http_node();
+    let (node, _app) = fixture::start_http_node();
     for (target, version) in targets(&node) {
         let file = target.file(&format!("session{version}-{}", target.port));
         assert_full_handshake(&run(node.dir.path(), &mut s_client(&openssl, target, &[version, "-sess_out", &file])));
@@ -64,7 +65,7 @@ fn openssl_cannot_resume_session() {
 #[ignore = "interop: needs openssl"]
 fn openssl_cannot_renegotiate_tls12() {
     let openssl = installed("openssl");
-    let (node, _app) = stage::start_http_node();
+    let (node, _app) = fixture::start_http_node();
     let target = ClientTarget { node: &node, port: EDGE_PORT, protocol: "h1" };
     let input = target.file("renegotiate");
     fs::write(&input, "R\n").unwrap();
@@ -78,7 +79,7 @@ fn openssl_cannot_renegotiate_tls12() {
 #[ignore = "interop: needs curl"]
 fn curl_does_not_reuse_session_id() {
     let curl = installed("curl");
-    let (node, app) = stage::start_http_node();
+    let (node, app) = fixture::start_http_node();
     for (port, version) in [(EDGE_PORT, "1.2"), (EDGE_PORT, "1.3"), (MTLS_PORT, "1.3")] {
         let target = ClientTarget { node: &node, port, protocol: "h1" };
         let mut command = Command::new(&curl);

@@ -1,7 +1,7 @@
 //! L7 test cases: requests and their expected outcome in each egress mode.
 
-use super::ways::{EgressMode, TestRequest};
-use super::world::Target;
+use super::fixture::Target;
+use super::modes::{EgressMode, TestRequest};
 
 /// The expected outcome of a request.
 #[derive(Debug, Clone)]

@@ -1,11 +1,11 @@
 //! HTTP/2 with prior knowledge inside a tunnel.
 
 use nova_testkit::h2::{self, CANCEL, Event, H2Conn, NO_ERROR};
-use nova_testkit::{GuestStream, Node, RULES, Upstream, has_fields, rows, wait_until};
+use nova_testkit::{GuestStream, Node, RULES, Upstream, has_fields, wait_until, yaml_patch};
 use serde_json::json;
 
-use super::ways::connect;
-use super::world::{Fixture, Target};
+use super::fixture::{Fixture, Target};
+use super::modes::connect;
 
 fn open_h2_tunnel(fixture: &Fixture) -> H2Conn<GuestStream> {
     H2Conn::client(connect(&fixture.node, Target::Plain))
@@ -76,7 +76,7 @@ fn resets_stream_on_revocation() {
     h2.headers(1, &head("GET", "/slow"), true);
     wait_until("the request is in flight", || upstream.accepted() == 1);
     let narrowed_rule = json!({"id": "x-to-plain-2", "http": {"methods": ["POST"]}});
-    node.publish(&rows::edit_rule(RULES, "x-to-plain", narrowed_rule));
+    node.publish(&yaml_patch::edit_rule(RULES, "x-to-plain", narrowed_rule));
     let reply = h2.read_response(1);
     assert_eq!(reply.reset, Some(CANCEL), "{reply:?}");
     node.wait_for_record(|record| has_fields(record, &[("path", "/slow"), ("close", "policy_revoked")]));

@@ -4,8 +4,8 @@
 use nova_testkit::{has_fields, wait_until};
 
 use super::cases::{self, Case, Outcome};
-use super::ways::{EgressMode, TestResponse};
-use super::world::{Fixture, Target};
+use super::fixture::{Fixture, Target};
+use super::modes::{EgressMode, TestResponse};
 
 fn run_matrix(target: Target) {
     let fixture = Fixture::start();

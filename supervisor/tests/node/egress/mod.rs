@@ -2,13 +2,13 @@
 //! requests the upstream received.
 
 mod cases;
+mod denials;
 mod expect;
+mod fixture;
 mod http2;
 mod matrix;
-mod refusals;
+mod modes;
+mod request_targets;
 mod socks;
-mod spellings;
 mod tunnels;
 mod upgrades;
-mod ways;
-mod world;

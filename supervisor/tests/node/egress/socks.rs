@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 
 use nova_testkit::{GuestStream, Node, POD_X, Upstream, has_fields};
 
-use super::ways::{socks_domain, socks_request};
+use super::modes::{socks_domain, socks_request};
 
 const SUCCEEDED: u8 = 0;
 const GENERAL_FAILURE: u8 = 1;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use nova_testkit::{self, GuestStream, Node, POD_X, Upstream, has_fields, read_head, read_response};
 use rustls::ClientConnection;
 
-use super::ways::connect;
-use super::world::{Fixture, Target};
+use super::fixture::{Fixture, Target};
+use super::modes::connect;
 
 fn open_tunnel(node: &Node, head: &str) -> GuestStream {
     let mut link = node.connect_proxy(POD_X);

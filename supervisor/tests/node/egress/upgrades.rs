@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 
 use nova_testkit::{GuestStream, POD_X, has_fields, read_head, wait_until};
 
-use super::ways::connect;
-use super::world::{Fixture, Target};
+use super::fixture::{Fixture, Target};
+use super::modes::connect;
 
 const WEBSOCKET_RULE: &str = "  - {id: sockets, tenant: t, from: {workload: x}, to: {external: ws.test, port: 8081, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/chat']}, tls: none, upgrade: [websocket]}\n";
 const HANDSHAKE: &str = "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\

@@ -7,7 +7,7 @@ use nova_testkit::has_fields;
 use nova_testkit::programs::{GrpcApp, go_clients, installed, java_program, run, run_with_env, script};
 use serde_json::{Value, json};
 
-use super::stage::{Fixture, GRPC_URL, PLAIN_URL, TLS_URL};
+use super::fixture::{Fixture, GRPC_URL, PLAIN_URL, TLS_URL};
 
 /// Runs a client program, which makes the same four requests in every language, and checks its
 /// output.

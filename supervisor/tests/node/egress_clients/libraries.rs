@@ -7,7 +7,7 @@ use nova_testkit::programs::{python_with, run_with_env, script};
 use nova_testkit::{Upstream, has_fields};
 use serde_json::{Value, json};
 
-use super::stage::{Fixture, PLAIN_URL, REDIRECT_PATH, TLS_URL};
+use super::fixture::{Fixture, PLAIN_URL, REDIRECT_PATH, TLS_URL};
 
 /// A library call and its expected result: a status, or a substring of the exception message.
 struct Call {

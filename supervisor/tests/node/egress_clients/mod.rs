@@ -3,8 +3,8 @@
 //! Each client must complete allowed requests, over both plaintext and its own TLS, and recognize a
 //! denial.
 
+mod fixture;
 mod languages;
 mod libraries;
-mod sockets;
-mod stage;
 mod tools;
+mod websocket;

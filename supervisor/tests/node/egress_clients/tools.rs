@@ -7,7 +7,7 @@ use std::process::Command;
 use nova_testkit::has_fields;
 use nova_testkit::programs::{ProcessOutput, installed, run};
 
-use super::stage::{Fixture, PLAIN_URL, TLS_URL};
+use super::fixture::{Fixture, PLAIN_URL, TLS_URL};
 
 fn run_and_assert_fetch(fixture: &Fixture, command: &mut Command, path: &str, user_agent: &str) -> ProcessOutput {
     let output = run(fixture.node.dir.path(), command);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use nova_testkit::h2::{CANCEL, Event, PROTOCOL_ERROR, find_field};
-use nova_testkit::{Node, POD_A, TIMEOUT, has_fields, rows, wait_until};
+use nova_testkit::{Node, POD_A, TIMEOUT, has_fields, wait_until, yaml_patch};
 use serde_json::json;
 
 use super::support::{
@@ -185,7 +185,7 @@ fn propagates_reset_codes() {
     h2.headers(11, &head(WATCH, &[]), false);
     assert!(matches!(h2.next_event().unwrap(), Event::Headers { stream: 11, .. }));
     let narrowed = json!({"grpc": {"methods": ["Get"]}});
-    node.publish(&rows::edit(&plan().rules, json!({"rules": {"x-to-a-rpc": narrowed, "b-to-a-rpc": narrowed}})));
+    node.publish(&yaml_patch::edit(&plan().rules, json!({"rules": {"x-to-a-rpc": narrowed, "b-to-a-rpc": narrowed}})));
     assert_eq!(h2.next_event().unwrap(), Event::Reset { stream: 11, code: CANCEL });
     wait_until("the app receives the second reset", || resets.lock().unwrap().len() == 2);
     h2.headers(13, &head(GET, &[]), false);

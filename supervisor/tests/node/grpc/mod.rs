@@ -3,5 +3,5 @@
 mod bursts;
 mod calls;
 mod connections;
-mod refusals;
+mod errors;
 mod support;

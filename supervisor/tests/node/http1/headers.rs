@@ -4,7 +4,7 @@ use std::io::Write;
 
 use nova_testkit::{dial, read_response};
 
-use super::broken_answers::with_plain_port;
+use super::broken_responses::with_plain_port;
 use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get};
 
 /// Headers that servers and frameworks trust for the client's identity, address or protocol.

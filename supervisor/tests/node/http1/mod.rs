@@ -1,15 +1,15 @@
 //! Black-box tests of HTTP/1 ingress. Each test writes raw bytes and checks the bytes that the app
 //! and the client receive.
 
-mod answers;
 mod attacks;
-pub(crate) mod broken_answers;
+mod authority;
+pub(crate) mod broken_responses;
+mod disclosure;
 mod headers;
-mod identity;
 mod messages;
+mod mutation;
 mod paths;
-mod random;
 mod real_clients;
-mod secrecy;
+mod responses;
 mod smuggling;
 mod support;

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use nova_testkit::{AppLog, GuestStream, NodeOptions, POD_A, decision_input, header, read_head};
 use serde_json::json;
 
-use super::broken_answers::{AfterResponse, ClientResult, check_response};
+use super::broken_responses::{AfterResponse, ClientResult, check_response};
 use super::smuggling::{SMUGGLED, post};
 use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get, read_until_closed};
 

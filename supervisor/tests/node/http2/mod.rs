@@ -1,11 +1,11 @@
 //! HTTP/2 ingress, tested with frame-level clients and checked against the requests that the app
 //! received.
 
-mod answers;
-mod ends;
 mod floods;
-mod flow;
-mod items;
+mod flow_control;
 mod malformed;
 mod requests;
+mod responses;
+mod smuggling;
 mod support;
+mod termination;

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 
 use nova_testkit::h2::{Event, H2Conn, H2Response, PREFACE, PROTOCOL_ERROR, request_headers};
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, has_fields, read_request, read_response, rows};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, has_fields, read_request, read_response, yaml_patch};
 use serde_json::json;
 
 use super::support::{connect_as_x, connect_plaintext, head_with, plan};
@@ -159,7 +159,7 @@ fn encoded_slash_requires_opt_in() {
     let edits =
         json!({"rules": {"x-to-a": allow_slash, "partner-to-a": allow_slash, "outside-to-a-plain": allow_slash}});
     let plan = plan();
-    let node = Node::start_with(NodeOptions { rules: rows::edit(&plan.rules, edits), ..plan });
+    let node = Node::start_with(NodeOptions { rules: yaml_patch::edit(&plan.rules, edits), ..plan });
     let mut h2 = connect_as_x(&node);
     assert_eq!(h2.round_trip(1, "GET", "/v1/orders/g%2fp?x=%2f").text(), "GET /v1/orders/g%2Fp?x=%2f HTTP/1.1");
     assert_eq!(h2.round_trip(3, "GET", "/v1/orders/g%2F..%2Fadmin").status(), 400);

@@ -1,17 +1,17 @@
 //! Two supervisor instances on one node. Clients and apps never retry, so every reset is visible to
 //! the test.
 
-mod operators;
-mod reach;
+mod admin;
+mod failover;
 mod support;
 
 use std::sync::Arc;
 use std::{fs, thread};
 
 use nix::sys::signal::Signal;
+use nova_testkit::namespaces::enter_netns_with_loopback;
 use nova_testkit::pair::SecondSupervisor;
 use nova_testkit::relay::TestRelay;
-use nova_testkit::unshared::enter_netns_with_loopback;
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, client_config, dial, wait_until};
 use serde_json::json;
 

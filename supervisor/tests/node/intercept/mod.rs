@@ -1,4 +1,4 @@
 //! TLS interception (`tls: intercept`): the supervisor terminates the app's own TLS.
 
-mod changes;
+mod downgrade;
 mod tunnels;

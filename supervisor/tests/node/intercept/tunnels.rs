@@ -6,7 +6,7 @@ use std::sync::Arc;
 use nova_supervisor::identity::DevCa;
 use nova_testkit::{
     self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, boot_token, has_fields, issue_cert,
-    read_response, rows, wait_until,
+    read_response, wait_until, yaml_patch,
 };
 use rustls::{ClientConfig, HandshakeKind, StreamOwned};
 use serde_json::json;
@@ -294,7 +294,7 @@ fn injects_credential() {
     let key = json!({"name": "key", "form": "bearer", "hosts": ["look.test"], "owner": "o"});
     let granted = json!({"credentials": [key], "rules": {"look": {"credential": "key"}}});
     let node = Node::start_with(NodeOptions {
-        rules: rows::edit(RULES, granted),
+        rules: yaml_patch::edit(RULES, granted),
         sections: "[credentials]\ndir = \"secrets\"\n".to_owned(),
         prepare: |dir, _| {
             std::fs::create_dir(dir.join("secrets")).unwrap();

@@ -3,7 +3,7 @@
 //! They run through the real relay with the trust store and environment that nova-init sets up, and
 //! are given only a URL.
 
-mod process;
+mod guest;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -162,7 +162,7 @@ fn get_command(interpreter: &Path, file: &str) -> Command {
 #[test]
 #[ignore = "interop: needs curl, openssl, Python and user namespaces"]
 fn new_processes_survive_ca_rotation() {
-    let guest = process::Guest::start("[interception]\nlifetime = \"20s\"\n");
+    let guest = guest::Guest::start("[interception]\nlifetime = \"20s\"\n");
     guest.start_long_lived_client();
     assert!(
         guest.long_lived_request().contains("GET /v1/things"),
@@ -188,7 +188,7 @@ fn new_processes_survive_ca_rotation() {
 #[test]
 #[ignore = "interop: needs curl, openssl, Python and user namespaces"]
 fn new_processes_recover_after_restart() {
-    let mut guest = process::Guest::start("");
+    let mut guest = guest::Guest::start("");
     guest.start_long_lived_client();
     assert!(guest.long_lived_request().contains("GET /v1/things"));
     assert!(guest.curl_succeeds() && guest.openssl_verifies());

@@ -2,7 +2,7 @@
 
 use nova_testkit::RAW_PORT;
 
-use super::wire::{h2_preamble, http1, streams, tiny_frames, unterminated_headers};
+use super::payloads::{h2_preamble, http1, streams, tiny_frames, unterminated_headers};
 
 pub(super) const HTTP_PORT: u16 = 8080;
 pub(super) const GRPC_PORT: u16 = 50051;

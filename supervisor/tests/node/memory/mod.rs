@@ -5,7 +5,7 @@
 //! attacker.
 
 mod attacks;
-mod wire;
+mod payloads;
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;

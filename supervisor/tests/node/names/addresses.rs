@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::rr::RecordType;
 use nova_testkit::{
-    Node, NodeOptions, POD_B, POD_X, RULES, Upstream, has_fields, issue_cert, rows, server_config, wait_until,
+    Node, NodeOptions, POD_B, POD_X, RULES, Upstream, has_fields, issue_cert, server_config, wait_until, yaml_patch,
 };
 use serde_json::json;
 
-use super::dns::{address_record, cname_record, encode};
+use super::dns_server::{address_record, cname_record, encode};
 use super::support::{
     WILDCARD_RULES, assert_accepted, connect, connect_as, get, is_egress_request, plan, socks_connect, socks_request,
     start_dns, start_echo,
@@ -226,7 +226,7 @@ fn balances_across_local_pods() {
 fn fails_over_on_reset_but_not_on_bad_cert() {
     let hosts =
         vec![("api.test".to_owned(), "NET.81, NET.80".to_owned()), ("up.test".to_owned(), "NET.82, NET.80".to_owned())];
-    let rules = rows::edit_rule(RULES, "x-to-upgraded", json!({"to": {"port": 9443}}));
+    let rules = yaml_patch::edit_rule(RULES, "x-to-upgraded", json!({"to": {"port": 9443}}));
     let node =
         Node::start_with(NodeOptions { hosts, rules: format!("{rules}{WILDCARD_RULES}"), ..NodeOptions::default() });
     let good =

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hickory_resolver::proto::op::ResponseCode;
 use nova_testkit::{Node, NodeOptions, POD_X, has_fields};
 
-use super::dns::{DnsQuery, DnsServer, address_record, cname_record, delayed, encode};
+use super::dns_server::{DnsQuery, DnsServer, address_record, cname_record, delayed, encode};
 use super::support::{assert_accepted, connect, connect_as, is_egress_request, plan, start_dns, start_echo};
 
 /// Resolver configuration for lookups that are expected to time out.

@@ -2,12 +2,12 @@
 //! queries.
 
 mod addresses;
+mod authority;
 mod dials;
-mod dns;
+mod dns_server;
 mod hostile;
-mod identity;
-mod namespace;
+mod ipv6;
+mod netns;
+mod normalization;
 mod ports;
-mod six;
-mod spelling;
 mod support;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::Instant;
 
-use nova_testkit::unshared::{enter_netns_with, enter_netns_with_loopback, ip};
+use nova_testkit::namespaces::{enter_netns_with, enter_netns_with_loopback, ip};
 use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, Upstream, has_fields};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};

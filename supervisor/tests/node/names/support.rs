@@ -8,7 +8,7 @@ use nova_testkit::{
 };
 use serde_json::Value;
 
-use super::dns::{DnsQuery, DnsServer};
+use super::dns_server::{DnsQuery, DnsServer};
 
 /// Rules that allow opaque tunnels to `*.dns.test` at any address in the test network.
 pub(crate) const WILDCARD_RULES: &str = "

@@ -1,7 +1,7 @@
 //! Changes to SPIRE registration entries and federation affect only the workloads concerned.
 
 use nova_testkit::spire::Spire;
-use nova_testkit::{Node, NodeOptions, POD_A, POD_X, has_fields, rows, wait_until};
+use nova_testkit::{Node, NodeOptions, POD_A, POD_X, has_fields, wait_until, yaml_patch};
 use serde_json::json;
 
 use super::support::{
@@ -46,7 +46,7 @@ fn tracks_federation_changes() {
         "rules": {"partner-to-a": {"from": {"external_ca": "partner-test", "uri": "spiffe://partner.test/*"}}},
     });
     let plan = plan(&spire);
-    let node = Node::start_with(NodeOptions { rules: rows::edit(&plan.rules, federation_patch), ..plan });
+    let node = Node::start_with(NodeOptions { rules: yaml_patch::edit(&plan.rules, federation_patch), ..plan });
     let (x, billing) = (spire.client_config("/t/t/w/x"), partner.client_config("/billing"));
     let mut same_domain = connect(&node, &x, 21).unwrap();
     assert!(call(&node, &billing, 21).is_err(), "the domain is not federated yet");

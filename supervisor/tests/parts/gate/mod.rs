@@ -2,12 +2,12 @@
 //! hyper reads.
 
 mod agreement;
-mod answers;
-mod cuts;
+mod fragmentation;
 mod framing;
 mod hyper_client;
 mod hyper_server;
 mod raw;
 mod requests;
+mod responses;
 mod server;
 mod targets;

@@ -15,8 +15,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_vsock::VsockStream;
 
-use crate::arrivals::GuestAcceptor;
-use crate::stand::{CID_SERVICE_A, CID_X, Fixture, HOST_PORT};
+use crate::fixture::{CID_SERVICE_A, CID_X, Fixture, HOST_PORT};
+use crate::inbound::GuestAcceptor;
 use crate::{CheckResult, Reporter};
 
 /// The relay's proxy port.

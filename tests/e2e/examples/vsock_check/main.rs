@@ -13,19 +13,19 @@
 //! followed by a summary line. The `vsock` integration test boots the VM and parses this output.
 
 mod app;
-mod arrivals;
+mod fixture;
 mod from_guest;
-mod stand;
+mod inbound;
+mod supervisor_process;
 mod to_guest;
-mod whole;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-use self::arrivals::GuestAcceptor;
-use self::stand::{Fixture, HOST_PORT};
+use self::fixture::{Fixture, HOST_PORT};
+use self::inbound::GuestAcceptor;
 
 /// Kernel command line parameter that must be present, so that the checks never open `AF_VSOCK`
 /// sockets on a real host.
@@ -60,7 +60,7 @@ async fn run_all() -> anyhow::Result<bool> {
     let mut report = Reporter::default();
     from_guest::checks(&mut report, &fixture, &mut acceptor).await;
     to_guest::checks(&mut report, &fixture, apps).await;
-    whole::checks(&mut report, &fixture).await;
+    supervisor_process::checks(&mut report, &fixture).await;
     println!("{}", serde_json::json!({"done": report.checks, "failed": report.failed}));
     Ok(report.failed == 0)
 }

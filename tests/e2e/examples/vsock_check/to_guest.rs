@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio_vsock::{VsockAddr, VsockStream};
 
 use crate::app::{Apps, CLOSED, ECHO, GREETING, HALF_CLOSE, UNDECLARED};
-use crate::stand::{CID_UNKNOWN, CID_X, Fixture, GUEST_PORT, UNUSED_PORT, connector_for};
+use crate::fixture::{CID_UNKNOWN, CID_X, Fixture, GUEST_PORT, UNUSED_PORT, connector_for};
 use crate::{CheckResult, Reporter};
 
 /// Bytes sent in each direction.

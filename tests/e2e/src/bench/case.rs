@@ -1,6 +1,6 @@
 //! Benchmark cases and the proxy configurations that each one compares.
 
-use super::call::Target;
+use super::target::Target;
 
 /// A load pattern, measured against several proxy configurations.
 pub(super) struct Case {

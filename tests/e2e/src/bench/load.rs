@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use tokio::task::JoinSet;
 
-use super::call::Target;
-use super::caller::{Client, with_timeout};
 use super::case::{Case, Denial, Pattern, Row};
-use super::stand::Proxy;
+use super::client::{Client, with_timeout};
+use super::target::Target;
+use super::testbed::Proxy;
 use super::upstream::LARGE_BODY_LEN;
 use super::usage;
 

@@ -5,16 +5,16 @@
 //! and the cases, and share the remaining modules. `syscalls` compares an app with and without
 //! syscall supervision.
 
-mod call;
-mod caller;
 mod case;
+mod client;
 mod document;
 mod egress;
 mod ingress;
 mod load;
 mod report;
-mod stand;
 mod syscalls;
+mod target;
+mod testbed;
 mod upstream;
 mod usage;
 
@@ -28,7 +28,7 @@ use serde::Serialize;
 
 use case::{Case, Row};
 use load::Sample;
-use stand::Testbed;
+use testbed::Testbed;
 
 /// Number of idle connections opened to measure memory per connection.
 const IDLE_CONNECTIONS: usize = 1000;

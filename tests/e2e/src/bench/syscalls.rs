@@ -12,12 +12,12 @@ use comfy_table::{CellAlignment, Table, presets};
 
 use super::report::{describe_machine, median, today};
 use super::{Args, Suite, document};
+use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::files::X;
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions};
-use crate::lab::stage::{Artifacts, GuestKind};
-use crate::lab::{recorded, web};
+use crate::lab::{profiling, web};
 
 const DESCRIPTION: &str = "Python's HTTP server runs in two microVMs, one with its recorded profile enforced and one unsupervised. \
      It times each operation itself.\n\n- execve: of a non-executable file, so that nothing starts and the \
@@ -75,11 +75,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let programs = [stage.binary("nova-supervisor")];
     let setup = NodeOptions { kind: GuestKind::Microvm, issuer: Issuer::Dev, programs: &programs, keep_guests: false };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
-    recorded::place_without_profile(&node)?;
-    recorded::record(&mut node)?;
+    profiling::place_without_profile(&node)?;
+    profiling::record(&mut node)?;
     // Run once while recording, so that the profile allows the measured operations.
     measure_supervised(&node)?;
-    recorded::enforce(&mut node)?;
+    profiling::enforce(&mut node)?;
     let mut rounds = Vec::new();
     for round in 1..=args.rounds.max(1) {
         eprintln!("round {round}");
@@ -99,7 +99,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 fn measure_supervised(node: &LabNode) -> anyhow::Result<Timings> {
-    let response = recorded::request(node, Some(&MEASURE_SCRIPT.replace("PORT", &web::PORT.to_string())))?;
+    let response = profiling::request(node, Some(&MEASURE_SCRIPT.replace("PORT", &web::PORT.to_string())))?;
     parse_timings(&response.body)
 }
 

@@ -13,14 +13,14 @@
 //!     \--------------------+-------> checker <----/
 //! ```
 
-mod books;
-mod callers;
-mod dice;
-mod hands;
+mod clients;
+mod context;
+mod faults;
 mod history;
+mod invariants;
 mod logs;
-mod rest;
-mod scene;
+mod resources;
+mod rng;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -31,18 +31,18 @@ use anyhow::{Context, anyhow};
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 
-use self::books::InvariantChecker;
-use self::callers::{CLIENTS, Journal};
+use self::clients::{CLIENTS, Journal};
+use self::context::{ChaosContext, request_paths, rules};
 use self::history::FaultHistory;
+use self::invariants::InvariantChecker;
 use self::logs::AuditLogs;
-use self::rest::ResourceSnapshot;
-use self::scene::{ChaosContext, request_paths, rules};
+use self::resources::ResourceSnapshot;
+use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::files::A;
 use crate::lab::identities::Issuer;
 use crate::lab::instance::SupervisorInstance;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
-use crate::lab::stage::{Artifacts, GuestKind};
 
 /// Time allowed for logs to be flushed and connections to close.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -152,13 +152,13 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
 fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorInstance]) -> anyhow::Result<Journal> {
     std::thread::scope(|scope| {
         let injectors = [
-            scope.spawn(move || hands::inject_supervisor_faults(context, supervisors)),
-            scope.spawn(move || hands::inject_guest_faults(context)),
-            scope.spawn(move || hands::inject_trust_faults(context)),
+            scope.spawn(move || faults::inject_supervisor_faults(context, supervisors)),
+            scope.spawn(move || faults::inject_guest_faults(context)),
+            scope.spawn(move || faults::inject_trust_faults(context)),
         ];
         let request_threads =
-            CLIENTS.each_ref().map(|client| scope.spawn(move || callers::run_requests(context, client)));
-        let stream_threads = [false, true].map(|is_app| scope.spawn(move || callers::run_streams(context, is_app)));
+            CLIENTS.each_ref().map(|client| scope.spawn(move || clients::run_requests(context, client)));
+        let stream_threads = [false, true].map(|is_app| scope.spawn(move || clients::run_streams(context, is_app)));
         let mut journal = Journal::default();
         for injector in injectors {
             join(injector)?;

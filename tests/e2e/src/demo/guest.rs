@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use super::calls::str_field;
+use super::egress::str_field;
 use super::{Checks, Scenario, SharedState};
+use crate::lab::artifacts::GuestKind;
 use crate::lab::files::X;
 use crate::lab::net::{STRIPE_IP, TCP_FIRST_IP};
 use crate::lab::node::LabNode;
-use crate::lab::stage::GuestKind;
 use crate::lab::wait_for;
 use crate::programs::talk::Step;
 use crate::programs::tcp_first::GREETING;

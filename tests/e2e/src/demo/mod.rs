@@ -3,11 +3,11 @@
 //! Results are based on the observations of apps, upstreams and clients rather than on the node's
 //! own status.
 
-mod calls;
+mod egress;
 mod escape;
 mod guest;
-mod operate;
-mod outside;
+mod ingress;
+mod operations;
 mod report;
 mod secrets;
 mod syscalls;
@@ -18,10 +18,10 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
+use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
-use crate::lab::stage::{Artifacts, GuestKind};
 
 /// Arguments of `nova-lab demo`.
 #[derive(clap::Args)]
@@ -57,24 +57,24 @@ struct Scenario {
 /// All scenarios, in execution order. Number 12 runs last because it drains a workload that the
 /// others need.
 const SCENARIOS: [Scenario; 18] = [
-    calls::ALLOWED,
-    calls::DENIED_METHOD,
-    calls::NO_RULE,
-    outside::COMPROMISED_CALLER,
-    calls::CREDENTIAL_INJECTION,
-    outside::PARTNER,
-    outside::CLOSED_PORT,
+    egress::ALLOWED,
+    egress::DENIED_METHOD,
+    egress::NO_RULE,
+    ingress::COMPROMISED_CALLER,
+    egress::CREDENTIAL_INJECTION,
+    ingress::PARTNER,
+    ingress::CLOSED_PORT,
     escape::NO_BYPASS,
-    calls::TUNNEL,
+    egress::TUNNEL,
     guest::GUEST_FACILITIES,
-    operate::REPLAY,
-    operate::RULE_CHANGE,
-    calls::CANONICAL_PATH,
+    operations::REPLAY,
+    operations::RULE_CHANGE,
+    egress::CANONICAL_PATH,
     escape::IMPERSONATION,
     secrets::NO_SECRETS_IN_GUESTS,
     syscalls::PROFILE,
     syscalls::HOSTILE,
-    operate::DRAIN,
+    operations::DRAIN,
 ];
 
 /// State passed from one scenario to later ones.

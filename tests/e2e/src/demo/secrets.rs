@@ -6,12 +6,12 @@ use std::path::Path;
 use anyhow::Context;
 
 use super::{Checks, Scenario, SharedState};
+use crate::lab::artifacts::GuestKind;
 use crate::lab::files::{self, A, WORKLOADS, Workload};
 use crate::lab::guest::EXEC_TIMEOUT;
 use crate::lab::memory;
 use crate::lab::node::LabNode;
 use crate::lab::search::PatternSearcher;
-use crate::lab::stage::GuestKind;
 
 pub(super) const NO_SECRETS_IN_GUESTS: Scenario = Scenario {
     id: 16,

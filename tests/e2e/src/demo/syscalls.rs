@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use super::calls::str_field;
+use super::egress::str_field;
 use super::{Checks, Scenario, SharedState};
+use crate::lab::artifacts::GuestKind;
 use crate::lab::files::WEB;
 use crate::lab::node::LabNode;
-use crate::lab::stage::GuestKind;
-use crate::lab::{recorded, wait_for};
+use crate::lab::{profiling, wait_for};
 
 /// Time allowed for a record to appear in the audit log.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,25 +34,25 @@ except OSError as error:
 "#;
 
 fn profile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
-    let rejection = recorded::place_without_profile(node)?;
+    let rejection = profiling::place_without_profile(node)?;
     checks.record(format!("without a profile: {rejection:.40}..."), rejection.contains("nova-policy profile propose"));
-    recorded::record(node)?;
-    let responses = (recorded::request(node, None)?, recorded::request(node, Some("say('hello')"))?);
+    profiling::record(node)?;
+    let responses = (profiling::request(node, None)?, profiling::request(node, Some("say('hello')"))?);
     checks.record(
         format!("while recording: {} and {}", responses.0.status, responses.1.body),
         is_directory_listing(&responses.0.body) && responses.1.body == "hello",
     );
     // Process guests share `vm.memfd_noexec` with the host.
     if node.kind == GuestKind::Microvm {
-        let response = recorded::request(node, Some(EXEC_MEMFD))?;
+        let response = profiling::request(node, Some(EXEC_MEMFD))?;
         checks.record(format!("executable memfd: {}", response.body), response.body == "Permission denied");
     }
-    recorded::enforce(node)?;
+    profiling::enforce(node)?;
     let rows = node.syscalls.admin_query("profiles")?;
     let row = rows.as_array().and_then(|rows| rows.iter().find(|row| row["workload"] == WEB.id));
     let profile = &row.context("the syscall supervisor has no entry for web")?["profile"];
     checks.record(format!("under a profile approved by {}", profile["approvals"]), profile["sha256"].is_string());
-    let response = recorded::request(node, None)?;
+    let response = profiling::request(node, None)?;
     checks.record(
         format!("response under the profile: {}", response.status),
         response.status == 200 && is_directory_listing(&response.body),
@@ -99,7 +99,7 @@ const EXPECTED_REASONS: [(&str, &str); 5] = [
 ];
 
 fn hostile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
-    let response = recorded::request(node, Some(HOSTILE_CODE))?;
+    let response = profiling::request(node, Some(HOSTILE_CODE))?;
     let errnos: Vec<&str> = response.body.lines().collect();
     let all_eperm: Vec<String> = EXPECTED_REASONS.iter().map(|(syscall, _)| format!("{syscall} 1")).collect();
     checks.record(format!("errno: {}", errnos.join(", ")), errnos == all_eperm);
@@ -110,7 +110,7 @@ fn hostile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
         let reason = str_field(&record, "reason");
         checks.record(format!("{syscall}: {reason}"), reason == expected);
     }
-    let response = recorded::request(node, None)?;
+    let response = profiling::request(node, None)?;
     checks.record(
         format!("web still serves: {}", response.status),
         response.status == 200 && is_directory_listing(&response.body),

@@ -24,8 +24,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use serde_json::Value;
 
+use crate::lab::artifacts::Artifacts;
 use crate::lab::spawn::run;
-use crate::lab::stage::Artifacts;
 use crate::lab::wait_for;
 
 pub use self::cluster::DryRunObject;

@@ -10,9 +10,9 @@ use anyhow::Context;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::{Value, json};
 
+use super::artifacts::GuestKind;
 use super::net::{DNS_IP, MANAGEMENT_IP, SUBNET};
 use super::spawn::run;
-use super::stage::GuestKind;
 
 /// A demo workload.
 #[derive(Debug, Clone, Copy)]

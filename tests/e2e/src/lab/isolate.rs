@@ -19,7 +19,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::stage::GuestKind;
+use super::artifacts::GuestKind;
 
 /// Environment variable that passes the run directory to the inner process.
 const RUN_DIR_ENV: &str = "NOVA_LAB_RUN";

@@ -12,6 +12,8 @@
 //! mounts disappear with them.
 
 pub mod agent;
+pub mod artifacts;
+pub mod external;
 pub mod files;
 pub mod guest;
 pub mod identities;
@@ -21,16 +23,14 @@ pub mod memory;
 pub mod net;
 pub mod node;
 pub mod pki;
-pub mod recorded;
+pub mod profiling;
 pub mod search;
 pub mod spawn;
 pub mod spire;
-pub mod stage;
 pub mod svids;
 pub mod switch;
 pub mod syscalls;
 pub mod web;
-pub mod world;
 
 use std::time::{Duration, Instant};
 

@@ -12,6 +12,8 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::{Value, json};
 
 use super::agent::NodeAgent;
+use super::artifacts::{Artifacts, GuestKind};
+use super::external::{ExternalServers, STRIPE_HOST};
 use super::files::{self, Workload};
 use super::guest::{Guest, GuestLink};
 use super::identities::{Identities, Issuer};
@@ -20,10 +22,8 @@ use super::net::Network;
 use super::pki::{Ca, SecretPipe};
 use super::spawn::{command, log_tail, run};
 use super::spire::Spire;
-use super::stage::{Artifacts, GuestKind};
 use super::svids::SvidFiles;
 use super::syscalls::SyscallSupervisor;
-use super::world::{ExternalServers, STRIPE_HOST};
 use super::{wait_for, web};
 use crate::programs::{client, talk};
 

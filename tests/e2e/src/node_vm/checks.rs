@@ -9,10 +9,10 @@ use nova_proto::hello::{Hello, HelloKind};
 use serde_json::Value;
 
 use super::node::{BOOT_TIMEOUT, VmNode};
+use crate::lab::external::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{A, X};
 use crate::lab::guest::Guest;
 use crate::lab::wait_for;
-use crate::lab::world::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::programs::talk::{ScriptOutcome, Step};
 use crate::programs::tcp_first::GREETING;
 

@@ -13,12 +13,12 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use super::{BIN_DIR, CONFIG_DIR, GUEST_BIN_DIR, STRIPE_IDENTITY};
+use crate::lab::external::ExternalServers;
 use crate::lab::files::{self, Workload, read_json_lines};
 use crate::lab::guest::{Guest, GuestLink};
 use crate::lab::net::Network;
 use crate::lab::spawn::LabProcess;
 use crate::lab::wait_for;
-use crate::lab::world::ExternalServers;
 
 /// Boot timeout, sized for nested emulation on a busy machine.
 pub(super) const BOOT_TIMEOUT: Duration = Duration::from_secs(900);

@@ -6,7 +6,7 @@
 //! pass vacuously.
 
 mod dedicated;
-mod life;
+mod lifecycle;
 mod ports;
 
 use std::net::SocketAddr;
@@ -17,15 +17,15 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
+use crate::lab::artifacts::{Artifacts, GuestKind};
+use crate::lab::external::{TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{self, Workload};
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
 use crate::lab::spawn::{NetNs, command, run as run_to_end};
-use crate::lab::stage::{Artifacts, GuestKind};
 use crate::lab::switch::Switch;
 use crate::lab::wait_for;
-use crate::lab::world::{TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::programs::talk;
 use crate::programs::tcp_first::GREETING;
 
@@ -58,13 +58,13 @@ const CHECKS: [(&str, Check); 9] = [
         "a dedicated workload gets its own port and network namespace, which are cleaned up",
         dedicated::isolates_dedicated_workload,
     ),
-    ("before READY only egress and its replies are allowed", life::allows_only_egress_before_ready),
+    ("before READY only egress and its replies are allowed", lifecycle::allows_only_egress_before_ready),
     (
         "a pod does not start if its flows cannot be installed, and the error has a remedy",
-        life::fails_start_without_flows,
+        lifecycle::fails_start_without_flows,
     ),
-    ("a drain keeps open connections and blocks new ones", life::blocks_new_connections_in_drain),
-    ("packets for a removed pod are dropped and never reach its successor", life::drops_packets_for_removed_pod),
+    ("a drain keeps open connections and blocks new ones", lifecycle::blocks_new_connections_in_drain),
+    ("packets for a removed pod are dropped and never reach its successor", lifecycle::drops_packets_for_removed_pod),
 ];
 
 struct OvsFixture {

@@ -4,7 +4,7 @@
 //! `deploy/upgrade` script replaces one supervisor instance after the other. The lab acts as the
 //! service manager.
 
-mod calls;
+mod clients;
 mod manager;
 
 use std::fs;
@@ -14,11 +14,11 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
-use self::calls::BackgroundLoad;
+use self::clients::BackgroundLoad;
+use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
-use crate::lab::stage::{Artifacts, GuestKind};
 use crate::programs::load::LoadOutcome;
 
 /// Arguments of `nova-lab upgrade`.

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use nova_e2e::lab::artifacts::Artifacts;
+use nova_e2e::lab::external::STRIPE_HOST;
 use nova_e2e::lab::files::{A, Workload, X};
 use nova_e2e::lab::pki::Ca;
 use nova_e2e::lab::spawn::run;
-use nova_e2e::lab::stage::Artifacts;
-use nova_e2e::lab::world::STRIPE_HOST;
 use nova_e2e::node_vm;
 
 /// Files that the node reads.

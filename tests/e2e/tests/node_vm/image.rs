@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::node_vm::{BIN_DIR, CONFIG_DIR, GUEST_BIN_DIR};
 use nova_images::cpio::Archive;
 use nova_images::{add_modules, add_program};

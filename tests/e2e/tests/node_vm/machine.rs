@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::node_vm::CMDLINE_FLAG;
 
 /// Limit on QEMU's run time, by the host's clock. A run takes about 11 minutes on an idle core.

@@ -11,7 +11,7 @@ mod image;
 mod machine;
 
 use anyhow::{Context, ensure};
-use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::node_vm;
 
 use crate::scenario::check_all;

@@ -7,7 +7,7 @@
 //! ```
 
 mod admission;
-mod site;
+mod cluster;
 mod supervisor;
 
 use std::fs;
@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, bail, ensure};
 use nova_e2e::kubernetes::{IMAGE, Node, TIMEOUT};
+use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::spawn::run;
-use nova_e2e::lab::stage::Artifacts;
 use nova_e2e::lab::wait_for;
 use nova_proto::uds::{DRIVER, ROOT};
 use serde_json::{Value, json};
@@ -65,7 +65,7 @@ fn delivery_on_kubelet() -> anyhow::Result<()> {
 fn start(stage: &Artifacts) -> anyhow::Result<Fixture> {
     let ipam = json!({"type": "host-local", "ranges": [[{"subnet": "10.64.3.0/26"}]]});
     let network = json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [{"type": "nova-cni", "ipam": ipam}]});
-    Ok(Fixture { supervisor: Supervisor::new(stage, site::BROKER)?, node: Node::start(stage, &network)? })
+    Ok(Fixture { supervisor: Supervisor::new(stage, cluster::BROKER)?, node: Node::start(stage, &network)? })
 }
 
 /// Returns a typical unprivileged pod that serves on a socket in one of the driver's volumes. It
@@ -89,7 +89,7 @@ fn app_pod(node: &Node, group: Option<u32>) -> Value {
 }
 
 fn accepts_manifests(fixture: &mut Fixture) -> anyhow::Result<()> {
-    site::apply(&fixture.node)
+    cluster::apply(&fixture.node)
 }
 
 fn waits_for_driver(fixture: &mut Fixture) -> anyhow::Result<()> {
@@ -122,7 +122,7 @@ fn stays_pending(node: &Node, name: &str, expected: &str) -> anyhow::Result<()> 
 
 fn registers_driver(fixture: &mut Fixture) -> anyhow::Result<()> {
     fixture.node.start_controllers()?;
-    site::wait_registered(&fixture.node)?;
+    cluster::wait_registered(&fixture.node)?;
     fixture.node.wait_running("first").map(drop)
 }
 
@@ -218,10 +218,10 @@ fn restart_components(node: &Node) -> anyhow::Result<()> {
         node.wait_running("other")?;
         node.delete_pod("other")
     };
-    site::replace_driver(node, || Ok(()))?;
+    cluster::replace_driver(node, || Ok(()))?;
     node.restart_kubelet()?;
     try_pod()?;
-    site::replace_driver(node, || Ok(()))?;
+    cluster::replace_driver(node, || Ok(()))?;
     try_pod()
 }
 
@@ -269,7 +269,7 @@ fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
 fn cleans_up_deleted_pod(fixture: &mut Fixture) -> anyhow::Result<()> {
     let uid = uid(&fixture.node.wait_running("first")?)?;
     ensure!(!leftovers(&fixture.node, &uid)?.is_empty(), "leak detection is broken: found nothing for a running pod");
-    site::replace_driver(&fixture.node, || fixture.node.delete_pod("first"))?;
+    cluster::replace_driver(&fixture.node, || fixture.node.delete_pod("first"))?;
     wait_for_cleanup(&fixture.node, &uid)
 }
 

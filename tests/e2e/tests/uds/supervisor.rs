@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Node, TIMEOUT};
+use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::files::publish_bundle;
 use nova_e2e::lab::pki::{Ca, SecretPipe};
 use nova_e2e::lab::spawn::run;
-use nova_e2e::lab::stage::Artifacts;
 use nova_e2e::lab::wait_for;
 use nova_e2e::programs::client;
 use nova_e2e::programs::load::LoadOutcome;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::lab::artifacts::Artifacts;
 use nova_images::cpio::Archive;
 use nova_images::{ImageSpec, Machine, add_program};
 use serde::Deserialize;

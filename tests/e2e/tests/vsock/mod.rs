@@ -10,7 +10,7 @@
 mod machine;
 
 use anyhow::{Context, ensure};
-use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::lab::artifacts::Artifacts;
 
 use crate::scenario::check_all;
 

@@ -5,8 +5,8 @@
 //! or listed.
 
 mod network;
-mod watch;
-mod way;
+mod reconcile;
+mod route;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,7 +18,7 @@ use clap::Args;
 
 use crate::history::Step;
 pub use network::DedicatedNetwork;
-use way::{VpcRoute, run};
+use route::{VpcRoute, run};
 
 const NODE_FLOWS: &str = include_str!("../../../../../deploy/ovs/node.flows");
 const SUPERVISOR_FLOWS: &str = include_str!("../../../../../deploy/ovs/supervisor.flows");

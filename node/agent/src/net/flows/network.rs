@@ -12,7 +12,7 @@ use std::sync::{MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use super::way::run;
+use super::route::run;
 use super::{FlowError, FlowManager, SUPERVISOR_FLOWS, SupervisorPort};
 
 const OPEN_PORT_SCRIPT: &str = include_str!("../../../../../deploy/ovs/open-port.sh");

@@ -12,11 +12,11 @@
 //! stopped while a supervisor may still have connections to it, unless the drain timeout has
 //! elapsed.
 
-mod anew;
-mod farewell;
-mod hold;
-mod lasting;
-mod passage;
+mod flows;
+mod persist;
+mod resources;
+mod restart;
+mod shutdown;
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -12,8 +12,8 @@ use super::*;
 use crate::testing;
 
 mod approval;
-mod roads;
-mod rows;
+mod bypasses;
+mod risk_kinds;
 
 const WORKLOADS: &str = "
 trust_domain: n

@@ -1,7 +1,7 @@
 //! State machine tests. For any sequence of events, every acquired resource must be released.
 
 mod pair;
-mod world;
+mod simulator;
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use nova_model::State;
 use nova_proto::uds::SocketFile;
 use proptest::prelude::*;
 
-use self::world::{Simulator, make_spec, timing};
+use self::simulator::{Simulator, make_spec, timing};
 use super::*;
 use crate::endpoint::EndpointSpec;
 

@@ -7,7 +7,7 @@ use nova_model::State;
 use proptest::prelude::*;
 
 use super::{Action, AssignmentTable, EndpointKey, Update, conflict, make_spec, proto};
-use crate::control::why::{Phase, PhaseReason};
+use crate::control::phase::{Phase, PhaseReason};
 use crate::endpoint::EndpointSpec;
 
 const PODS: [&str; 4] = ["a", "b", "c", "d"];

@@ -128,6 +128,6 @@ pub(super) fn describe_status(status: &Status, config: &SpireConfig) -> String {
     let socket = config.socket.display();
     // For connection failures, the status's source chain is more informative than the status
     // itself.
-    let cause = nova_daemon::causes::format_error_chain(status);
+    let cause = nova_daemon::error_chain::format_error_chain(status);
     format!("request to the SPIRE agent at {socket} failed: {cause}; {remedy}")
 }

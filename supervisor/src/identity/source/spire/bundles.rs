@@ -10,7 +10,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
@@ -250,7 +250,7 @@ fn parse_roots(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>
         match RootSet::from_der(domain, vec![certificate.clone()]) {
             Ok(_) => usable.push(certificate),
             Err(IdentityError::Root { reason: reason, .. }) => drop(first_error.get_or_insert(reason)),
-            Err(error) => drop(first_error.get_or_insert(causes::format_error_chain(&error))),
+            Err(error) => drop(first_error.get_or_insert(error_chain::format_error_chain(&error))),
         }
         der = rest;
     }

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_daemon::causes;
+use nova_daemon::error_chain;
 use nova_proto::delegated_identity::{Selector, SubscribeToX509sviDsResponse, X509SvidWithKey};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -261,7 +261,7 @@ fn evaluate(
             Err(error) => drop(first_error.get_or_insert(error)),
         }
     }
-    SvidOutcome::Rejected(first_error.map(|error| causes::format_error_chain(&error)).unwrap_or_default())
+    SvidOutcome::Rejected(first_error.map(|error| error_chain::format_error_chain(&error)).unwrap_or_default())
 }
 
 fn missing_entry_message(request: &IdentityRequest, selectors: &[Selector], registered: &[String]) -> String {

@@ -8,7 +8,7 @@
 //! A failure at any step leaves the active policy in place. The current time is always a parameter,
 //! so that expiry can be tested.
 
-mod clock;
+mod expiry;
 mod watch;
 
 use std::path::{Path, PathBuf};
@@ -16,15 +16,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest;
+use nova_daemon::component::Component;
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::{Fingerprint, fingerprint};
-use nova_daemon::part::Component;
 use nova_engine::engine::Policy;
 use nova_proto::ids::WorkloadId;
 
 use super::MAX_BUNDLE_BYTES;
 use super::http::FetchTiming;
-use super::refusal::BundleRejection;
+use super::rejection::BundleRejection;
 use super::status::{ActiveBundle, FeedState, FeedStatus};
 use super::store::{BundleStore, StoreError};
 use super::verifier::{self, Verifier};

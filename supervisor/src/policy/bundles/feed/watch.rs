@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use super::{BundleFeed, FeedOutcome, lock};
 use crate::config::{BundleSource, HttpSource};
 use crate::policy::bundles::http::{BundleClient, Fetched, jitter};
-use crate::policy::bundles::refusal::BundleRejection;
+use crate::policy::bundles::rejection::BundleRejection;
 
 /// Interval at which the bundle and key files are polled with `stat(2)`. Renaming over a file
 /// replaces its inode, which an inotify watch on the file would miss.

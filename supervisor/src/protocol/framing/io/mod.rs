@@ -18,7 +18,7 @@
 //! is not reused.
 
 mod insert;
-mod patience;
+mod timeouts;
 mod write;
 
 use std::io;

@@ -8,7 +8,7 @@ use nova_model::host::Host;
 use tokio::io::AsyncReadExt;
 
 use super::TunnelTarget;
-use super::farewell::close_with_error;
+use super::reject::close_with_error;
 use crate::audit::Record;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::client_hello::HANDSHAKE;

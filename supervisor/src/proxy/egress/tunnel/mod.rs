@@ -7,10 +7,10 @@
 //!       Inspected: terminate or reject the app's TLS, then authorize each inner HTTP request
 //! ```
 
-mod begin;
-mod farewell;
 mod inspected;
 mod opaque;
+mod reject;
+mod sni_check;
 
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;

@@ -4,8 +4,8 @@
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 
-use super::begin::{OpeningError, TunnelOpening};
-use super::farewell::close_with_error;
+use super::reject::close_with_error;
+use super::sni_check::{OpeningError, TunnelOpening};
 use crate::audit::Record;
 use crate::authz::{Permit, until_revoked};
 use crate::conn::CloseWatcher;

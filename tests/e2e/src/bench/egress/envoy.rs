@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::{Hosts, LARGE_PATH, LOCKED_PATH, ORDERS_PATH};
-use crate::bench::stand::{Proxy, Testbed, WORKERS, path_string};
+use crate::bench::testbed::{Proxy, Testbed, WORKERS, path_string};
 use crate::bench::upstream::BEARER_TOKEN;
 
 /// Socket names in the testbed directory.

@@ -19,11 +19,11 @@ use rustls_pki_types::ServerName;
 use serde_json::json;
 use tokio_rustls::TlsConnector;
 
-use super::call::{Target, Transport, Tunnel};
-use super::caller::Client;
 use super::case::{Case, Denial, Pattern, Row};
+use super::client::Client;
 use super::load::block_on;
-use super::stand::{IdleCase, Proxy, TOKEN, Testbed, free_address, path_string};
+use super::target::{Target, Transport, Tunnel};
+use super::testbed::{IdleCase, Proxy, TOKEN, Testbed, free_address, path_string};
 use super::upstream::{BEARER_TOKEN, Upstream};
 use crate::lab::files::write_secret;
 use crate::lab::pki::Ca;

@@ -10,8 +10,8 @@ use rustls_pki_types::pem::PemObject;
 use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
 
-use crate::bench::call::Transport;
 use crate::bench::load::block_on;
+use crate::bench::target::Transport;
 
 /// Fetches the pod CA from the supervisor over the guest link.
 pub(super) fn fetch_pod_ca(transport: &Transport) -> anyhow::Result<String> {

@@ -7,7 +7,7 @@
 //!                                              +-- nova-supervisor --- muxer, nova-relay ---+
 //! ```
 
-mod callers;
+mod clients;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -18,10 +18,10 @@ use rustls_pki_types::ServerName;
 use serde_json::json;
 use tokio_rustls::TlsConnector;
 
-use self::callers::{CALLEE, CALLEE_BEHIND_RELAY, CALLEE_ON_NODE, ClientIdentities};
-use super::call::{Target, Transport};
+use self::clients::{CALLEE, CALLEE_BEHIND_RELAY, CALLEE_ON_NODE, ClientIdentities};
 use super::case::{Case, Denial, Pattern, Row};
-use super::stand::{IdleCase, Proxy, TOKEN, Testbed, WORKERS, first_line, free_address, path_string};
+use super::target::{Target, Transport};
+use super::testbed::{IdleCase, Proxy, TOKEN, Testbed, WORKERS, first_line, free_address, path_string};
 use super::upstream::Upstream;
 use crate::lab::files::write_secret;
 use crate::lab::spawn::run;

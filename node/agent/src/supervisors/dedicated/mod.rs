@@ -1,0 +1,331 @@
+//! Dedicated supervisors. Each serves one workload and runs while that workload has pods on the
+//! node.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use nova_proto::ids::WorkloadId;
+use tokio::sync::RwLock;
+use tokio::task::JoinHandle;
+
+use super::config::{self, InstanceParams};
+use super::handover::{self, PRIVATE_DIR};
+use super::managed::{ManagedSupervisor, SupervisorLauncher};
+use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, lock, managed};
+use crate::children::IdRange;
+use crate::dedicated::{self, DedicatedInstance, SecretSources};
+use crate::launch::vacate_uid;
+use crate::net::flows::{DedicatedNetwork, FlowManager};
+use crate::table::EndpointTable;
+use crate::{dirs, sockets};
+
+/// Highest instance index when no UID range is configured.
+const MAX_INSTANCE_INDEX: u32 = 1000;
+
+/// Configuration and state of the managed dedicated supervisors.
+#[derive(Debug)]
+pub struct DedicatedSupervisors {
+    /// Path of the configuration template.
+    pub template: PathBuf,
+    /// Parent of the per-workload directories.
+    pub dir: PathBuf,
+    /// UID and GID range, or `None` to run as the agent's user.
+    pub users: Option<IdRange>,
+    /// Start of the link port range.
+    pub first_port: u32,
+    /// The switch that provides per-instance networks, and the first management address. If `None`,
+    /// instances use the shared supervisor's network.
+    pub switch: Option<(Arc<FlowManager>, Ipv4Addr)>,
+    /// Parent of the pods' socket directories.
+    pub guest_root: PathBuf,
+    /// Sources of the SVIDs and credentials that the agent serves to instances.
+    pub sources: SecretSources,
+    /// The endpoint table served to instances.
+    pub table: Arc<EndpointTable>,
+    pub state: Mutex<DedicatedState>,
+    /// Held shared while stopping instances and exclusively while starting one.
+    pub lifecycle_lock: RwLock<()>,
+}
+
+/// Allocations, pod assignments and running instances.
+#[derive(Debug, Default)]
+pub struct DedicatedState {
+    allocations: BTreeMap<WorkloadId, Allocation>,
+    last_index: Option<u32>,
+    assignments: BTreeMap<String, WorkloadId>,
+    running: BTreeMap<WorkloadId, (ManagedSupervisor, AgentSocketTask)>,
+}
+
+/// The resources reserved for one instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Allocation {
+    /// Determines the instance's ports and network.
+    index: u32,
+    /// Dedicated UID, or `None` to run as the agent's user.
+    user: Option<u32>,
+}
+
+/// The task that serves an instance's agent socket. Aborted on drop.
+#[derive(Debug)]
+struct AgentSocketTask(JoinHandle<()>);
+
+impl Drop for AgentSocketTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl DedicatedSupervisors {
+    /// Returns the instance allocated to a workload. It is stable while any pod needs it, including
+    /// across agent restarts.
+    pub(super) fn lookup(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
+        let allocation = lock(&self.state).allocations.get(workload).copied()?;
+        Some(self.instance(workload, allocation))
+    }
+
+    fn instance(&self, workload: &WorkloadId, allocation: Allocation) -> (DedicatedInstance, SupervisorPorts) {
+        let (uid, gid) = match allocation.user {
+            Some(user) => (user, user),
+            None => (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
+        };
+        let socket = self.dir.join(workload.as_str()).join("agent.sock");
+        let host = self.first_port.saturating_add(2 * allocation.index);
+        let ports = SupervisorPorts { host, guest: host.saturating_add(1) };
+        (DedicatedInstance { workload: workload.clone(), uid, gid, socket }, ports)
+    }
+
+    /// Returns the default UID for an index. An adopted supervisor may have a different one.
+    fn uid_for(&self, index: u32) -> Option<u32> {
+        Some(self.users?.first + index)
+    }
+
+    fn is_in_range(&self, user: u32) -> bool {
+        self.users.is_some_and(|users| users.contains(user))
+    }
+
+    /// Returns whether `user` is allocated to any workload.
+    fn is_allocated(&self, user: u32) -> bool {
+        lock(&self.state).allocations.values().any(|allocation| allocation.user == Some(user))
+    }
+
+    /// Returns whether `user` is in range and unallocated, so that its processes may be killed.
+    fn is_free(&self, user: u32) -> bool {
+        self.is_in_range(user) && !self.is_allocated(user)
+    }
+
+    fn network(&self, index: u32) -> Option<(Arc<FlowManager>, DedicatedNetwork)> {
+        let (flows, first) = self.switch.as_ref()?;
+        Some((Arc::clone(flows), DedicatedNetwork::from_index(*first, index)))
+    }
+
+    pub(super) fn network_of(&self, workload: &WorkloadId) -> Option<DedicatedNetwork> {
+        let allocation = lock(&self.state).allocations.get(workload).copied()?;
+        self.network(allocation.index).map(|(_, net)| net)
+    }
+
+    /// Returns the workload whose supervisor a pod is assigned to.
+    pub(super) fn assigned_workload(&self, pod_uid: &str) -> Option<WorkloadId> {
+        lock(&self.state).assignments.get(pod_uid).cloned()
+    }
+
+    async fn allocate(&self, workload: &WorkloadId, launcher: &SupervisorLauncher) -> Result<Allocation, String> {
+        let existing = lock(&self.state).allocations.get(workload).copied();
+        if let Some(allocation) = existing {
+            let out_of_range = allocation.user.filter(|user| !self.is_in_range(*user));
+            return out_of_range.map_or(Ok(allocation), |user| {
+                Err(format!(
+                    "supervisor runs as user {user}, outside the range: widen --dedicated-users, or remove its pods"
+                ))
+            });
+        }
+        let allocation = self.next_allocation()?;
+        self.vacate(workload, allocation, launcher).await?;
+        lock(&self.state).allocations.insert(workload.clone(), allocation);
+        Ok(allocation)
+    }
+
+    fn next_allocation(&self) -> Result<Allocation, String> {
+        let mut state = lock(&self.state);
+        let last = self.users.map_or(MAX_INSTANCE_INDEX, |users| users.last - users.first);
+        let is_allocated = |index: u32| {
+            let user = self.uid_for(index);
+            state.allocations.values().any(|other| other.index == index || user.is_some() && other.user == user)
+        };
+        let index = IdRange { first: 0, last }.next_free(state.last_index, is_allocated);
+        let index = index.ok_or("no free UID for a dedicated supervisor: widen --dedicated-users")?;
+        // Advance even if this allocation turns out to be unusable, so that a retry picks another.
+        state.last_index = Some(index);
+        Ok(Allocation { index, user: self.uid_for(index) })
+    }
+
+    /// Kills leftover processes of the allocated UID and of this workload's previous supervisor,
+    /// and reclaims their directories.
+    async fn vacate(
+        &self,
+        workload: &WorkloadId,
+        allocation: Allocation,
+        launcher: &SupervisorLauncher,
+    ) -> Result<(), String> {
+        let private_dir = self.dir.join(workload.as_str()).join(PRIVATE_DIR);
+        let previous_owner = handover::owner(&private_dir);
+        let reclaim_error = |error: io::Error| format!("cannot reclaim directories in {}: {error}", self.dir.display());
+        if previous_owner.is_some_and(|user| self.is_allocated(user)) {
+            // That UID now belongs to another workload's running supervisor, so only revoke its
+            // access.
+            handover::lock_down(&private_dir).map_err(reclaim_error)?;
+        }
+        for user in allocation.user.into_iter().chain(previous_owner.filter(|user| self.is_free(*user))) {
+            vacate_uid(&launcher.self_exe, user).await?;
+            handover::reclaim(&self.dir, user).map_err(reclaim_error)?;
+        }
+        Ok(())
+    }
+
+    /// Restores the allocations of a previous agent process. Guests depend on the ports, and
+    /// running supervisors keep their UIDs.
+    pub(super) fn restore(&self, records: &BTreeMap<String, SupervisorRecord>) {
+        let allocations = records.iter().filter_map(|(name, record)| {
+            let index = record.number?;
+            Some((
+                WorkloadId::new(name.as_str()).ok()?,
+                Allocation { index, user: record.user.or(self.uid_for(index)) },
+            ))
+        });
+        let mut state = lock(&self.state);
+        state.allocations.extend(allocations);
+        // Continue after the highest index, to reuse UIDs as late as possible.
+        state.last_index = state.allocations.values().map(|allocation| allocation.index).max();
+    }
+
+    /// Returns whether any pod needs the named supervisor.
+    pub(super) fn is_needed(&self, name: &str) -> bool {
+        lock(&self.state).assignments.values().any(|workload| workload.as_str() == name)
+    }
+
+    /// Releases the resources of a stopped orphan. Its leftover processes are killed unless the UID
+    /// has been reassigned.
+    pub(super) async fn release(&self, name: &str, record: &SupervisorRecord, launcher: &SupervisorLauncher) {
+        lock(&self.state).allocations.retain(|workload, _| workload.as_str() != name);
+        launcher.kill_leftovers(name, record.user.filter(|user| self.is_free(*user))).await;
+        if let Some(((flows, _), net)) = self.switch.as_ref().zip(record.network) {
+            managed::remove_network(flows, net).await;
+        }
+    }
+
+    /// Updates a pod's assignment, and stops its previous supervisor if no other pod needs it.
+    pub(super) async fn reassign(&self, pod_uid: &str, workload: Option<&WorkloadId>) {
+        if let Some(running) = self.take_unneeded(pod_uid, workload) {
+            running.stop().await;
+        }
+    }
+
+    fn take_unneeded(&self, pod_uid: &str, workload: Option<&WorkloadId>) -> Option<ManagedSupervisor> {
+        let mut state = lock(&self.state);
+        let previous = match workload {
+            Some(workload) => state.assignments.insert(pod_uid.to_owned(), workload.clone()),
+            None => state.assignments.remove(pod_uid),
+        }?;
+        if state.assignments.values().any(|assigned| *assigned == previous) {
+            return None;
+        }
+        // Release the allocation even if the supervisor never started.
+        state.allocations.remove(&previous);
+        state.running.remove(&previous).map(|(running, _socket_task)| running)
+    }
+
+    /// Starts the workload's supervisor unless it is already running.
+    pub(super) async fn ensure_running(
+        &self,
+        workload: &WorkloadId,
+        launcher: &Arc<SupervisorLauncher>,
+        take_orphan: impl FnOnce() -> Option<SupervisorRecord>,
+    ) -> Result<(), String> {
+        if lock(&self.state).running.contains_key(workload) {
+            return Ok(());
+        }
+        let allocation = self.allocate(workload, launcher).await?;
+        let (instance, ports) = self.instance(workload, allocation);
+        let network = self.network(allocation.index);
+        let config = self.prepare(&instance, ports, network.as_ref().map(|(_, net)| net.0))?;
+        let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid).map_err(error_chain)?;
+        // This must be the last fallible step, because a network is only removed along with its
+        // supervisor.
+        if let Some((flows, net)) = &network {
+            flows.open_network(*net, instance.gid).await.map_err(|error| error.to_string())?;
+        }
+        let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
+        let socket_task = AgentSocketTask(tokio::spawn(server));
+        launcher.records.update(workload.as_str(), |record| {
+            (record.number, record.user) = (Some(allocation.index), allocation.user)
+        });
+        let running = ManagedSupervisor::new(
+            launcher,
+            workload.to_string(),
+            workload.to_string(),
+            config,
+            network,
+            allocation.user,
+            take_orphan(),
+        );
+        lock(&self.state).running.insert(workload.clone(), (running, socket_task));
+        Ok(())
+    }
+
+    /// Creates an instance's directories and writes its configuration.
+    fn prepare(
+        &self,
+        instance: &DedicatedInstance,
+        ports: SupervisorPorts,
+        address: Option<Ipv4Addr>,
+    ) -> Result<PathBuf, String> {
+        let template = fs::read_to_string(&self.template)
+            .map_err(|error| format!("cannot read {}: {error}; check --dedicated-config", self.template.display()))?;
+        let dir = self.dir.join(instance.workload.as_str());
+        let private_dir = dir.join(PRIVATE_DIR);
+        let params = InstanceParams {
+            instance,
+            ports,
+            address,
+            private_dir: &private_dir,
+            guest_root: &self.guest_root,
+            runs_as: self.users.map(|_| (instance.uid, instance.gid)),
+            has_credentials: self.sources.credentials.is_some(),
+        };
+        let text =
+            config::render(&template, &params).map_err(|error| format!("{}: {error}", self.template.display()))?;
+        let config = dir.join("supervisor.toml");
+        let write = || {
+            // Instances must be able to traverse both levels. An existing directory keeps the
+            // operator's permissions.
+            if !self.dir.exists() {
+                dirs::create(&self.dir, 0o755, None, None)?;
+            }
+            dirs::create(&dir, 0o755, None, None)?;
+            handover::hand_over(&private_dir, instance.uid, instance.gid)?;
+            fs::write(&config, text)?;
+            fs::set_permissions(&config, fs::Permissions::from_mode(0o644))
+        };
+        write().map_err(|error: io::Error| format!("cannot prepare {}: {error}", dir.display()))?;
+        Ok(config)
+    }
+
+    pub(super) fn take_all(&self) -> Vec<ManagedSupervisor> {
+        std::mem::take(&mut lock(&self.state).running).into_values().map(|(running, _socket_task)| running).collect()
+    }
+
+    pub(super) fn status(&self) -> Vec<SupervisorStatus> {
+        lock(&self.state).running.values().map(|(running, _)| running.status()).collect()
+    }
+}
+
+/// Formats an error with its source chain.
+fn error_chain(error: sockets::SocketError) -> String {
+    format!("{:#}", anyhow::Error::from(error))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,86 @@
+//! Tests of UID allocation and reuse for dedicated supervisors.
+
+use std::path::Path;
+
+use super::*;
+use crate::children::RecordStore;
+
+fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLauncher>) {
+    let supervisors = DedicatedSupervisors {
+        template: dir.join("missing"),
+        dir: dir.to_owned(),
+        users: Some(IdRange { first, last: first + 9 }),
+        first_port: 15_100,
+        switch: None,
+        guest_root: dir.to_owned(),
+        sources: SecretSources::default(),
+        table: Arc::new(EndpointTable::new(1)),
+        state: Mutex::default(),
+        lifecycle_lock: RwLock::default(),
+    };
+    let store = RecordStore::open(dir, false).unwrap().0;
+    let (run_dir, program) = (dir.to_owned(), PathBuf::new());
+    (
+        supervisors,
+        Arc::new(SupervisorLauncher {
+            self_exe: "/bin/true".into(),
+            program,
+            namespace: None,
+            run_dir,
+            records: store,
+        }),
+    )
+}
+
+fn id(workload: &str) -> WorkloadId {
+    WorkloadId::new(workload).unwrap()
+}
+
+/// Builds the records of a previous agent process from `(name, index, uid)` tuples.
+fn records<const N: usize>(entries: [(&str, u32, u32); N]) -> BTreeMap<String, SupervisorRecord> {
+    let record =
+        |number, user| SupervisorRecord { number: Some(number), user: Some(user), ..SupervisorRecord::default() };
+    entries.map(|(name, number, user)| (name.to_owned(), record(number, user))).into()
+}
+
+#[tokio::test]
+async fn releases_uid_after_failed_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut supervisors, launcher) = fixture(dir.path(), 500);
+    supervisors.users = Some(IdRange { first: 500, last: 500 });
+    let try_start = async |pod: &str, workload: &str| {
+        let workload = id(workload);
+        assert!(supervisors.take_unneeded(pod, Some(&workload)).is_none());
+        supervisors.ensure_running(&workload, &launcher, || None).await.unwrap_err()
+    };
+    assert!(try_start("pod-a", "a").await.contains("--dedicated-config"));
+    assert!(try_start("pod-b", "b").await.contains("--dedicated-users"), "the only UID is still allocated");
+    assert!(supervisors.take_unneeded("pod-a", None).is_none());
+    assert!(try_start("pod-b", "b").await.contains("--dedicated-config"), "the UID was released");
+}
+
+#[tokio::test]
+async fn keeps_uids_when_range_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (supervisors, launcher) = fixture(dir.path(), 500);
+    supervisors.restore(&records([("far", 0, 600), ("near", 1, 502)]));
+    assert_eq!(supervisors.allocate(&id("near"), &launcher).await, Ok(Allocation { index: 1, user: Some(502) }));
+    assert_eq!(supervisors.allocate(&id("next"), &launcher).await, Ok(Allocation { index: 3, user: Some(503) }));
+    assert!(supervisors.allocate(&id("far"), &launcher).await.expect_err("UID is out of range").contains("user 600"));
+    assert_eq!([502, 504, 600].map(|user| supervisors.is_free(user)), [false, true, false]);
+}
+
+#[tokio::test]
+async fn locks_dir_owned_by_reassigned_uid() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent_uid = nix::unistd::geteuid().as_raw();
+    let (supervisors, launcher) = fixture(dir.path(), agent_uid);
+    supervisors.restore(&records([("serves", 0, agent_uid)]));
+    let dirs = ["serves", "next"].map(|name| dir.path().join(name).join(PRIVATE_DIR));
+    for path in &dirs {
+        dirs::create(path, 0o755, None, None).unwrap();
+    }
+    supervisors.allocate(&id("next"), &launcher).await.unwrap();
+    let modes = dirs.map(|path| fs::metadata(path).unwrap().permissions().mode() & 0o777);
+    assert_eq!(modes, [0o755, 0o700]);
+}

@@ -1,0 +1,179 @@
+//! Admin request handlers.
+
+use std::time::{Instant, SystemTime};
+
+use nova_daemon::admin::{AdminError, ErrorCode};
+use nova_model::{Backend, Port};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::protocol::{
+    BudgetView, CheckView, ConnectionView, EndpointView, IdentityView, MemoryView, ReadyView, Request,
+};
+use super::{AdminState, replay, socket};
+use crate::conn::ConnectionInfo;
+use crate::endpoint::rejections::EndpointRejection;
+use crate::endpoint::{Endpoint, EndpointStage};
+
+/// Handles one request. May block while it evaluates the policy or searches the audit log.
+pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, AdminError> {
+    match request {
+        Request::Instance => to_json(&state.instance),
+        Request::Endpoints => to_json(&endpoints(state)),
+        Request::Connections => to_json(&connections(state)),
+        Request::Policy => to_json(&state.feed.status(SystemTime::now())),
+        Request::Ready => to_json(&ready(state)),
+        Request::Metrics => to_json(&state.components.collect_metrics()),
+        Request::Explain { input } => to_json(&replay::explain(state, input)?),
+        Request::ExplainPair { pair, revision } => to_json(&replay::explain_pair(state, &pair, revision.as_deref())?),
+        Request::ExplainSocket { pod } => to_json(&socket::explain(state, &pod)?),
+        Request::Decide { input } => to_json(&replay::decide(state, input)?),
+        Request::Replay { decision_id } => to_json(&replay::replay(state, &decision_id)?),
+    }
+}
+
+fn to_json(response: &impl Serialize) -> Result<Value, AdminError> {
+    let to_failure = |error| {
+        AdminError::new(ErrorCode::Failed, format!("failed to serialize the response: {error}"), "report this as a bug")
+    };
+    serde_json::to_value(response).map_err(to_failure)
+}
+
+fn endpoints(state: &AdminState) -> Vec<EndpointView> {
+    let table = state.endpoints.load();
+    let rejected = state.endpoints.rejections().list().into_iter().map(rejected_view);
+    let mut views: Vec<_> = table.iter().map(|endpoint| endpoint_view(state, endpoint)).chain(rejected).collect();
+    views.sort_by(|a, b| (&a.workload, &a.pod_uid).cmp(&(&b.workload, &b.pod_uid)));
+    views
+}
+
+fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
+    let spec = endpoint.spec();
+    let status = endpoint.status.load_full();
+    let (phase, reason, message) =
+        status.as_ref().map_or(("", "", ""), |status| (status.phase, status.reason, status.message.as_str()));
+    EndpointView {
+        workload: spec.workload.id.to_string(),
+        tenant: spec.workload.tenant.to_string(),
+        pod_uid: spec.pod_uid.to_string(),
+        generation: spec.generation,
+        ip: spec.ips().map(|ip| ip.to_string()).collect::<Vec<_>>().join(" "),
+        backend: match &spec.guest.backend {
+            Backend::Vsock { cid } => format!("vsock cid {cid}"),
+            Backend::Hybrid { file, half_close: true, .. } => format!("hybrid {file}"),
+            Backend::Hybrid { file, half_close: false, .. } => format!("hybrid {file} framed"),
+            Backend::Uds { file } => format!("uds {}", file.as_str()),
+        },
+        stage: stage(endpoint.stage()).to_owned(),
+        phase: phase.to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        ports: spec.workload.ports.iter().map(port).collect(),
+        connections: endpoint.open_connections(),
+        max_connections: spec.limits.max_connections,
+        memory: endpoint.memory.used(),
+        svid_seconds_left: endpoint.svid.ttl_secs(SystemTime::now()),
+        lacks: missing_resources(state, endpoint),
+    }
+}
+
+fn missing_resources(state: &AdminState, endpoint: &Endpoint) -> Vec<String> {
+    let spec = endpoint.spec();
+    let guest = (endpoint.serves_guest() && !endpoint.first_contact.has_connected()).then(|| "guest".to_owned());
+    let absent = spec.credentials.iter().filter(|name| state.credentials.get(&spec.workload, name).is_err());
+    guest.into_iter().chain(absent.map(|name| format!("credential:{name}"))).collect()
+}
+
+/// Describes a rejected update. The pod may also be listed with the endpoint as it was before the
+/// update.
+fn rejected_view(rejection: EndpointRejection) -> EndpointView {
+    let EndpointRejection { pod, generation, phase, reason, message } = rejection;
+    EndpointView {
+        workload: String::new(),
+        tenant: String::new(),
+        pod_uid: pod,
+        generation,
+        ip: String::new(),
+        backend: String::new(),
+        stage: if phase == EndpointRejection::REJECTED { "refused" } else { "waiting" }.to_owned(),
+        phase: phase.to_owned(),
+        reason: reason.to_owned(),
+        message,
+        ports: Vec::new(),
+        connections: 0,
+        max_connections: 0,
+        memory: 0,
+        svid_seconds_left: None,
+        lacks: Vec::new(),
+    }
+}
+
+fn stage(stage: EndpointStage) -> &'static str {
+    match stage {
+        EndpointStage::Waiting => "waiting",
+        EndpointStage::EgressOnly => "egress only",
+        EndpointStage::Serving => "serving",
+        EndpointStage::Draining => "draining",
+        EndpointStage::Closed => "closed",
+    }
+}
+
+fn port(port: &Port) -> String {
+    format!("{}:{}/{}/{}", port.name, port.port, port.mode.as_str(), port.protocol.as_str())
+}
+
+fn connections(state: &AdminState) -> Vec<ConnectionView> {
+    let now = Instant::now();
+    let view = |info: ConnectionInfo| ConnectionView {
+        decision_id: info.decision_id,
+        direction: info.direction.as_str().to_owned(),
+        workload: info.workload,
+        peer: info.peer,
+        what: info.target,
+        age_ms: u64::try_from(now.saturating_duration_since(info.opened_at).as_millis()).unwrap_or(u64::MAX),
+    };
+    state.connections.list().into_iter().map(view).collect()
+}
+
+fn ready(state: &AdminState) -> ReadyView {
+    let check = |(name, problem): (String, Option<String>)| CheckView {
+        name,
+        ok: problem.is_none(),
+        message: problem.unwrap_or_default(),
+    };
+    let checks: Vec<_> = state.components.required().map(check).collect();
+    ReadyView {
+        node: state.node.clone(),
+        ready: checks.iter().all(|check| check.ok),
+        checks,
+        connections: budget(state),
+        memory: memory(state),
+        identity: identity(state),
+        warnings: state.components.warnings(SystemTime::now()),
+    }
+}
+
+fn identity(state: &AdminState) -> IdentityView {
+    let source = &state.identity;
+    IdentityView {
+        source: state.identity_source.to_owned(),
+        trust_domain: source.trust_bundles().borrow().trust_domain().to_string(),
+        roots_age_seconds: source.roots_age().as_secs(),
+    }
+}
+
+fn budget(state: &AdminState) -> BudgetView {
+    let view = state.endpoints.budget().snapshot();
+    BudgetView {
+        budget: view.connections,
+        open: state.endpoints.load().iter().map(|endpoint| endpoint.open_connections()).sum(),
+        guaranteed: view.guaranteed,
+        shared: view.shared,
+        shared_open: view.shared_used,
+    }
+}
+
+fn memory(state: &AdminState) -> MemoryView {
+    let memory = state.endpoints.budget().memory();
+    MemoryView { budget: memory.limit(), held: memory.used() }
+}

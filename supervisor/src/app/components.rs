@@ -1,0 +1,125 @@
+//! Assembles the supervisor's components, which watch files and report readiness, warnings and
+//! metrics.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+use nova_daemon::component::Component;
+use nova_daemon::metrics::MetricsSnapshot;
+
+use super::ca_expiry::PodCaExpiryMonitor;
+use super::identities::SvidMonitor;
+use super::migration::TcpMigrationCheck;
+use super::sockets::AppSocketMonitor;
+use super::worker::SharedState;
+use crate::audit::AuditSink;
+use crate::config::{Config, Mode};
+use crate::endpoint::table::EndpointTable;
+use crate::identity::IdentityConfig;
+use crate::tls::web_roots_warning;
+
+pub(super) fn all(
+    config: &Config,
+    shared: &SharedState,
+    running: impl IntoIterator<Item = Arc<dyn Component>>,
+) -> Vec<Arc<dyn Component>> {
+    let mut components: Vec<Arc<dyn Component>> = running.into_iter().collect();
+    components.push(Arc::clone(&shared.audit) as _);
+    components.push(Arc::new(ConfigWarnings::from_config(config)));
+    components.push(Arc::new(TcpMigrationCheck));
+    components
+        .push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: Arc::clone(&shared.endpoints) }));
+    components.push(Arc::new(AppSocketMonitor {
+        sockets: Arc::clone(&shared.links.sockets),
+        endpoints: Arc::clone(&shared.endpoints),
+    }));
+    components.extend(shared.inputs.components());
+    components.push(Arc::new(SvidMonitor {
+        source: Arc::clone(&shared.inputs.identity),
+        endpoints: Arc::clone(&shared.endpoints),
+        max_ttl: config.trust.max_ttl,
+    }));
+    components.push(Arc::new(PodCaExpiryMonitor::new(&shared.inputs.pod_cas, &shared.endpoints)));
+    components.push(Arc::clone(&shared.endpoints) as _);
+    components
+}
+
+/// Metrics of completed calls, limited to the workloads that are currently on this node.
+struct TrafficMetrics {
+    audit: Arc<AuditSink>,
+    endpoints: Arc<EndpointTable>,
+}
+
+impl Component for TrafficMetrics {
+    fn name(&self) -> String {
+        "traffic".to_owned()
+    }
+
+    fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
+        let endpoints = self.endpoints.load();
+        let local_workloads: HashSet<_> =
+            endpoints.iter().map(|endpoint| endpoint.spec().workload.id.to_string()).collect();
+        self.audit.measure(snapshot, |workload| local_workloads.contains(workload));
+    }
+}
+
+/// A readiness check that fails once shutdown has begun.
+#[derive(Default)]
+pub(super) struct ShutdownFlag(AtomicBool);
+
+impl ShutdownFlag {
+    pub(super) fn begin(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Component for ShutdownFlag {
+    fn name(&self) -> String {
+        "process".to_owned()
+    }
+
+    fn is_required(&self) -> bool {
+        true
+    }
+
+    fn problem(&self) -> Option<String> {
+        let is_stopping = self.0.load(Ordering::Relaxed);
+        is_stopping.then(|| "the supervisor is shutting down and accepts no new calls: start it again".to_owned())
+    }
+}
+
+/// Warnings about settings unfit for production, and about missing DNS configuration or system CAs.
+struct ConfigWarnings(Vec<String>);
+
+impl ConfigWarnings {
+    fn from_config(config: &Config) -> Self {
+        let dev = (config.node.mode == Mode::Dev).then(|| match config.identity {
+            IdentityConfig::Dev { .. } => {
+                "mode is dev: SVIDs come from an embedded CA that is not trusted anywhere else".to_owned()
+            }
+            _ => "mode is dev: settings that are unsafe outside a lab are allowed".to_owned(),
+        });
+        let ranges = &config.lab_destinations;
+        let lab =
+            (!ranges.is_empty()).then(|| format!("[lab] allow_destinations exempts {ranges:?} from the address guard"));
+        let has_resolver = !config.resolver.servers.is_empty() || !config.resolver.hosts.is_empty();
+        let no_resolver = (!has_resolver).then(|| {
+            "[resolver] has neither servers nor hosts: only workloads on this node resolve, and other names \
+             fail with 502"
+                .to_owned()
+        });
+        Self(dev.into_iter().chain(lab).chain(no_resolver).chain(web_roots_warning().map(str::to_owned)).collect())
+    }
+}
+
+impl Component for ConfigWarnings {
+    fn name(&self) -> String {
+        "configuration".to_owned()
+    }
+
+    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+        self.0.clone()
+    }
+}

@@ -1,0 +1,232 @@
+//! Implements the control service's interface to the data plane: listeners, worker threads and
+//! guest acceptors.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use nova_daemon::guest::{HybridListener, UnknownGuests, VsockListener};
+use nova_model::{Backend, Port};
+use socket2::Socket;
+use tokio::sync::watch;
+
+use super::credential_failover;
+use super::egress_sockets::EgressListeners;
+use super::guests::{self, EgressAcceptor, HybridGuest, VsockGuest, VsockRegistry};
+use super::task::ScopedTask;
+use super::worker::SharedState;
+use crate::audit::AuditSink;
+use crate::config::{Config, CredentialConfig};
+use crate::control::DataPlane;
+use crate::credentials::Credentials;
+use crate::dial;
+use crate::endpoint::Endpoint;
+use crate::endpoint::port::{PortStage, is_incompatible_replacement};
+use crate::net::guest::{AppConnector, HealthFailure};
+use crate::net::listen;
+use crate::net::pair::InstancePair;
+use crate::policy::active::PolicyCell;
+use crate::proxy::accept::Workers;
+use crate::tls::Certificates;
+
+/// Upper bound on a health check. The control service applies its own timeout as well.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+type PortKey = (usize, String);
+
+/// The [`DataPlane`] implementation that the control service drives.
+pub(super) struct NodeDataPlane {
+    workers: Workers,
+    audit: Arc<AuditSink>,
+    policy: Arc<PolicyCell>,
+    /// Set if credentials come from a remote store, which can become unavailable.
+    remote_credentials: Option<Arc<Credentials>>,
+    links: AppConnector,
+    certificates: Arc<Certificates>,
+    host_port: u32,
+    pair: InstancePair,
+    runtime: tokio::runtime::Handle,
+    vsock_registry: Arc<VsockRegistry>,
+    /// One sender for each time that the port started listening, kept while its connections remain
+    /// open.
+    open_ports: Mutex<HashMap<PortKey, Vec<watch::Sender<PortStage>>>>,
+    /// Keyed by `endpoint_key`.
+    draining_ports: Arc<Mutex<HashMap<usize, Vec<DrainingPort>>>>,
+}
+
+impl NodeDataPlane {
+    /// Must be called on the runtime that accepts guests.
+    pub(super) fn new(workers: Workers, shared: &SharedState, config: &Config, pair: InstancePair) -> Self {
+        Self {
+            workers,
+            audit: Arc::clone(&shared.audit),
+            policy: Arc::clone(&shared.policy),
+            remote_credentials: matches!(config.credentials, Some(CredentialConfig::Vault(_)))
+                .then(|| Arc::clone(&shared.inputs.credentials)),
+            links: shared.links.clone(),
+            certificates: Arc::clone(&shared.inputs.certificates),
+            host_port: config.guests.host_port,
+            pair,
+            runtime: tokio::runtime::Handle::current(),
+            vsock_registry: Arc::default(),
+            open_ports: Mutex::default(),
+            draining_ports: Arc::default(),
+        }
+    }
+
+    /// Accepts the endpoint's outbound connections on the current runtime, until the returned guard
+    /// is dropped.
+    fn start_acceptor(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
+        let spec = endpoint.spec();
+        let acceptor = EgressAcceptor::new(&self.workers, endpoint, &self.audit, &self.policy);
+        match &spec.guest.backend {
+            Backend::Vsock { cid } => Ok(Box::new(VsockGuest::register(&self.vsock_registry, *cid, acceptor))),
+            Backend::Hybrid { file, vmm_uid, .. } => {
+                // Without novalet, the VMM most likely runs as the supervisor's own user.
+                let vmm_uid = vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw());
+                let path = self.links.root.join(spec.pod_uid.as_str()).join(file);
+                let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+                let listener = HybridListener::bind(&path, self.host_port, vmm_uid).map_err(with_path)?;
+                Ok(Box::new(HybridGuest::listen(listener, acceptor)))
+            }
+            // Only the broker can share a socket between both instances. Without one, the app has
+            // no egress socket.
+            Backend::Uds { .. } => match self.links.sockets.broker() {
+                Some(broker) => Ok(Box::new(EgressListeners::open(broker.to_owned(), acceptor, self.pair.clone()))),
+                None => Ok(Box::new(())),
+            },
+        }
+    }
+
+    /// Returns the tracker of `AF_VSOCK` connections from CIDs that have no endpoint.
+    pub(super) fn unknown_cids(&self) -> Arc<UnknownGuests> {
+        Arc::clone(&self.vsock_registry.unknown_cids)
+    }
+
+    /// Starts the `AF_VSOCK` listener that all vsock guests share.
+    pub(super) fn listen_vsock(&self) -> io::Result<()> {
+        let _context = self.runtime.enter();
+        let listener = VsockListener::bind(self.host_port)?;
+        let backoff = self.workers.pressure().accept_loop();
+        self.runtime.spawn(guests::accept_vsock(listener, Arc::clone(&self.vsock_registry), backoff));
+        Ok(())
+    }
+
+    /// Lets a port's connections finish, and aborts any that remain after the drain timeout.
+    fn drain_port(&self, endpoint: &Arc<Endpoint>, port: &Port, stage_tx: watch::Sender<PortStage>) {
+        stage_tx.send_replace(PortStage::Draining);
+        let (stage_tx, key) = (Arc::new(stage_tx), endpoint_key(endpoint));
+        let draining = DrainingPort { spec: port.clone(), stage_tx: Arc::clone(&stage_tx) };
+        lock(&self.draining_ports).entry(key).or_default().push(draining);
+        let (timeout, draining_ports) = (endpoint.spec().drain_timeout, Arc::clone(&self.draining_ports));
+        // The weak reference keeps the allocation alive, so that no other endpoint can get the same
+        // key.
+        let key_guard = Arc::downgrade(endpoint);
+        self.runtime.spawn(async move {
+            // Wait for the port's last connection to close, or for the drain timeout.
+            let _ = tokio::time::timeout(timeout, stage_tx.closed()).await;
+            stage_tx.send_replace(PortStage::Closed);
+            let mut draining_ports = lock(&draining_ports);
+            if let Some(ports) = draining_ports.get_mut(&key) {
+                ports.retain(|port| !Arc::ptr_eq(&port.stage_tx, &stage_tx));
+                if ports.is_empty() {
+                    draining_ports.remove(&key);
+                }
+            }
+            drop(key_guard);
+        });
+    }
+}
+
+impl DataPlane for NodeDataPlane {
+    fn bind(&self, endpoint: &Arc<Endpoint>, port: &Port) -> io::Result<Vec<OwnedFd>> {
+        if let Some(name) = port.tls.certificate.as_deref().filter(|name| self.certificates.get(name).is_none()) {
+            return Err(io::Error::other(format!("supervisor.toml has no [[certificates]] entry named {name:?}")));
+        }
+        let spec = endpoint.spec();
+        let bind_per_thread = |ip| (0..self.workers.count()).map(move |_| Ok(listen::bind(ip, port.port)?.into()));
+        spec.ips().flat_map(bind_per_thread).collect()
+    }
+
+    fn listen(&self, endpoint: &Arc<Endpoint>, port: &Port, sockets: Vec<OwnedFd>) -> io::Result<()> {
+        let sockets: Vec<_> =
+            sockets.into_iter().map(|socket| listen::listen(Socket::from(socket))).collect::<io::Result<_>>()?;
+        let (stage_tx, stage) = watch::channel(PortStage::Open);
+        let mut open = lock(&self.open_ports);
+        let senders = open.entry(port_key(endpoint, port)).or_default();
+        senders.retain(|stage_tx| !stage_tx.is_closed());
+        senders.push(stage_tx);
+        drop(open);
+        self.workers.listen(endpoint, port, sockets, &stage);
+        Ok(())
+    }
+
+    fn hand_over_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
+        for stage_tx in lock(&self.open_ports).get(&port_key(endpoint, port)).into_iter().flatten() {
+            stage_tx.send_replace(PortStage::HandedOver);
+        }
+    }
+
+    fn close_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
+        let senders = lock(&self.open_ports).remove(&port_key(endpoint, port)).unwrap_or_default();
+        senders.into_iter().for_each(|stage_tx| self.drain_port(endpoint, port, stage_tx));
+    }
+
+    fn supersede(&self, endpoint: &Arc<Endpoint>, port: &Port) {
+        let draining_ports = lock(&self.draining_ports);
+        for draining in draining_ports
+            .get(&endpoint_key(endpoint))
+            .into_iter()
+            .flatten()
+            .filter(|draining| is_incompatible_replacement(port, &draining.spec))
+        {
+            draining.stage_tx.send_replace(PortStage::Closed);
+        }
+    }
+
+    fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
+        let _context = self.runtime.enter();
+        let spawn_watcher = |store| {
+            ScopedTask::spawn(credential_failover::watch(
+                Arc::clone(endpoint),
+                store,
+                Arc::clone(&self.policy),
+                self.pair.clone(),
+            ))
+        };
+        Ok(Box::new((self.start_acceptor(endpoint)?, self.remote_credentials.clone().map(spawn_watcher))))
+    }
+
+    fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthFailure>> {
+        let (links, spec, port) = (self.links.clone(), endpoint.spec(), port.clone());
+        async move { dial::check_health(&links, &spec, &port, HEALTH_CHECK_TIMEOUT).await }.boxed()
+    }
+
+    fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {
+        let (links, spec) = (self.links.clone(), endpoint.spec());
+        async move { links.is_gone(&spec).await }.boxed()
+    }
+}
+
+/// A removed port that still has open connections.
+struct DrainingPort {
+    spec: Port,
+    stage_tx: Arc<watch::Sender<PortStage>>,
+}
+
+fn port_key(endpoint: &Arc<Endpoint>, port: &Port) -> PortKey {
+    (endpoint_key(endpoint), port.name.to_string())
+}
+
+fn endpoint_key(endpoint: &Arc<Endpoint>) -> usize {
+    Arc::as_ptr(endpoint) as usize
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    // Every critical section is a single map operation, so a poisoned lock still holds a consistent
+    // map.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

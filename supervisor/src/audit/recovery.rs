@@ -1,0 +1,188 @@
+//! Recovers streams that a killed process left open. The next process to use the log writes a
+//! `lost` record for each `open` that has no `close`.
+//!
+//! Only the tail of the log and of its most recent rotation are scanned, in the background.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::path::Path;
+use std::time::SystemTime;
+
+use nova_daemon::audit::{LogTail, RecordBuffer, latest_rotation};
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+
+use super::event::RecordKind;
+use super::sink::AuditSink;
+
+/// Bytes scanned at the end of each file: about half a million records, or a second or two of
+/// reading.
+const MAX_SCAN_BYTES: u64 = 256 * 1024 * 1024;
+/// Limit on the `open` records held during the scan, enough for 100,000 streams.
+const MAX_HELD_BYTES: usize = 64 * 1024 * 1024;
+/// Fields of an `open` record that do not carry over: the stream's totals, and the link to the
+/// preceding record.
+const DROPPED_FIELDS: [&str; 4] = ["bytes_in", "bytes_out", "duration_us", "previous"];
+
+/// The tails of the audit log files, as the previous process left them.
+pub struct LostStreamScan(Vec<LogTail>);
+
+/// The fields needed to pair `open` and `close` records.
+#[derive(Deserialize)]
+struct RecordHeader<'a> {
+    kind: &'a str,
+    decision_id: &'a str,
+}
+
+/// The `open` records that are unmatched at the current scan position, by decision ID.
+#[derive(Default)]
+struct OpenStreams {
+    records: HashMap<String, Vec<u8>>,
+    bytes: usize,
+    /// Number of records dropped because of the memory limit.
+    dropped: usize,
+}
+
+/// The fields of a record, in their original order.
+struct OrderedFields(Vec<(String, Value)>);
+
+impl LostStreamScan {
+    /// Captures the tails of the log at `path`. Call this after acquiring the log and before
+    /// opening any stream.
+    #[must_use]
+    pub fn new(path: &Path) -> Self {
+        // Skip missing files and devices.
+        let rotated = latest_rotation(path);
+        let logs = rotated.as_deref().into_iter().chain([path]);
+        Self(logs.filter_map(|path| LogTail::open(path, MAX_SCAN_BYTES).ok()).collect())
+    }
+
+    /// Writes a `lost` record for each stream that was left open. Blocks on file I/O.
+    pub fn write_lost_records(self, sink: &AuditSink) {
+        let mut open = OpenStreams::default();
+        for tail in self.0 {
+            if let Err(error) = tail.for_each_line(|line| open.observe(line)) {
+                tracing::warn!(%error, "failed to read the audit log: some streams that were left open may have no `lost` record");
+            }
+        }
+        let (now, mut buffer) = (SystemTime::now(), RecordBuffer::default());
+        let found = open.records.len();
+        for record in open.records.values().filter_map(|record| OrderedFields::lost_from_open(record, now)) {
+            sink.write_lost(&mut buffer, &record);
+        }
+        sink.flush_lost(&mut buffer);
+        if found > 0 {
+            let dropped = open.dropped;
+            tracing::warn!(
+                found,
+                dropped,
+                "streams were open when the previous process was killed: see the `lost` records in the audit log"
+            );
+        }
+    }
+}
+
+impl OpenStreams {
+    fn observe(&mut self, line: &[u8]) {
+        // Skip summaries, which have no ID, and truncated records.
+        let Ok(RecordHeader { kind, decision_id }) = serde_json::from_slice(line) else { return };
+        match kind {
+            "open" if self.bytes + line.len() > MAX_HELD_BYTES => self.dropped += 1,
+            "open" => {
+                self.bytes += line.len();
+                self.records.insert(decision_id.to_owned(), line.to_vec());
+            }
+            "close" | "lost" => {
+                self.bytes -= self.records.remove(decision_id).map_or(0, |line| line.len());
+            }
+            _ => {}
+        }
+    }
+}
+
+impl OrderedFields {
+    /// Builds a `lost` record from the stream's `open` record.
+    fn lost_from_open(open: &[u8], now: SystemTime) -> Option<Self> {
+        let Self(mut fields) = serde_json::from_slice(open).ok()?;
+        fields.retain(|(name, _)| !DROPPED_FIELDS.contains(&name.as_str()));
+        for (name, value) in &mut fields {
+            match name.as_str() {
+                "time" => *value = humantime::format_rfc3339_micros(now).to_string().into(),
+                "kind" => *value = serde_json::to_value(RecordKind::Lost).ok()?,
+                _ => {}
+            }
+        }
+        Some(Self(fields))
+    }
+}
+
+impl<'de> Deserialize<'de> for OrderedFields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct OrderedFieldsVisitor;
+
+        impl<'de> Visitor<'de> for OrderedFieldsVisitor {
+            type Value = OrderedFields;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an audit record")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedFields, A::Error> {
+                let mut fields = Vec::new();
+                while let Some(field) = map.next_entry()? {
+                    fields.push(field);
+                }
+                Ok(OrderedFields(fields))
+            }
+        }
+
+        deserializer.deserialize_map(OrderedFieldsVisitor)
+    }
+}
+
+impl Serialize for OrderedFields {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(name, value)| (name, value)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn open_after(lines: &[&str]) -> Vec<String> {
+        let mut open = OpenStreams::default();
+        lines.iter().for_each(|line| open.observe(line.as_bytes()));
+        let mut ids: Vec<_> = open.records.into_keys().collect();
+        ids.sort();
+        ids
+    }
+
+    #[test]
+    fn ignores_closed_and_already_lost_streams() {
+        let lines = [
+            r#"{"kind":"open","decision_id":"1"}"#,
+            r#"{"kind":"request","decision_id":"2","path":"/\"kind\":\"open\""}"#,
+            r#"{"kind":"open","decision_id":"3"}"#,
+            r#"{"kind":"summary","count":7}"#,
+            r#"{"kind":"open","decision_id":"4"}"#,
+            r#"{"kind":"open","deci"#,
+            r#"{"kind":"close","decision_id":"3"}"#,
+            r#"{"kind":"lost","decision_id":"4"}"#,
+            r#"{"kind":"close","decision_id":"5"}"#,
+        ];
+        assert_eq!(open_after(&lines), ["1"]);
+    }
+
+    #[test]
+    fn lost_record_omits_stream_totals() {
+        let open = r#"{"time":"2026-01-01T00:00:00.000000Z","kind":"open","decision_id":"1","verdict":"allow","bytes_in":0,"bytes_out":0,"duration_us":5,"input_hash":"1-a"}"#;
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(60);
+        let lost = serde_json::to_string(&OrderedFields::lost_from_open(open.as_bytes(), now).unwrap()).unwrap();
+        let expected = r#"{"time":"1970-01-01T00:01:00.000000Z","kind":"lost","decision_id":"1","verdict":"allow","input_hash":"1-a"}"#;
+        assert_eq!(lost, expected);
+    }
+}

@@ -1,0 +1,64 @@
+//! Collects the validation errors of one endpoint.
+
+use nova_daemon::report::InvalidFieldError;
+use nova_proto::ids::WorkloadId;
+
+use super::phase::PhaseReason;
+use super::update::{EndpointResult, Rejection};
+use crate::endpoint::EndpointSpec;
+
+/// Validation errors, each with its reason code.
+#[derive(Default)]
+pub(super) struct Diagnostics(Vec<(PhaseReason, String)>);
+
+impl Diagnostics {
+    pub(super) fn add(&mut self, reason: PhaseReason, message: impl Into<String>) {
+        self.0.push((reason, message.into()));
+    }
+
+    pub(super) fn check<T>(&mut self, reason: PhaseReason, result: Result<T, impl ToString>) -> Option<T> {
+        result.map_err(|error| self.add(reason, error.to_string())).ok()
+    }
+
+    /// Adds a diagnostic about a key's value. `prefix` identifies its location.
+    pub(super) fn add_diagnostic(&mut self, reason: PhaseReason, prefix: &str, diagnostic: &InvalidFieldError) {
+        self.add(reason, format!("{prefix}{diagnostic}"));
+    }
+
+    /// Adds an error if the endpoint belongs to another instance. `own_workload` is set on a
+    /// dedicated supervisor. Nothing is ever requested for a rejected endpoint, in particular no
+    /// SVID.
+    pub(super) fn check_instance(&mut self, own_workload: Option<&WorkloadId>, workload: &str, is_dedicated: bool) {
+        match own_workload {
+            None if is_dedicated => {
+                let message = "this is the shared supervisor; a dedicated pod needs its own instance";
+                self.add(PhaseReason::DedicatedNotHere, message);
+            }
+            Some(own_workload) if !is_dedicated || workload != own_workload.as_str() => {
+                let message = format!("this supervisor serves only the dedicated pods of {own_workload}");
+                self.add(PhaseReason::OnlyOneWorkload, message);
+            }
+            None | Some(_) => {}
+        }
+    }
+
+    /// Returns the endpoint, or a rejection with the first error's reason code and all error
+    /// messages.
+    pub(super) fn finish(self, endpoint: Option<EndpointSpec>, pod: String, generation: u64) -> EndpointResult {
+        // A missing backend is temporary, so it must not mask a permanent error.
+        let primary = self
+            .0
+            .iter()
+            .find(|(reason, _)| *reason != PhaseReason::WaitingForBackend)
+            .or(self.0.first())
+            .map(|(reason, _)| *reason);
+        match (primary, endpoint) {
+            (None, Some(endpoint)) => Ok(endpoint),
+            (reason, _) => {
+                let messages: Vec<_> = self.0.into_iter().map(|(_, message)| message).collect();
+                let message = messages.join("; ");
+                Err(Rejection { pod, generation, reason: reason.unwrap_or(PhaseReason::Internal), message })
+            }
+        }
+    }
+}

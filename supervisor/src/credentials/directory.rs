@@ -1,0 +1,146 @@
+//! Credential source backed by a directory with one file per credential, named after it. All
+//! workloads get the same values.
+//!
+//! Symlinks are followed, so a Kubernetes volume mount works as is. `..data` and other names
+//! starting with a dot are ignored. Each file is opened once and validated through its descriptor.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
+use nova_daemon::component::Component;
+use nova_daemon::file_watch::{FileVersions, Fingerprint, fingerprint, versions_in};
+use nova_model::{Workload, is_plain_name};
+
+use super::value::{CredentialValue, InvalidCredentialError};
+use super::{Credential, CredentialSource, UnavailableReason};
+use crate::endpoint::table::EndpointTable;
+use crate::identity::{IdentitySource, read_secret};
+
+const MAX_FILES: usize = 1_000;
+
+/// An error from listing the credentials directory.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialDirError {
+    #[error("failed to read directory {}; create it or correct [credentials] dir", path.display())]
+    Read {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("directory {} has more than {MAX_FILES} files", .0.display())]
+    TooManyFiles(PathBuf),
+}
+
+pub(super) struct DirectorySource {
+    dir: PathBuf,
+    entries: ArcSwap<BTreeMap<String, CachedFile>>,
+}
+
+#[derive(Clone)]
+struct CachedFile {
+    /// Fingerprint of the file when it was read.
+    file_version: Fingerprint,
+    credential: Arc<Credential>,
+}
+
+impl DirectorySource {
+    /// Opens the directory and reads all credential files.
+    pub(super) fn open(dir: PathBuf) -> Result<Self, CredentialDirError> {
+        let this = Self { dir, entries: ArcSwap::default() };
+        let listed = this.list()?;
+        // Invalid files are reported later, by the file watcher's reload.
+        let _errors = this.reread(&listed);
+        Ok(this)
+    }
+
+    /// Returns the fingerprint of each credential file, by name.
+    fn list(&self) -> Result<BTreeMap<String, Fingerprint>, CredentialDirError> {
+        let read_error = |source| CredentialDirError::Read { path: self.dir.clone(), source };
+        let mut files = BTreeMap::new();
+        for entry in std::fs::read_dir(&self.dir).map_err(read_error)? {
+            let name = entry.map_err(read_error)?.file_name();
+            // Rules cannot reference such a name, so the file is not a credential.
+            let Some(name) = name.to_str().filter(|name| is_plain_name(name)) else { continue };
+            files.extend(fingerprint(&self.dir.join(name)).map(|file_version| (name.to_owned(), file_version)));
+            if files.len() > MAX_FILES {
+                return Err(CredentialDirError::TooManyFiles(self.dir.clone()));
+            }
+        }
+        Ok(files)
+    }
+
+    /// Reads new and changed files and returns any errors. An invalid file keeps its previous
+    /// value.
+    fn reread(&self, files: &BTreeMap<String, Fingerprint>) -> Vec<String> {
+        let (old, mut next, mut errors) = (self.entries.load_full(), BTreeMap::new(), Vec::new());
+        for (name, file_version) in files {
+            let cached = old.get(name);
+            if let Some(cached) = cached.filter(|cached| cached.file_version == *file_version) {
+                next.insert(name.clone(), cached.clone());
+                continue;
+            }
+            match (self.read(name), cached) {
+                // Swapping the whole directory changes the fingerprint even if the value is the
+                // same.
+                (Ok(value), cached) => {
+                    let credential = Credential::new(name, value, cached.map(|cached| &*cached.credential));
+                    next.insert(
+                        name.clone(),
+                        CachedFile { file_version: *file_version, credential: Arc::new(credential) },
+                    );
+                }
+                (Err(error), cached) => {
+                    let outcome = if cached.is_some() { "keeping the previous value" } else { "unusable" };
+                    errors.push(format!("credential {name}: {outcome}: {error}"));
+                    next.extend(cached.map(|cached| (name.clone(), cached.clone())));
+                }
+            }
+        }
+        self.entries.store(Arc::new(next));
+        errors
+    }
+
+    /// Reads one value. Errors never include file contents.
+    fn read(&self, name: &str) -> Result<CredentialValue, InvalidCredentialError> {
+        CredentialValue::parse(&read_secret(&self.dir.join(name))?)
+    }
+}
+
+impl CredentialSource for DirectorySource {
+    fn get(&self, _workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
+        self.entries.load().get(name).map(|entry| Arc::clone(&entry.credential)).ok_or(UnavailableReason::Missing)
+    }
+
+    fn wait_for_fetch<'a>(&'a self, _workload: &'a Workload, _names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
+        ready(()).boxed()
+    }
+
+    fn cached(&self) -> Vec<Arc<Credential>> {
+        self.entries.load().values().map(|entry| Arc::clone(&entry.credential)).collect()
+    }
+
+    fn run_refresh(self: Arc<Self>, _: Arc<EndpointTable>, _: Arc<dyn IdentitySource>) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+}
+
+impl Component for DirectorySource {
+    fn name(&self) -> String {
+        "credential files".to_owned()
+    }
+
+    fn watched_files(&self) -> FileVersions {
+        versions_in(&self.dir)
+    }
+
+    fn reload(&self) -> Result<(), String> {
+        let listed = self.list().map_err(|error| format!("{error}; keeping the previous credentials"))?;
+        let errors = self.reread(&listed);
+        if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
+    }
+}

@@ -1,0 +1,169 @@
+//! Substitutes placeholders in a request head at the declared injection points, and rejects them
+//! anywhere else.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use nova_engine::data::{BodyKind, InjectionPoints};
+use zeroize::Zeroizing;
+
+use super::{BodyAction, MAX_HEAD_LEN, contains_placeholder, is_parameter, set_target};
+use crate::credentials::error::InjectionError;
+use crate::credentials::{encode as write, placeholder};
+
+/// Replaces the placeholders for credential `name` with `text`, and returns the processing that the
+/// body needs.
+pub(super) fn substitute_head(
+    head: &mut Parts,
+    points: &InjectionPoints,
+    name: &str,
+    text: &[u8],
+) -> Result<BodyAction, InjectionError> {
+    let mut budget = GrowthBudget::for_head(head);
+    let header_name =
+        points.header.as_ref().and_then(|header_name| HeaderName::from_bytes(header_name.as_bytes()).ok());
+    let header_values = header_name.map(|header_name| (take_header(&mut head.headers, &header_name), header_name));
+    let target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
+    let (path, query) = target.split_once('?').map_or((&*target, None), |(path, query)| (path, Some(query)));
+    let (mut untouched, mut substituted) = (Vec::new(), None);
+    if let (Some(query), Some(parameter)) = (query, &points.parameter) {
+        let result = substitute_query(query, parameter, (name, text), &mut budget)?;
+        untouched = result.untouched;
+        substituted = result.substituted;
+    } else {
+        untouched.extend(query.map(str::to_owned));
+    }
+    if placeholder::find_in_headers(&head.headers).is_some()
+        || [path].into_iter().chain(untouched.iter().map(String::as_str)).any(contains_placeholder)
+    {
+        return Err(InjectionError::Placeholder);
+    }
+    if let Some(query) = substituted {
+        set_target(head, &[path, "?", &query])?;
+    }
+    if let Some((values, header_name)) = header_values {
+        for value in values {
+            let value = substitute_header(&header_name, value, (name, text), &mut budget)?;
+            head.headers.append(&header_name, value);
+        }
+    }
+    body_action(&head.headers, points)
+}
+
+fn take_header(headers: &mut HeaderMap, name: &HeaderName) -> Vec<HeaderValue> {
+    let values = headers.get_all(name).iter().cloned().collect();
+    headers.remove(name);
+    values
+}
+
+fn substitute_header(
+    header_name: &HeaderName,
+    value: HeaderValue,
+    secret: (&str, &[u8]),
+    budget: &mut GrowthBudget,
+) -> Result<HeaderValue, InjectionError> {
+    if let Some(decoded) = placeholder::decode_basic(header_name, &value)
+        && let Some(substituted) = budget.substitute(&decoded, secret)?
+    {
+        // Account for base64 expanding the data by a third.
+        budget.charge(substituted.len().saturating_sub(decoded.len()).div_ceil(3))?;
+        return write::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(&*substituted)).as_bytes());
+    }
+    let substituted = budget.substitute(value.as_bytes(), secret)?;
+    substituted.map_or(Ok(value), |substituted| write::secret_header(b"", &substituted))
+}
+
+/// The number of bytes by which a head may still grow.
+struct GrowthBudget(usize);
+
+impl GrowthBudget {
+    fn for_head(head: &Parts) -> Self {
+        let headers_len: usize =
+            head.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + ": \r\n".len()).sum();
+        let target = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
+        Self(MAX_HEAD_LEN.saturating_sub(headers_len + target))
+    }
+
+    fn charge(&mut self, growth: usize) -> Result<(), InjectionError> {
+        self.0 = self.0.checked_sub(growth).ok_or(InjectionError::HeadSize)?;
+        Ok(())
+    }
+
+    /// Replaces placeholders in `text`, charging the growth to this budget.
+    fn substitute(
+        &mut self,
+        text: &[u8],
+        (name, value): (&str, &[u8]),
+    ) -> Result<Option<Zeroizing<Vec<u8>>>, InjectionError> {
+        if placeholder::has_foreign(text, name) {
+            return Err(InjectionError::Placeholder);
+        }
+        let substituted =
+            placeholder::substitute(text, name, value, text.len() + self.0).map_err(|_| InjectionError::HeadSize)?;
+        self.charge(substituted.as_ref().map_or(0, |substituted| substituted.len().saturating_sub(text.len())))?;
+        Ok(substituted)
+    }
+}
+
+/// The untouched parameters of a query, and the rewritten query if any placeholder was replaced.
+struct SubstitutedQuery {
+    untouched: Vec<String>,
+    substituted: Option<Zeroizing<String>>,
+}
+
+fn substitute_query(
+    query: &str,
+    parameter: &str,
+    (name, text): (&str, &[u8]),
+    budget: &mut GrowthBudget,
+) -> Result<SubstitutedQuery, InjectionError> {
+    let escaped = write::for_query(text);
+    let (mut untouched, mut has_any) = (Vec::new(), false);
+    // Allocate the final size up front, so that no reallocation leaves a copy of the secret.
+    let growth = query.matches(placeholder::PREFIX).count() * escaped.len();
+    let mut output = Zeroizing::new(String::with_capacity(query.len() + growth.min(budget.0)));
+    for (index, pair) in query.split('&').enumerate() {
+        if index > 0 {
+            output.push('&');
+        }
+        let substituted = match is_parameter(pair, parameter) {
+            true => budget.substitute(pair.as_bytes(), (name, &escaped))?,
+            false => None,
+        };
+        match substituted.as_deref().map(|substituted| std::str::from_utf8(substituted)) {
+            Some(Ok(substituted)) => {
+                has_any = true;
+                output.push_str(substituted);
+            }
+            Some(Err(_)) => return Err(InjectionError::Form),
+            None => {
+                untouched.push(pair.to_owned());
+                output.push_str(pair);
+            }
+        }
+    }
+    Ok(SubstitutedQuery { untouched, substituted: has_any.then_some(output) })
+}
+
+/// Selects the body action. The body passes unchanged unless the credential declares its media
+/// type.
+fn body_action(headers: &HeaderMap, points: &InjectionPoints) -> Result<BodyAction, InjectionError> {
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|value| body_kind(value.to_str().ok()?));
+    match kind.filter(|kind| points.body.contains(kind)) {
+        None => Ok(BodyAction::Pass),
+        Some(_) if headers.contains_key(header::CONTENT_ENCODING) => Err(InjectionError::BodyEncoding),
+        Some(kind) => Ok(BodyAction::Substitute(kind)),
+    }
+}
+
+fn body_kind(content_type: &str) -> Option<BodyKind> {
+    let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    match essence.as_str() {
+        "application/json" => Some(BodyKind::Json),
+        "application/x-www-form-urlencoded" => Some(BodyKind::Form),
+        "text/plain" => Some(BodyKind::Text),
+        other if other.starts_with("application/") && other.ends_with("+json") => Some(BodyKind::Json),
+        _ => None,
+    }
+}

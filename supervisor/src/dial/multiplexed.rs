@@ -1,0 +1,240 @@
+//! Multiplexed HTTP/2 client connections to apps and upstreams.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use h2::client::{Builder, Connection, SendRequest};
+use http::uri::Scheme;
+use http::{Request, Response};
+
+use super::http2::{Http2SendError, InterimHandler, send_request};
+use crate::conn::body::{RequestBody, UpstreamBody};
+use crate::endpoint::quota::Lease;
+use crate::limits::memory;
+use crate::net::stream::{PrefixedStream, Stream};
+use crate::protocol::framing::{CountedIo, OpenedStreams, PeerRole};
+use crate::reason::Reason;
+use crate::tls::{Callee, until_distrusted};
+
+/// Maximum concurrent streams per connection. The server may advertise a lower limit.
+const MAX_STREAMS: usize = 100;
+/// Per-stream receive window: the response bytes a server may send before the client reads any.
+const STREAM_WINDOW: u32 = 256 * 1024;
+/// Connection receive window, sized so that a stalled stream cannot block the others.
+const CONNECTION_WINDOW: u32 = STREAM_WINDOW * MAX_STREAMS as u32;
+/// How long a request waits for a server that advertises a stream limit of zero to raise it.
+pub(super) const ZERO_STREAMS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Per-stream send buffer, in bytes, for a server that is not reading.
+const SEND_BUFFER_SIZE: usize = 64 * 1024;
+/// Maximum header list size accepted by h2. h2 treats a larger one as a protocol error, so this is
+/// well above any endpoint's limit, which the gate enforces separately.
+const MAX_HEADER_LIST_SIZE: u32 = 256 * 1024;
+
+/// A cloneable handle to an HTTP/2 connection that tracks its active streams.
+#[derive(Clone)]
+pub(super) struct Http2Connection {
+    sender: SendRequest<Bytes>,
+    state: Rc<ConnectionState>,
+    max_streams: MaxConcurrentStreams,
+}
+
+/// The server's last known `SETTINGS_MAX_CONCURRENT_STREAMS`, shared by all connections to it.
+#[derive(Clone)]
+pub(super) struct MaxConcurrentStreams(Rc<Cell<usize>>);
+
+impl Default for MaxConcurrentStreams {
+    fn default() -> Self {
+        Self(Rc::new(Cell::new(MAX_STREAMS)))
+    }
+}
+
+type ClientConnection = Connection<CountedIo<PrefixedStream>, Bytes>;
+
+struct ConnectionState {
+    /// Holds the server's settings. `None` once the connection has closed.
+    connection: RefCell<Option<ClientConnection>>,
+    streams: OpenedStreams,
+    active_streams: Cell<usize>,
+    /// Whether a response has arrived, which implies that the server's settings are known.
+    settings_known: Cell<bool>,
+    last_used: Cell<Instant>,
+    opened_at: Instant,
+    expires_at: Instant,
+    addr: Option<SocketAddr>,
+    scheme: Scheme,
+    callee: Option<Arc<Callee>>,
+}
+
+/// A reservation for one stream on a connection, released on drop.
+pub(super) struct StreamReservation(Rc<ConnectionState>);
+
+impl Http2Connection {
+    /// Performs the HTTP/2 handshake with a peer known to support it. No exchange starts after
+    /// `expires_at`.
+    pub(super) async fn handshake(
+        stream: Stream,
+        max_streams: MaxConcurrentStreams,
+        lease: Lease,
+        expires_at: Instant,
+    ) -> Result<Self, Reason> {
+        let addr = stream.peer_addr();
+        let scheme = if matches!(stream, Stream::TlsClient(..)) { Scheme::HTTPS } else { Scheme::HTTP };
+        let callee = stream.callee().cloned();
+        let stream = CountedIo::new(PrefixedStream::from(stream), PeerRole::Server).with_guard(lease);
+        let streams = stream.opened_streams();
+        let handshake = Builder::new()
+            .enable_push(false)
+            .initial_max_send_streams(MAX_STREAMS)
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_send_buffer_size(SEND_BUFFER_SIZE)
+            // Small messages for one slow client must not close the connection. The memory limit bounds them.
+            .data_frame_budget(usize::MAX)
+            .max_header_list_size(MAX_HEADER_LIST_SIZE)
+            .handshake(stream);
+        let (sender, connection) = handshake.await.map_err(|_| Reason::UpstreamClosed)?;
+        let state = Rc::new(ConnectionState {
+            connection: RefCell::new(Some(connection)),
+            streams,
+            active_streams: Cell::new(0),
+            settings_known: Cell::new(false),
+            last_used: Cell::new(Instant::now()),
+            opened_at: Instant::now(),
+            expires_at,
+            addr,
+            scheme,
+            callee,
+        });
+        let task_state = Rc::clone(&state);
+        // Runs until all senders are dropped, the server closes, or its certificate is no longer
+        // trusted. Errors surface through the active streams.
+        tokio::task::spawn_local(memory::with_new_account(async move {
+            let closed = poll_fn(|cx| {
+                let mut connection = task_state.connection.borrow_mut();
+                let closed = connection.as_mut().is_none_or(|connection| Pin::new(connection).poll(cx).is_ready());
+                if closed { Poll::Ready(()) } else { Poll::Pending }
+            });
+            tokio::select! {
+                biased;
+                () = closed => {}
+                () = until_distrusted(task_state.callee.as_deref()) => {}
+            }
+            drop(task_state.connection.take());
+        }));
+        Ok(Self { sender, state, max_streams })
+    }
+
+    /// Sends a request and waits for the response.
+    pub(super) async fn send_request(
+        &self,
+        request: Request<RequestBody>,
+        observer: &impl InterimHandler,
+    ) -> Result<Response<UpstreamBody>, Http2SendError> {
+        send_request(self.sender.clone(), self.streams(), request, observer).await
+    }
+
+    /// Reserves a stream if the connection has capacity.
+    pub(super) fn try_reserve(&self) -> Option<StreamReservation> {
+        (self.is_open() && self.state.active_streams.get() < self.stream_limit()).then(|| {
+            self.state.active_streams.set(self.state.active_streams.get() + 1);
+            StreamReservation(Rc::clone(&self.state))
+        })
+    }
+
+    /// Returns the concurrent stream limit, or 0 if the connection accepts no streams.
+    ///
+    /// Until the first response arrives, this is the limit learned from other connections to the
+    /// same server.
+    fn stream_limit(&self) -> usize {
+        let Some(allowed) = self.state.advertised_stream_limit() else { return 0 };
+        if allowed > 0 && self.state.settings_known.get() {
+            self.max_streams.0.set(allowed);
+        }
+        if allowed == 0 { 0 } else { self.max_streams.0.get() }
+    }
+
+    /// Records that a response has arrived and publishes the server's stream limit for future
+    /// connections.
+    pub(super) fn on_response(&self) {
+        self.state.settings_known.set(true);
+        self.stream_limit();
+    }
+
+    /// Returns the ID of the most recently opened stream. A new exchange gets a higher one.
+    pub(super) fn last_stream_id(&self) -> u32 {
+        self.state.streams.last_id()
+    }
+
+    pub(super) fn streams(&self) -> OpenedStreams {
+        self.state.streams.clone()
+    }
+
+    /// Resolves once the server's stream limit is zero and no stream has been opened after `last`,
+    /// meaning that a queued request would wait forever.
+    ///
+    /// Await this after [`ZERO_STREAMS_TIMEOUT`]. A later stream may belong to the queued request,
+    /// in which case the response timeout applies instead.
+    pub(super) async fn wait_until_stalled(&self, last: u32) {
+        while self.last_stream_id() == last {
+            if self.state.advertised_stream_limit() == Some(0) {
+                return;
+            }
+            tokio::time::sleep(ZERO_STREAMS_TIMEOUT).await;
+        }
+        std::future::pending().await
+    }
+
+    pub(super) fn opened_at(&self) -> Instant {
+        self.state.opened_at
+    }
+
+    pub(super) fn addr(&self) -> Option<SocketAddr> {
+        self.state.addr
+    }
+
+    pub(super) fn expires_at(&self) -> Instant {
+        self.state.expires_at
+    }
+
+    pub(super) fn callee(&self) -> Option<&Callee> {
+        self.state.callee.as_deref()
+    }
+
+    pub(super) fn scheme(&self) -> &Scheme {
+        &self.state.scheme
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        // A fresh handle has no pending stream, so `poll_ready` reports a closed connection
+        // immediately.
+        let readiness = self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
+        !matches!(readiness, Poll::Ready(Err(_)))
+    }
+
+    /// Returns whether the connection is open and either busy or last used within `idle`.
+    pub(super) fn should_keep(&self, idle: Duration) -> bool {
+        self.is_open() && (self.state.active_streams.get() > 0 || self.state.last_used.get().elapsed() < idle)
+    }
+}
+
+impl ConnectionState {
+    /// Returns the server's current stream limit, or `None` if the connection has closed.
+    fn advertised_stream_limit(&self) -> Option<usize> {
+        let connection = self.connection.try_borrow().ok()?;
+        connection.as_ref().map(|connection| connection.max_concurrent_send_streams().min(MAX_STREAMS))
+    }
+}
+
+impl Drop for StreamReservation {
+    fn drop(&mut self) {
+        self.0.active_streams.set(self.0.active_streams.get() - 1);
+        self.0.last_used.set(Instant::now());
+    }
+}

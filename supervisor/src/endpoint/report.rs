@@ -1,0 +1,67 @@
+//! Operator warnings and metrics for the endpoint table.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use nova_daemon::component::Component;
+use nova_daemon::metrics::MetricsSnapshot;
+
+use super::Endpoint;
+use super::rejections::EndpointRejection;
+use super::table::EndpointTable;
+
+/// Maximum endpoints listed individually in warnings. The rest are only counted.
+const MAX_LISTED_ENDPOINTS: usize = 20;
+
+impl Component for EndpointTable {
+    fn name(&self) -> String {
+        "endpoints".to_owned()
+    }
+
+    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+        let mut warnings: Vec<String> = self.load().iter().filter_map(endpoint_warning).collect();
+        warnings.sort();
+        let omitted = warnings.len().saturating_sub(MAX_LISTED_ENDPOINTS);
+        warnings.truncate(MAX_LISTED_ENDPOINTS);
+        if omitted > 0 {
+            warnings.push(format!("{omitted} more endpoints have warnings; run `endpoints` to list them all"));
+        }
+        warnings.extend(self.rejections().source_error());
+        let rejected =
+            self.rejections().list().iter().filter(|rejection| rejection.phase == EndpointRejection::REJECTED).count();
+        if rejected > 0 {
+            warnings.push(format!("rejected endpoints: {rejected}; run `endpoints` for the reasons"));
+        }
+        warnings
+    }
+
+    fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
+        for endpoint in self.load().iter() {
+            let spec = endpoint.spec();
+            let labels: [(&str, &dyn Display); 2] = [("workload", &spec.workload.id), ("pod", &spec.pod_uid)];
+            let (open, memory) = (endpoint.open_connections() as u64, endpoint.memory.used() as u64);
+            metrics.gauge("nova_open_connections", "Open connections in both directions.", &labels, open);
+            metrics.gauge("nova_connection_memory_bytes", "Memory held by connections.", &labels, memory);
+            if let Some(ttl) = endpoint.svid.ttl_secs(SystemTime::now()) {
+                metrics.gauge("nova_svid_seconds_left", "Seconds until the SVID expires.", &labels, ttl);
+            }
+        }
+    }
+}
+
+fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<String> {
+    let spec = endpoint.spec();
+    let prefix = format!("endpoint {} ({})", spec.workload.id, spec.pod_uid);
+    if let Some(status) = endpoint.status.load_full().filter(|status| status.needs_attention) {
+        return Some(format!("{prefix}: {}: {}", status.reason, status.message));
+    }
+    let is_overdue = endpoint.serves_guest() && endpoint.first_contact.is_overdue(Instant::now());
+    is_overdue.then(|| {
+        format!(
+            "{prefix}: the guest has never connected to this instance, so its app cannot make outbound calls \
+             through it; the guest's host_ports must include [guests] host_port, and its VMM's muxer must \
+             have opened that port"
+        )
+    })
+}

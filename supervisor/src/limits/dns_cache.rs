@@ -1,0 +1,174 @@
+//! A per-endpoint DNS cache and lookup rate limit.
+//!
+//! Each endpoint has its own so that it cannot exhaust another's. All threads share it under one
+//! lock, taken once per dial.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use nova_daemon::token_bucket::TokenBucket;
+use tokio::sync::Notify;
+
+/// Maximum cached names. When full, the entry that expires first is evicted.
+const MAX_ENTRIES: usize = 256;
+/// Upper bound on TTLs, so that address changes are picked up within this time.
+const MAX_TTL: Duration = Duration::from_mins(5);
+/// Maximum time a lookup may be delayed by the rate limit.
+const MAX_LOOKUP_DELAY: Duration = Duration::from_secs(20);
+
+/// One endpoint's DNS cache.
+#[derive(Default)]
+pub struct DnsCache {
+    entries: Mutex<HashMap<Arc<str>, CacheEntry>>,
+    lookup_rate: TokenBucket,
+    /// Notified whenever an entry is inserted.
+    inserted: Notify,
+}
+
+/// The result of resolving a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResolvedName {
+    pub addresses: Arc<[IpAddr]>,
+    /// The final CNAME target, if the name is an alias.
+    pub canonical: Option<Arc<str>>,
+}
+
+struct CacheEntry {
+    resolved: ResolvedName,
+    inserted_at: Instant,
+    expires_at: Instant,
+}
+
+impl DnsCache {
+    /// Returns the cached result for `name`, unless it has expired.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<ResolvedName> {
+        self.get_at(name, Instant::now())
+    }
+
+    /// Caches a result for `ttl`, capped at five minutes.
+    pub fn insert(&self, name: &str, resolved: &ResolvedName, ttl: Duration) {
+        self.insert_at(name, resolved, ttl, Instant::now());
+    }
+
+    /// Charges one lookup against `rate` per second and returns how long it must wait, or `None` if
+    /// that is too long.
+    pub(crate) fn charge_lookup(&self, rate: u64) -> Option<Duration> {
+        self.lookup_rate.acquire_within(1, rate, MAX_LOOKUP_DELAY)
+    }
+
+    /// Refunds the charge for a lookup that was not sent.
+    pub(crate) fn refund_lookup(&self, rate: u64) {
+        self.lookup_rate.release(1, rate);
+    }
+
+    /// Waits for another dial's lookup of `name` to complete after `since`.
+    ///
+    /// That result is as fresh as a lookup of our own would be, so its TTL is ignored.
+    pub async fn wait_for_lookup(&self, name: &str, since: Instant) -> ResolvedName {
+        loop {
+            let notified = self.inserted.notified();
+            if let Some(entry) = self.lock().get(name).filter(|entry| entry.inserted_at >= since) {
+                return entry.resolved.clone();
+            }
+            notified.await;
+        }
+    }
+
+    fn get_at(&self, name: &str, now: Instant) -> Option<ResolvedName> {
+        let entries = self.lock();
+        entries.get(name).filter(|entry| now < entry.expires_at).map(|entry| entry.resolved.clone())
+    }
+
+    fn insert_at(&self, name: &str, resolved: &ResolvedName, ttl: Duration, now: Instant) {
+        let mut entries = self.lock();
+        if entries.len() >= MAX_ENTRIES && !entries.contains_key(name) {
+            entries.retain(|_, entry| now < entry.expires_at);
+            let soonest = entries.iter().min_by_key(|(_, entry)| entry.expires_at).map(|(name, _)| Arc::clone(name));
+            if let Some(soonest) = soonest.filter(|_| entries.len() >= MAX_ENTRIES) {
+                entries.remove(&soonest);
+            }
+        }
+        entries.insert(
+            name.into(),
+            CacheEntry { resolved: resolved.clone(), inserted_at: now, expires_at: now + ttl.min(MAX_TTL) },
+        );
+        drop(entries);
+        self.inserted.notify_waiters();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, CacheEntry>> {
+        // No critical section can panic, so poisoning is harmless.
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn resolved_name() -> ResolvedName {
+        ResolvedName { addresses: Arc::new(["1.1.1.1".parse().unwrap()]), canonical: None }
+    }
+
+    #[test]
+    fn honors_ttl_up_to_five_minutes() {
+        let (cache, now) = (DnsCache::default(), Instant::now());
+        cache.insert_at("none.test", &resolved_name(), Duration::ZERO, now);
+        cache.insert_at("short.test", &resolved_name(), SECOND, now);
+        cache.insert_at("long.test", &resolved_name(), SECOND * 86_400, now);
+        let is_cached = |name, after| cache.get_at(name, now + after).is_some();
+        assert!(!is_cached("none.test", Duration::ZERO), "a zero TTL should not be cached");
+        assert!(is_cached("short.test", SECOND / 2) && !is_cached("short.test", SECOND));
+        assert!(is_cached("long.test", SECOND * 299) && !is_cached("long.test", SECOND * 300));
+    }
+
+    #[test]
+    fn evicts_soonest_expiring_entry() {
+        let (cache, now) = (DnsCache::default(), Instant::now());
+        for n in 0..MAX_ENTRIES {
+            cache.insert_at(
+                &format!("{n}.test"),
+                &resolved_name(),
+                SECOND * 10 + SECOND * u32::try_from(n % 200).unwrap(),
+                now,
+            );
+        }
+        cache.insert_at("one-more.test", &resolved_name(), SECOND, now);
+        assert_eq!(cache.lock().len(), MAX_ENTRIES);
+        assert!(cache.get_at("one-more.test", now).is_some());
+        assert_eq!((0..MAX_ENTRIES).filter(|n| cache.get_at(&format!("{n}.test"), now).is_none()).count(), 1);
+    }
+
+    #[test]
+    fn delays_then_denies_excess_lookups() {
+        let (cache, start) = (DnsCache::default(), Instant::now());
+        let delays: Vec<_> = (0..300).map(|_| cache.charge_lookup(10)).collect();
+        // On a slow machine, extra tokens are refilled during the loop.
+        let slack = usize::try_from(start.elapsed().as_millis() / 100).unwrap();
+        let immediate = delays.iter().filter(|delay| **delay == Some(Duration::ZERO)).count();
+        assert!((10..=10 + slack).contains(&immediate), "{immediate}");
+        // 10 per second for 20 s.
+        let delayed = delays.iter().flatten().count() - 10;
+        assert!((200..210 + slack).contains(&delayed), "{delayed}");
+        assert!(delays.contains(&None));
+    }
+
+    #[tokio::test]
+    async fn shares_zero_ttl_result_with_waiters() {
+        let (cache, now) = (DnsCache::default(), Instant::now());
+        let mut waiting = std::pin::pin!(cache.wait_for_lookup("a.test", now));
+        assert!(futures_util::poll!(waiting.as_mut()).is_pending());
+        cache.insert_at("b.test", &resolved_name(), Duration::ZERO, now);
+        assert!(futures_util::poll!(waiting.as_mut()).is_pending());
+        cache.insert_at("a.test", &resolved_name(), Duration::ZERO, now);
+        assert_eq!(waiting.await, resolved_name());
+        let later = cache.wait_for_lookup("a.test", now + SECOND);
+        assert!(futures_util::poll!(std::pin::pin!(later)).is_pending());
+        assert!(cache.get_at("a.test", now).is_none());
+    }
+}

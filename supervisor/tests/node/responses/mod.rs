@@ -1,0 +1,11 @@
+//! Responses from apps and external hosts must arrive complete, unmodified and only at the client
+//! that sent the request.
+
+mod connection_reuse;
+mod expect;
+mod half_closed;
+mod heads;
+mod http1_fallback;
+mod metadata;
+mod stale;
+mod support;

@@ -1,0 +1,245 @@
+//! Admin socket requests and responses.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use nova_daemon::admin::{AdminError, ErrorCode};
+use nova_daemon::audit;
+use nova_daemon::component::ComponentRegistry;
+use nova_profile::OUTAGE_REASONS;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::decider::SyscallDecider;
+use crate::denials::DenialTotal;
+use crate::endpoints::AppIdentity;
+use crate::event::{AuditEvent, SyscallOutcome};
+use crate::guests::{GuestHandler, GuestRegistry};
+
+/// Maximum denials in a response. The most recent are kept.
+const MAX_DENIALS: usize = 200;
+
+/// A request on the admin socket.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum AdminRequest {
+    /// Reports whether the node can decide syscalls.
+    Ready,
+    /// Returns counters and gauges.
+    Metrics,
+    /// Lists endpoints and their profiles.
+    Profiles,
+    /// Lists denied syscalls.
+    Denials,
+    /// Lists syscalls held for approval.
+    Waiting,
+    /// Allows or denies a held syscall.
+    Word {
+        /// The ID reported by `Waiting`.
+        id: u64,
+        allow: bool,
+    },
+    /// Re-evaluates a recorded syscall.
+    Replay {
+        /// The ID of its audit record.
+        id: String,
+    },
+}
+
+/// The state needed to handle admin requests.
+pub(crate) struct AdminState {
+    pub(crate) node: String,
+    pub(crate) components: Arc<ComponentRegistry>,
+    pub(crate) guests: Arc<GuestRegistry>,
+    pub(crate) decider: Arc<SyscallDecider>,
+    /// Path of the audit log.
+    pub(crate) log_path: PathBuf,
+}
+
+/// The response to `Ready`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Readiness {
+    pub(crate) node: String,
+    pub(crate) ready: bool,
+    /// Each required component and its problem, if any.
+    pub(crate) checks: Vec<(String, Option<String>)>,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// An endpoint and its active profile.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct EndpointProfile {
+    #[serde(flatten)]
+    pub(crate) app: AppIdentity,
+    pub(crate) pod_uid: String,
+    pub(crate) connected: bool,
+    /// Without a profile, only syscalls that the seccomp filter allows outright succeed.
+    pub(crate) profile: Option<ActiveProfile>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ActiveProfile {
+    pub(crate) sha256: String,
+    pub(crate) serial: u64,
+    pub(crate) approvals: Vec<String>,
+    pub(crate) since: String,
+}
+
+/// The response to `Denials`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Denials {
+    /// Most recent first.
+    pub(crate) denials: Vec<Denial>,
+    /// For each workload, the command that proposes a profile allowing its denied syscalls.
+    pub(crate) propose: Vec<String>,
+}
+
+/// A group of identical denials for one workload.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Denial {
+    pub(crate) last: String,
+    pub(crate) workload: String,
+    pub(crate) call: String,
+    pub(crate) program: String,
+    pub(crate) reason: String,
+    pub(crate) count: u64,
+    /// ID of the latest audit record, for `replay`.
+    pub(crate) id: String,
+}
+
+/// A recorded syscall with its original and current outcome.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Replay {
+    pub(crate) workload: String,
+    pub(crate) call: String,
+    pub(crate) program: String,
+    pub(crate) then: ReplayOutcome,
+    pub(crate) now: ReplayOutcome,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReplayOutcome {
+    pub(crate) verdict: String,
+    pub(crate) reason: String,
+    pub(crate) profile: String,
+}
+
+impl AdminState {
+    /// Handles a request. May block while searching the audit log.
+    pub(crate) fn handle(&self, request: AdminRequest) -> Result<Value, AdminError> {
+        match request {
+            AdminRequest::Ready => to_json(&self.ready()),
+            AdminRequest::Metrics => to_json(&self.components.collect_metrics()),
+            AdminRequest::Profiles => {
+                to_json(&self.guests.list().iter().map(|guest| self.endpoint_profile(guest)).collect::<Vec<_>>())
+            }
+            AdminRequest::Denials => to_json(&self.denials()),
+            AdminRequest::Waiting => to_json(&self.decider.approvals.calls()),
+            AdminRequest::Word { id, allow } => self.resolve_held(id, allow),
+            AdminRequest::Replay { id } => to_json(&self.replay(&id)?),
+        }
+    }
+
+    fn ready(&self) -> Readiness {
+        let checks: Vec<_> = self.components.required().collect();
+        let ready = checks.iter().all(|(_, problem)| problem.is_none());
+        Readiness { node: self.node.clone(), ready, checks, warnings: self.components.warnings(SystemTime::now()) }
+    }
+
+    fn endpoint_profile(&self, guest: &GuestHandler) -> EndpointProfile {
+        let app = guest.endpoint.app.clone();
+        let profile = self.decider.profile(&app).map(|approved| ActiveProfile {
+            sha256: approved.sha256.to_string(),
+            serial: approved.profile.serial,
+            approvals: approved.approvals.clone(),
+            since: format_time(approved.loaded_at),
+        });
+        EndpointProfile { app, pod_uid: guest.endpoint.pod_uid.to_string(), connected: guest.is_connected(), profile }
+    }
+
+    fn denials(&self) -> Denials {
+        let mut totals = self.guests.denials().newest_first();
+        totals.truncate(MAX_DENIALS);
+        let mut newest: BTreeMap<String, &AppIdentity> = BTreeMap::new();
+        for ((workload, .., reason), total) in &totals {
+            // Denials caused by an outage of this daemon do not belong in a profile.
+            if OUTAGE_REASONS.contains(&reason.as_str()) {
+                continue;
+            }
+            newest.entry(workload.clone()).or_insert(&total.app);
+        }
+        let propose = newest.into_values().filter_map(|app| self.propose_command(app)).collect();
+        let denial = |((workload, call, program, reason), DenialTotal { last_seen: last, id, count, .. })| {
+            let last = format_time(last);
+            Denial { last, workload, call, program, reason, count, id }
+        };
+        Denials { propose, denials: totals.into_iter().map(denial).collect() }
+    }
+
+    /// Returns the command that proposes a profile covering the app's denials.
+    ///
+    /// Returns `None` for an image that was never recorded, since the log has too few of its
+    /// syscalls.
+    fn propose_command(&self, app: &AppIdentity) -> Option<String> {
+        let (from, serial) = self.decider.newest_profile(app);
+        if from.is_none() && !self.decider.is_recording() {
+            return None;
+        }
+        // After an image update, the log also contains the previous image's syscalls.
+        let image = app.image.as_ref().map(|image| format!(" --image {image}")).unwrap_or_default();
+        let from = from.map(|path| format!(" --from {}", path.display())).unwrap_or_default();
+        let (log, AppIdentity { tenant, workload, .. }) = (self.log_path.display(), app);
+        Some(format!(
+            "nova-policy profile propose --log {log} --tenant {tenant} --workload {workload}{image}{from} --serial {serial}"
+        ))
+    }
+
+    fn resolve_held(&self, id: u64, allow: bool) -> Result<Value, AdminError> {
+        if self.decider.approvals.resolve(id, allow) {
+            return Ok(Value::Bool(allow));
+        }
+        let remedy = "run `waiting` to list held syscalls; they are denied once [node] hold expires";
+        Err(AdminError::new(ErrorCode::NotFound, format!("no held syscall with id {id}"), remedy))
+    }
+
+    fn replay(&self, id: &str) -> Result<Replay, AdminError> {
+        let record = audit::find(&self.log_path, "id", id)?;
+        let parsed =
+            AppIdentity::deserialize(&record).and_then(|app| Ok((app, AuditEvent::deserialize(&record)?))).ok();
+        let call = parsed.and_then(|(app, event)| event.to_call().map(|call| (app, event, call)));
+        let (app, event, call) = call.ok_or_else(|| {
+            let remedy = "use the id of an audit record of kind syscall";
+            AdminError::new(ErrorCode::NoDecision, "audit record does not describe a syscall", remedy)
+        })?;
+        let now = self.decider.evaluate(&app, &call);
+        Ok(Replay {
+            workload: app.workload.to_string(),
+            program: event.program().to_owned(),
+            call: event.call.clone(),
+            then: ReplayOutcome { verdict: event.verdict, reason: event.reason, profile: event.profile },
+            now: now.into(),
+        })
+    }
+}
+
+impl From<SyscallOutcome> for ReplayOutcome {
+    fn from(outcome: SyscallOutcome) -> Self {
+        Self {
+            verdict: outcome.verdict.as_str().to_owned(),
+            reason: outcome.reason.to_owned(),
+            profile: outcome.profile.to_string(),
+        }
+    }
+}
+
+fn to_json(response: &impl Serialize) -> Result<Value, AdminError> {
+    let failed =
+        |error| AdminError::new(ErrorCode::Failed, format!("failed to serialize response: {error}"), "report this");
+    serde_json::to_value(response).map_err(failed)
+}
+
+fn format_time(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string()
+}

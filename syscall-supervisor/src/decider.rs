@@ -1,0 +1,181 @@
+//! Decides an app's syscalls according to its profile, failing closed with a reason.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nova_daemon::audit::AuditLog;
+use nova_profile::{Arch, SyscallDecision, SyscallReason};
+use nova_proto::syscalls::{LaunchPlan, PendingCall};
+
+use crate::approval::ApprovalQueue;
+use crate::endpoints::AppIdentity;
+use crate::event::{AuditEvent, SyscallOutcome, Verdict};
+use crate::profiles::{ApprovedProfile, ProfileStore};
+
+/// The errno for denials that do not come from a profile.
+const EPERM: u16 = 1;
+
+/// Reason codes produced by this daemon, in addition to those of [`SyscallReason`].
+pub(crate) mod reason {
+    /// No approved profile is active for the image.
+    pub(crate) const NO_PROFILE: &str = "no_profile";
+    /// An operator approved the held syscall.
+    pub(crate) const ALLOWED_BY_OPERATOR: &str = "allowed_by_operator";
+    /// The audit log is required but unwritable.
+    pub(crate) const LOG_UNWRITABLE: &str = "log_unwritable";
+    /// There are no filters for the guest's architecture.
+    pub(crate) const FOREIGN_ARCH: &str = "foreign_arch";
+    /// The guest denied the syscall itself, because no profile can allow it or the exec target
+    /// could not be inspected.
+    pub(crate) const REFUSED_IN_GUEST: &str = "refused_in_guest";
+    /// The guest denied the syscall because no verdict arrived in time.
+    pub(crate) const UNANSWERED: &str = "unanswered";
+    /// A process other than the VM's VMM connected.
+    pub(crate) const WRONG_PEER: &str = "wrong_peer";
+    /// No valid hello of the expected kind arrived in time.
+    pub(crate) const BAD_HELLO: &str = "bad_hello";
+    /// The boot token does not match the endpoint's.
+    pub(crate) const WRONG_TOKEN: &str = "wrong_token";
+    /// The guest sent a malformed request.
+    pub(crate) const BAD_MESSAGE: &str = "bad_message";
+    /// Events were dropped because the guest's audit log quota was exhausted.
+    pub(crate) const LOG_BUDGET: &str = "log_budget";
+}
+
+/// Makes syscall decisions for all apps on the node.
+pub(crate) struct SyscallDecider {
+    profiles: Arc<ProfileStore>,
+    /// Whether unapproved syscalls are recorded and allowed.
+    record_mode: bool,
+    pub(crate) approvals: ApprovalQueue,
+    /// The audit log, if it is required. Everything is denied while it is unwritable.
+    required_log: Option<AuditLog>,
+}
+
+/// The reason a program may not be launched.
+pub(crate) struct LaunchError {
+    /// The reason code for the audit record.
+    pub(crate) reason: &'static str,
+    /// A human-readable explanation.
+    pub(crate) message: String,
+}
+
+impl SyscallDecider {
+    pub(crate) fn new(
+        profiles: &Arc<ProfileStore>,
+        record_mode: bool,
+        hold: Option<Duration>,
+        required_log: Option<AuditLog>,
+    ) -> Self {
+        Self { profiles: Arc::clone(profiles), record_mode, approvals: ApprovalQueue::new(hold), required_log }
+    }
+
+    /// Returns whether the node is in record mode.
+    pub(crate) fn is_recording(&self) -> bool {
+        self.record_mode
+    }
+
+    /// Returns the active profile for `app`.
+    pub(crate) fn profile(&self, app: &AppIdentity) -> Option<Arc<ApprovedProfile>> {
+        self.profiles.get(app)
+    }
+
+    /// Returns the path of the app's newest profile, active or not, and the serial that its
+    /// successor must use.
+    pub(crate) fn newest_profile(&self, app: &AppIdentity) -> (Option<PathBuf>, u64) {
+        self.profiles.newest(app)
+    }
+
+    /// Returns the launch plan, including the seccomp filter, for a program of `app`.
+    pub(crate) fn launch_plan(&self, app: &AppIdentity, arch: u32) -> Result<LaunchPlan, LaunchError> {
+        if self.is_log_unwritable() {
+            let message = "the syscall supervisor's audit log is unwritable; free up disk space on the node".to_owned();
+            return Err(LaunchError { reason: reason::LOG_UNWRITABLE, message });
+        }
+        let Some(arch) = Arch::from_audit(arch) else {
+            let message = format!("unsupported guest architecture {arch:#x}; use x86-64 or aarch64");
+            return Err(LaunchError { reason: reason::FOREIGN_ARCH, message });
+        };
+        if self.record_mode {
+            return Ok(nova_profile::plan_for_recording(arch));
+        }
+        let approved = self
+            .profile(app)
+            .ok_or_else(|| LaunchError { reason: reason::NO_PROFILE, message: missing_profile_message(app) })?;
+        let hold = self.approvals.hold_timeout().unwrap_or_default().as_millis();
+        Ok(LaunchPlan { hold_ms: u32::try_from(hold).unwrap_or(u32::MAX), ..approved.profile.plan(arch) })
+    }
+
+    /// Decides a syscall, denying it if the required audit log is unwritable.
+    pub(crate) fn decide(&self, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
+        if self.is_log_unwritable() { denial(reason::LOG_UNWRITABLE) } else { self.evaluate(app, call) }
+    }
+
+    /// Evaluates a syscall regardless of the audit log's state.
+    pub(crate) fn evaluate(&self, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
+        if self.record_mode {
+            return to_outcome(&nova_profile::decide_while_recording(call), Verdict::Recorded, "".into());
+        }
+        match self.profile(app) {
+            Some(approved) => to_outcome(&approved.profile.decide(call), Verdict::Allow, Arc::clone(&approved.sha256)),
+            None => denial(reason::NO_PROFILE),
+        }
+    }
+
+    /// Returns whether a denied syscall should be held for approval: the profile does not list it,
+    /// but could.
+    pub(crate) fn should_hold(&self, call: &PendingCall, outcome: &SyscallOutcome) -> bool {
+        let is_unlisted = [SyscallReason::CallNotListed, SyscallReason::ProgramNotListed]
+            .map(SyscallReason::as_str)
+            .contains(&outcome.reason);
+        self.approvals.hold_timeout().is_some() && is_unlisted && nova_profile::could_allow(call)
+    }
+
+    /// Holds a denied syscall until an operator responds or the hold times out.
+    pub(crate) async fn hold_for_approval(
+        &self,
+        app: &AppIdentity,
+        call: &PendingCall,
+        outcome: SyscallOutcome,
+    ) -> SyscallOutcome {
+        let event = AuditEvent::new("syscall", &outcome).with_call(call);
+        if !self.approvals.wait_for_approval(app.workload.as_str(), event).await {
+            return outcome;
+        }
+        // The log may have become unwritable while the syscall was held.
+        if self.is_log_unwritable() {
+            return denial(reason::LOG_UNWRITABLE);
+        }
+        SyscallOutcome { errno: 0, verdict: Verdict::Allow, reason: reason::ALLOWED_BY_OPERATOR, ..outcome }
+    }
+
+    fn is_log_unwritable(&self) -> bool {
+        self.required_log.as_ref().is_some_and(|log| !log.is_writable())
+    }
+}
+
+/// Returns a denial that is not attributed to any profile.
+pub(crate) fn denial(reason: &'static str) -> SyscallOutcome {
+    SyscallOutcome { errno: EPERM, verdict: Verdict::Deny, reason, profile: "".into() }
+}
+
+fn to_outcome(decision: &SyscallDecision, allow_verdict: Verdict, profile: Arc<str>) -> SyscallOutcome {
+    let verdict = if decision.errno == 0 { allow_verdict } else { Verdict::Deny };
+    SyscallOutcome { errno: decision.errno, verdict, reason: decision.reason.as_str(), profile }
+}
+
+/// Explains why `app` has no profile, and how to fix that.
+pub(crate) fn missing_profile_message(app: &AppIdentity) -> String {
+    let AppIdentity { tenant, workload, image } = app;
+    let Some(image) = image else {
+        return format!(
+            "workload {workload} of tenant {tenant} has no image in the endpoints file; set image: sha256:..."
+        );
+    };
+    format!(
+        "no approved syscall profile for workload {workload} of tenant {tenant} with image {image}; run it \
+         on a node in record mode, then use nova-policy profile propose, approve and sign, and put the file \
+         in this node's profile directory"
+    )
+}

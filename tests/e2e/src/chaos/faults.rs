@@ -1,0 +1,260 @@
+//! The three concurrent fault injectors.
+//!
+//! Each one repeatedly shuffles its faults and injects them one by one until the deadline. The
+//! order and all delays derive from the seed.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::context::{ChaosContext, rules};
+use super::history::FaultKind;
+use super::resources;
+use super::rng::SeededRng;
+use crate::lab::files::{A, Workload, X};
+use crate::lab::identities::Identities;
+use crate::lab::instance::SupervisorInstance;
+use crate::lab::node::LabNode;
+use crate::lab::wait_for;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for a restarted pod to serve again while supervisors are being killed.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The slot whose files are on the small tmpfs.
+const SMALL_DISK_SLOT: usize = 1;
+
+#[derive(Clone, Copy)]
+enum SupervisorFault {
+    Kill(usize),
+    KillBoth,
+    FillDisk,
+}
+
+/// Kills and restarts supervisors, and fills the disk of one.
+pub(super) fn inject_supervisor_faults(
+    context: &ChaosContext<'_>,
+    instances: &mut [SupervisorInstance],
+) -> anyhow::Result<()> {
+    let mut faults =
+        [SupervisorFault::Kill(0), SupervisorFault::Kill(1), SupervisorFault::KillBoth, SupervisorFault::FillDisk];
+    inject_until_deadline(context, "supervisors", &mut faults, |fault, rng| match fault {
+        SupervisorFault::Kill(slot) => {
+            kill_supervisor(context, instances, slot)?;
+            sleep(rng.millis(20, 1500));
+            start_supervisor(context, instances, slot)
+        }
+        SupervisorFault::KillBoth => {
+            kill_supervisor(context, instances, 0)?;
+            sleep(rng.millis(0, 300));
+            kill_supervisor(context, instances, 1)?;
+            sleep(rng.millis(0, 500));
+            start_supervisor(context, instances, 0)?;
+            start_supervisor(context, instances, 1)
+        }
+        SupervisorFault::FillDisk => {
+            let (filler, duration) = (instances[SMALL_DISK_SLOT].dir.join("fill"), rng.millis(300, 2000));
+            context.history.record(FaultKind::Other, format!("fill the disk of supervisor {SMALL_DISK_SLOT}"), || {
+                fill_disk(&filler)?;
+                sleep(duration);
+                fs::remove_file(&filler)?;
+                // Unwritten audit records are buffered until the disk has space. A kill before they
+                // are flushed would lose them.
+                wait_for("the audit log is writable again", WAIT_TIMEOUT, || {
+                    resources::admin_query(context.node, SMALL_DISK_SLOT, "ready").map(drop)
+                })
+            })
+        }
+    })
+}
+
+fn kill_supervisor(
+    context: &ChaosContext<'_>,
+    instances: &mut [SupervisorInstance],
+    slot: usize,
+) -> anyhow::Result<()> {
+    context.history.record(FaultKind::Kill(slot), format!("kill supervisor {slot}"), || {
+        instances[slot].kill();
+        Ok(())
+    })
+}
+
+fn start_supervisor(
+    context: &ChaosContext<'_>,
+    instances: &mut [SupervisorInstance],
+    slot: usize,
+) -> anyhow::Result<()> {
+    let program = context.node.artifacts.binary("nova-supervisor");
+    context.history.record(FaultKind::Other, format!("start supervisor {slot}"), || {
+        instances[slot].start(&program, &context.node.identities)
+    })
+}
+
+/// Writes to `path` until the file system is full.
+fn fill_disk(path: &Path) -> anyhow::Result<()> {
+    let (mut file, zeros) = (File::create(path)?, vec![0; 1 << 20]);
+    loop {
+        match file.write_all(&zeros) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(()),
+            Err(error) => return Err(error).context("failed to fill the disk"),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum GuestFault {
+    Restart(Workload),
+    KillAgent,
+    StallLink(Workload),
+    SlowLink(Workload),
+    ExternalLinkDown,
+}
+
+/// Restarts pods, kills the node agent, stalls and slows guest links, and takes the external link
+/// down.
+pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
+    let node = context.node;
+    let mut faults = [
+        GuestFault::Restart(A),
+        GuestFault::Restart(X),
+        GuestFault::KillAgent,
+        GuestFault::StallLink(A),
+        GuestFault::StallLink(X),
+        GuestFault::SlowLink(A),
+        GuestFault::SlowLink(X),
+        GuestFault::ExternalLinkDown,
+    ];
+    inject_until_deadline(context, "guests", &mut faults, |fault, rng| match fault {
+        GuestFault::Restart(workload) => {
+            if workload.id == A.id {
+                context.collect_app_requests()?;
+            }
+            context.history.record(FaultKind::Restart(workload.pod), format!("restart {}", workload.pod), || {
+                node.agent_cli(&["restart", workload.pod])?;
+                wait_for("the pod is serving", BOOT_TIMEOUT, || match node.phase(workload.pod)?.as_str() {
+                    "SERVING" => Ok(()),
+                    other => bail!("{other}"),
+                })
+            })
+        }
+        GuestFault::KillAgent => {
+            let downtime = rng.millis(50, 2000);
+            context.history.record(FaultKind::Other, "kill and restart the node agent".to_owned(), || {
+                node.agent.kill();
+                sleep(downtime);
+                node.agent.restart()?;
+                wait_for("the node agent responds", WAIT_TIMEOUT, || node.agent_cli(&["status"]).map(drop))
+            })
+        }
+        GuestFault::StallLink(workload) => {
+            let duration = rng.millis(200, 2000);
+            context.history.record(FaultKind::Other, format!("stall the link of {}", workload.pod), || {
+                suspend(muxer_pid(node, workload)?, duration)
+            })
+        }
+        GuestFault::SlowLink(workload) => {
+            let interval = rng.millis(20, 80);
+            context.history.record(FaultKind::Other, format!("slow down the link of {}", workload.pod), || {
+                let muxer = muxer_pid(node, workload)?;
+                for _ in 0..20 {
+                    suspend(muxer, interval)?;
+                    sleep(interval);
+                }
+                Ok(())
+            })
+        }
+        GuestFault::ExternalLinkDown => {
+            let duration = rng.millis(200, 1500);
+            context.history.record(FaultKind::Other, "take the external link down".to_owned(), || {
+                node.net.set_outside_link(false)?;
+                sleep(duration);
+                node.net.set_outside_link(true)
+            })
+        }
+    })
+}
+
+/// Returns the PID of a guest's muxer, which carries all its connections. A restarted agent needs a
+/// moment to report it.
+fn muxer_pid(node: &LabNode, workload: Workload) -> anyhow::Result<Pid> {
+    let pid = wait_for("the muxer is running", WAIT_TIMEOUT, || {
+        let pod = node.pod(workload.pod)?;
+        let muxer = pod["pids"].as_array().and_then(|pids| pids.iter().find(|entry| entry[0] == "muxer"));
+        muxer.and_then(|entry| entry[1].as_i64()).context("pod has no muxer process")
+    })?;
+    Ok(Pid::from_raw(i32::try_from(pid)?))
+}
+
+fn suspend(process: Pid, duration: Duration) -> anyhow::Result<()> {
+    kill(process, Signal::SIGSTOP)?;
+    sleep(duration);
+    Ok(kill(process, Signal::SIGCONT)?)
+}
+
+#[derive(Clone, Copy)]
+enum TrustFault {
+    RevokeRule(&'static str),
+    Publish,
+    RotateWorkloads,
+    RotateClients,
+}
+
+/// Revokes and restores rules, republishes the bundle, and rotates workload and client identities.
+pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
+    let node = context.node;
+    let mut faults = [
+        TrustFault::RevokeRule("partner-to-a"),
+        TrustFault::RevokeRule("x-to-a"),
+        TrustFault::RevokeRule("x-to-stub"),
+        TrustFault::RevokeRule("x-to-db"),
+        TrustFault::Publish,
+        TrustFault::RotateWorkloads,
+        TrustFault::RotateClients,
+    ];
+    inject_until_deadline(context, "trust", &mut faults, |fault, rng| match fault {
+        TrustFault::RevokeRule(rule) => {
+            let duration = rng.millis(500, 2500);
+            context.history.record(FaultKind::Other, format!("revoke rule {rule}"), || {
+                node.publish_rules(&rules(Some(rule)))?;
+                sleep(duration);
+                node.publish_rules(&rules(None))
+            })
+        }
+        TrustFault::Publish => context
+            .history
+            .record(FaultKind::Other, "publish a new bundle".to_owned(), || node.publish_rules(&rules(None))),
+        TrustFault::RotateWorkloads => {
+            let Identities::Files(svids) = &node.identities else { bail!("rotation requires file-based SVIDs") };
+            context.history.record(FaultKind::Other, "rotate workload SVIDs to a new CA".to_owned(), || svids.rotate())
+        }
+        TrustFault::RotateClients => {
+            let description = "rotate the external client identity to a new CA".to_owned();
+            context.history.record(FaultKind::Other, description, || context.rotate_client_ca())
+        }
+    })
+}
+
+fn inject_until_deadline<T: Copy>(
+    context: &ChaosContext<'_>,
+    stream: &'static str,
+    faults: &mut [T],
+    mut inject: impl FnMut(T, &mut SeededRng) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut rng = SeededRng::new(context.seed, stream);
+    loop {
+        rng.shuffle(faults);
+        for fault in &*faults {
+            sleep(rng.millis(300, 2000));
+            if Instant::now() >= context.deadline {
+                return Ok(());
+            }
+            inject(*fault, &mut rng)?;
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Options for a test node: its endpoints, rules and supervisor configuration.
+
+use nova_supervisor::identity::DevCa;
+use serde_json::{Value, json};
+
+use crate::yaml_patch;
+
+/// Default endpoints. `NET` stands for the first three octets of the node's subnet, and
+/// `half_close` is added at startup.
+const ENDPOINTS: &str = "
+endpoints:
+  - workload_id: x
+    tenant: t
+    pod_uid: pod-x
+    generation: 1
+    workload_ip: NET.11
+    backend: {hybrid: {file: v.sock}}
+    ports: []
+    state: ready
+    drain_timeout_ms: 8000
+    boot_token: 00000000000000000000000000000011
+    dependencies: [{host: dep.test, port: 5432, guest_ip: 127.0.1.1}, {host: service-a.t.nova, port: 8443, guest_ip: 127.0.1.2}]
+  - workload_id: service-a
+    tenant: t
+    pod_uid: pod-a
+    generation: 1
+    workload_ip: NET.21
+    backend: {hybrid: {file: v.sock}}
+    ports:
+      - {name: https, port: 8443, target_port: 18080, mode: mtls, protocol: http}
+      - {name: raw, port: 5432, target_port: 15432, mode: tcp, protocol: tcp}
+      - {name: wrapped, port: 7443, target_port: 15432, mode: mtls, protocol: tcp}
+    state: ready
+    drain_timeout_ms: 8000
+    boot_token: 00000000000000000000000000000021
+  - workload_id: b
+    tenant: t
+    pod_uid: pod-b
+    generation: 1
+    workload_ip: NET.31
+    backend: {hybrid: {file: v.sock}}
+    ports: [{name: https, port: 8443, target_port: 18080, mode: mtls, protocol: http}]
+    state: ready
+    drain_timeout_ms: 8000
+    boot_token: 00000000000000000000000000000031
+";
+
+/// Default rules, used by most tests.
+pub const RULES: &str = "
+external_cas:
+  - {name: partner-ca, pem_file: partner-ca.pem}
+  - {name: web-ca, pem_file: web-ca.pem}
+rules:
+  - id: x-to-a
+    tenant: t
+    from: {workload: x}
+    to: {workload: service-a, port: https}
+    http: {methods: [GET, HEAD, POST, PUT], paths: ['/v1/orders/**']}
+  - id: partner-to-a
+    tenant: t
+    from: {external_ca: partner-ca, uri: 'spiffe://partner/*'}
+    to: {workload: service-a, port: https}
+    http: {methods: [GET], paths: ['/v1/orders/**']}
+  - id: outside-to-a-raw
+    tenant: t
+    from: {cidr: NET.96/28}
+    to: {workload: service-a, port: raw}
+  - id: x-to-a-wrapped
+    tenant: t
+    from: {workload: x}
+    to: {workload: service-a, port: wrapped}
+  - id: x-to-plain
+    tenant: t
+    from: {workload: x}
+    to: {external: plain.test, port: 8080, addresses: [NET.80/32]}
+    http: {methods: [GET, HEAD, POST, PUT], paths: ['/**']}
+    tls: none
+  - id: x-to-api
+    tenant: t
+    from: {workload: x}
+    to: {external: api.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}
+    http: {methods: [GET, POST], paths: ['/v1/**']}
+  - id: x-to-upgraded
+    tenant: t
+    from: {workload: x}
+    to: {external: up.test, port: 443, ca: web-ca, addresses: [NET.80/32]}
+    http: {methods: [GET], paths: ['/**']}
+  - id: x-to-tcp
+    tenant: t
+    from: {workload: x}
+    to: {external: tcp.test, port: 5432, addresses: [NET.80/32]}
+  - id: x-to-dep
+    tenant: t
+    from: {workload: x}
+    to: {external: dep.test, port: 5432, addresses: [NET.80/32]}
+  - id: b-to-plain
+    tenant: t
+    from: {workload: b}
+    to: {external: plain.test, port: 8080, addresses: [NET.80/32]}
+    http: {methods: [GET, POST], paths: ['/**']}
+    tls: none
+";
+
+/// The supervisor's source of endpoints.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum EndpointSource {
+    /// `endpoints.yaml`, which the supervisor watches.
+    File,
+    /// A fake node agent that serves `endpoints.yaml`. See [`NodeOptions::with_agent`].
+    Agent,
+    /// The test itself, listening on the control socket in the node's directory.
+    Test,
+}
+
+/// Options for starting a test node.
+pub struct NodeOptions {
+    pub rules: String,
+    pub endpoints: String,
+    /// The workload of a dedicated supervisor. With `None`, the supervisor serves all shared
+    /// workloads.
+    pub dedicated: Option<&'static str>,
+    pub source: EndpointSource,
+    /// Number of data-plane threads.
+    pub workers: usize,
+    /// Static DNS entries in addition to the workload and `*.test` names. An empty address removes
+    /// the name.
+    pub hosts: Vec<(String, String)>,
+    /// Whether guest links support half-close. If not, connections are framed.
+    pub half_close: bool,
+    pub lab: bool,
+    /// The supervisor's `RLIMIT_NOFILE`.
+    pub max_fds: Option<u64>,
+    /// The supervisor's `RLIMIT_AS`, in bytes.
+    pub max_address_space: Option<u64>,
+    /// Extra lines for `[identity]`, or the whole section if it starts with `source`.
+    pub identity: String,
+    /// Extra configuration sections.
+    pub sections: String,
+    /// Hook that creates files in the node's directory before the supervisor starts.
+    pub prepare: fn(&std::path::Path, &DevCa),
+    /// The supervisor's `RUST_LOG` filter.
+    pub log: &'static str,
+    /// Environment variables for the supervisor. `DIR` in a value is replaced with the node's
+    /// directory.
+    pub env: Vec<(&'static str, &'static str)>,
+    /// Extra lines for `[policy]`.
+    pub policy: &'static str,
+    /// Extra lines for `[audit]`.
+    pub audit: &'static str,
+    /// Extra lines for `[resolver]`.
+    pub resolver: &'static str,
+}
+
+impl Default for NodeOptions {
+    fn default() -> Self {
+        Self {
+            rules: RULES.to_owned(),
+            endpoints: ENDPOINTS.to_owned(),
+            dedicated: None,
+            source: EndpointSource::File,
+            workers: 2,
+            hosts: Vec::new(),
+            half_close: true,
+            lab: true,
+            max_fds: None,
+            max_address_space: None,
+            identity: String::new(),
+            sections: String::new(),
+            prepare: |_, _| {},
+            log: "warn,nova_supervisor=debug,nova_supervisor::control=warn",
+            env: Vec::new(),
+            policy: "",
+            audit: "",
+            resolver: "",
+        }
+    }
+}
+
+impl NodeOptions {
+    /// Applies a merge patch (RFC 7396) to one rule.
+    pub fn edit_rule(self, id: &str, patch: Value) -> Self {
+        Self { rules: yaml_patch::edit_rule(&self.rules, id, patch), ..self }
+    }
+
+    /// Applies a merge patch (RFC 7396) to one endpoint.
+    pub fn edit_endpoint(self, workload: &str, patch: Value) -> Self {
+        Self { endpoints: yaml_patch::edit_endpoint(&self.endpoints, workload, patch), ..self }
+    }
+
+    /// Returns whether the supervisor should serve `workload`.
+    pub(crate) fn serves(&self, workload: &str) -> bool {
+        let endpoints = yaml_patch::endpoints(&self.endpoints);
+        let Some(entry) = endpoints.iter().find(|entry| entry["workload_id"] == workload) else { return false };
+        (entry["isolation"] == "dedicated").then_some(workload) == self.dedicated
+    }
+
+    /// Adds a port, given as a YAML mapping, to `service-a`.
+    pub fn with_port(self, port: &str) -> Self {
+        let port = yaml_patch::parse(port);
+        let name = port["name"].as_str().unwrap();
+        self.edit_endpoint("service-a", json!({"ports": {name: port}}))
+    }
+}
+
+/// Renders the configuration of the supervisor in `slot`. Slot 1 runs in a subdirectory of slot 0.
+pub(crate) fn render_config(net: &str, options: &NodeOptions, ca_fd: i32, slot: u8) -> String {
+    let text = render_base_config(net, options, ca_fd);
+    if slot == 0 {
+        return text;
+    }
+    let shared_files = ["endpoints.yaml", "novalet.sock", "bundle.tar.gz", "keys.json", "guests"];
+    let in_parent_dir = |text: String, name: &str| text.replace(&format!("\"{name}\""), &format!("\"../{name}\""));
+    shared_files.into_iter().fold(text, in_parent_dir).replacen(
+        "[endpoints]",
+        &format!("slot = {slot}\n[endpoints]"),
+        1,
+    )
+}
+
+fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
+    let mut hosts =
+        vec![("service-a.t.nova".to_owned(), format!("{net}.21")), ("b.t.nova".to_owned(), format!("{net}.31"))];
+    for name in ["plain.test", "api.test", "up.test", "tcp.test", "dep.test"] {
+        hosts.push((name.to_owned(), format!("{net}.80")));
+    }
+    for (name, address) in &options.hosts {
+        hosts.retain(|(existing, _)| existing != name);
+        if !address.is_empty() {
+            hosts.push((name.clone(), address.replace("NET", net)));
+        }
+    }
+    let hosts: Vec<_> = hosts
+        .iter()
+        .map(|(name, addresses)| {
+            let list: Vec<_> = addresses.split(',').map(|address| format!("\"{}\"", address.trim())).collect();
+            format!("\"{name}\" = [{}]", list.join(", "))
+        })
+        .collect();
+    let (policy, audit, resolver) = (options.policy, options.audit, options.resolver.replace("NET", net));
+    let is_complete = options.identity.starts_with("source");
+    let dev = if is_complete { String::new() } else { format!("source = \"dev\"\nca_fd = {ca_fd}\n") };
+    let identity = format!("{dev}{}", options.identity);
+    let sections = options.sections.replace("NET", net);
+    let node = options.dedicated.map(|workload| format!("dedicated = \"{workload}\"\n")).unwrap_or_default();
+    let source = match options.source {
+        EndpointSource::File => "file = \"endpoints.yaml\"".to_owned(),
+        EndpointSource::Agent | EndpointSource::Test => {
+            format!("control = \"novalet.sock\"\nnovalet_uid = {}", nix::unistd::getuid())
+        }
+    };
+    let workers = options.workers;
+    let lab = if options.lab { "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n" } else { "" };
+    format!(
+        "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = {workers}\n{node}[endpoints]\n{source}\n\
+         [policy]\nbundle = \"bundle.tar.gz\"\nkeys = \"keys.json\"\nstore = \"store\"\n{policy}\n\
+         [identity]\n{identity}[guests]\nroot = \"guests\"\n[routes]\nmode = \"none\"\n\
+         [resolver]\nhosts = {{ {} }}\n{resolver}\n[audit]\nfile = \"audit.jsonl\"\n{audit}\n[admin]\nsocket = \"admin.sock\"\n{lab}{sections}",
+        hosts.join(", ")
+    )
+}
