@@ -11,7 +11,7 @@
 #   --start COMMAND       starts it                              (systemctl start nova-supervisor@%)
 #   --within COMMAND      runs a program as the instances run: in their network namespace, and as their user, whose folders they are
 #                         (ip netns exec nova setpriv --reuid=nova --regid=nova --init-groups)
-#   --patience SECONDS    for an instance to be ready            (120)
+#   --timeout SECONDS    for an instance to be ready            (120)
 #   --settle SECONDS      for guests to find a new instance      (5)
 # In paths and commands, % stands for a or b.
 set -eu
@@ -39,7 +39,7 @@ while [ $# -gt 1 ]; do
     --stop) stop=$2 ;;
     --start) start=$2 ;;
     --within) within=$2 ;;
-    --patience) patience=$2 ;;
+    --timeout) patience=$2 ;;
     --settle) settle=$2 ;;
     *) usage ;;
     esac

@@ -134,10 +134,10 @@ impl BrokerError {
             Self::NotASocket => "not_a_socket",
             Self::Denied => "denied",
             Self::Overloaded => "overloaded",
-            Self::UnmanagedDir => "not_ours",
+            Self::UnmanagedDir => "unmanaged_directory",
             Self::Forbidden => "forbidden",
             Self::Failed => "broker_failed",
-            Self::DirFull => "folder_full",
+            Self::DirFull => "directory_full",
         }
     }
 
@@ -160,14 +160,14 @@ impl BrokerError {
             }
             Self::Overloaded => "overloaded: the app is not accepting connections and its listen backlog is full",
             Self::UnmanagedDir => {
-                "not_ours: the directory was not created by the CSI driver; mount the driver's volume, or in \
+                "unmanaged_directory: the directory was not created by the CSI driver; mount the driver's volume, or in \
                  a lab set [sockets] any_file_system"
             }
             Self::Forbidden => {
                 "forbidden: the broker does not serve this user; pass its UID to nova-uds-csi with --supervisor-uid"
             }
             Self::Failed => "broker_failed: the broker failed or did not respond; check the nova-uds-csi log",
-            Self::DirFull => "folder_full: the app has filled its pod's directory; have it remove files",
+            Self::DirFull => "directory_full: the app has filled its pod's directory; have it remove files",
         }
     }
 }

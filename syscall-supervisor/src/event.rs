@@ -45,7 +45,7 @@ pub(crate) struct SyscallOutcome {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct AuditEvent {
-    /// `syscall`, `start`, `connection` or `left_out`.
+    /// `syscall`, `start`, `connection` or `dropped`.
     pub(crate) kind: String,
     /// Hash of the deciding profile.
     pub(crate) profile: String,

@@ -186,7 +186,7 @@ impl Journal {
             if quota.dropped > 0 && (is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL))
             {
                 let mut summary = EventStats::new(AuditEvent::new(
-                    "left_out",
+                    "dropped",
                     &SyscallOutcome { verdict, ..denial(reason::LOG_BUDGET) },
                 ));
                 summary.unwritten = std::mem::take(&mut quota.dropped);
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(sum, 20_000);
         assert_eq!(
             records.last().map(|(kind, _)| kind.as_str()),
-            Some("left_out"),
+            Some("dropped"),
             "the final summary should be written despite the quota"
         );
         assert!((bytes as u64) < 3 * quota, "{bytes}");

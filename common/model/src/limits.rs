@@ -46,7 +46,7 @@ settings! {
         body_timeout: Duration = Duration::from_mins(1), "body_timeout_ms" in TIMEOUT_RANGE_MS;
         /// Longest wait for response headers after the last byte of the request, and longest pause in a response body.
         // LLM calls and gRPC watches are silent for many minutes, and their clients have deadlines of their own.
-        response_timeout: Duration = Duration::from_hours(1), "answer_timeout_ms" in TIMEOUT_RANGE_MS;
+        response_timeout: Duration = Duration::from_hours(1), "response_body_timeout_ms" in TIMEOUT_RANGE_MS;
         /// Largest request body, in bytes, that is buffered to sign it or to replace placeholders in it.
         // The request limits of Amazon Bedrock and other LLM APIs, which take images inline, are 20 to 32 MB.
         max_buffered_body_bytes: usize = 32 << 20, "max_buffered_body_bytes" in 1024..=1 << 30;

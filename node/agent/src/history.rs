@@ -16,7 +16,7 @@ pub enum Step {
     /// The pod's IP is held by another pod or is in cooldown.
     WaitingForIp,
     /// The pod's directories were created.
-    FoldersMade,
+    DirectoriesCreated,
     /// The guest was started.
     GuestStarted,
     /// A guest started by a previous agent process was adopted.

@@ -79,8 +79,8 @@ async fn advances_pod_from_pending_to_running() {
     );
     supervisor.ack(&ready, Phase::Serving).await;
     let status = agent.eventually("pod a to be running", |status| phase(status, "a") == Some(PodPhase::Running)).await;
-    use Step::{FoldersMade, GuestStarted, Healthy, Pending, Ready, Running};
-    assert_eq!(steps(&status, "a"), [FoldersMade, GuestStarted, Pending, Healthy, Ready, Running]);
+    use Step::{DirectoriesCreated, GuestStarted, Healthy, Pending, Ready, Running};
+    assert_eq!(steps(&status, "a"), [DirectoriesCreated, GuestStarted, Pending, Healthy, Ready, Running]);
 }
 
 #[tokio::test]

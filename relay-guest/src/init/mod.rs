@@ -16,7 +16,7 @@
 //! as a service:
 //! wait for pushed config -> lo, workload IP, no IPv6 -> egress sockets, tun0 -> relay, forwarder, CAs -> "ready"
 //!
-//! relay or forwarder exits -> power off, or 70 if `at_end` is `exit`: containers must not run without them
+//! relay or forwarder exits -> power off, or 70 if `on_exit` is `exit`: containers must not run without them
 //! SIGTERM, SIGINT          -> stop the relay -> 0: the service manager decides the machine's fate
 //! ```
 

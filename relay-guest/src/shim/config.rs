@@ -33,7 +33,7 @@ pub struct ForwardConfig {
     pub socket: String,
     /// Milliseconds to wait for the node's verdict before a call is denied.
     #[serde(default = "default_verdict_timeout_ms")]
-    pub answer_ms: u64,
+    pub verdict_timeout_ms: u64,
 }
 
 /// An error reading the forwarder configuration.
@@ -69,7 +69,7 @@ impl ForwardConfig {
             link,
             host_port: default_port(),
             socket: default_socket(),
-            answer_ms: default_verdict_timeout_ms(),
+            verdict_timeout_ms: default_verdict_timeout_ms(),
         }
     }
 
@@ -86,7 +86,7 @@ impl ForwardConfig {
                  {MAX_NAME_LEN} bytes"
             )
         });
-        diagnostics.require((1..=60_000).contains(&config.answer_ms), || "answer_ms must be 1 to 60000".into());
+        diagnostics.require((1..=60_000).contains(&config.verdict_timeout_ms), || "verdict_timeout_ms must be 1 to 60000".into());
         diagnostics.finish()?;
         Ok(config)
     }
@@ -94,7 +94,7 @@ impl ForwardConfig {
     /// Returns the timeout for the node's verdict.
     #[must_use]
     pub fn verdict_timeout(&self) -> Duration {
-        Duration::from_millis(self.answer_ms)
+        Duration::from_millis(self.verdict_timeout_ms)
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
         let config = ForwardConfig::read(text.as_bytes()).unwrap();
         assert_eq!(config, ForwardConfig::new(BootToken([0xa5; 16]), HostLink::Unix { dir: "/x".into() }));
         assert!(!format!("{config:?}").contains("a5a5"));
-        for invalid in [r#""socket": "@""#, r#""answer_ms": 0"#, r#""x": 1"#] {
+        for invalid in [r#""socket": "@""#, r#""verdict_timeout_ms": 0"#, r#""x": 1"#] {
             let text = text.replacen('{', &format!("{{{invalid}, "), 1);
             assert!(ForwardConfig::read(text.as_bytes()).is_err(), "{text}");
         }

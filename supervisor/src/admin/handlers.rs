@@ -72,7 +72,7 @@ fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
         connections: endpoint.open_connections(),
         max_connections: spec.limits.max_connections,
         memory: endpoint.memory.used(),
-        svid_seconds_left: endpoint.svid.ttl_secs(SystemTime::now()),
+        svid_ttl_seconds: endpoint.svid.ttl_secs(SystemTime::now()),
         lacks: missing_resources(state, endpoint),
     }
 }
@@ -103,7 +103,7 @@ fn rejected_view(rejection: EndpointRejection) -> EndpointView {
         connections: 0,
         max_connections: 0,
         memory: 0,
-        svid_seconds_left: None,
+        svid_ttl_seconds: None,
         lacks: Vec::new(),
     }
 }

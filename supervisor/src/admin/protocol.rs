@@ -77,7 +77,7 @@ pub struct EndpointView {
     /// Memory held by the connections, in bytes.
     pub memory: usize,
     /// Seconds until the SVID expires. `None` if there is no SVID.
-    pub svid_seconds_left: Option<u64>,
+    pub svid_ttl_seconds: Option<u64>,
     /// Prerequisites for egress that this instance is missing: `guest` if the guest has never
     /// connected to it, and `credential:<name>` for each credential without a value.
     #[serde(default)]

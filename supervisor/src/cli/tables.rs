@@ -26,7 +26,7 @@ pub(super) fn endpoints(response: &Value) -> Rendered {
         // A rejected update has no workload.
         let has_workload = !view.workload.is_empty();
         let workload = if has_workload { format!("{}.{}", view.workload, view.tenant) } else { String::new() };
-        let svid = view.svid_seconds_left.map(format_duration).unwrap_or_default();
+        let svid = view.svid_ttl_seconds.map(format_duration).unwrap_or_default();
         [workload, pod, view.ip, view.backend, state, view.ports.join(" "), svid, open, format_mebibytes(view.memory)]
     };
     let header = ["workload", "pod", "ip", "backend", "state", "ports", "svid ttl", "open", "memory"];

@@ -44,7 +44,7 @@ impl Component for EndpointTable {
             metrics.gauge("nova_open_connections", "Open connections in both directions.", &labels, open);
             metrics.gauge("nova_connection_memory_bytes", "Memory held by connections.", &labels, memory);
             if let Some(ttl) = endpoint.svid.ttl_secs(SystemTime::now()) {
-                metrics.gauge("nova_svid_seconds_left", "Seconds until the SVID expires.", &labels, ttl);
+                metrics.gauge("nova_svid_ttl_seconds", "Seconds until the SVID expires.", &labels, ttl);
             }
         }
     }

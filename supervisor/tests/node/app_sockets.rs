@@ -274,7 +274,7 @@ fn rejects_unusable_socket_in_isolation() {
 
     let node = start("[sockets]\nroot = \"sockets\"\n");
     let _app = SocketApp::start(&pod_dir(&node), serve_ok);
-    wait_until("the socket is dialed", || explain(&node)["dial"] == "not_ours");
+    wait_until("the socket is dialed", || explain(&node)["dial"] == "unmanaged_directory");
     assert_eq!(node.stage("u").as_deref(), Some("egress only"), "a directory that follows symlinks is unsafe");
     node.edit_endpoint("u", json!({"generation": 2, "backend": {"uds": {"file": "f".repeat(108)}}}));
     let metrics = || {

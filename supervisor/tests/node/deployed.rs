@@ -88,7 +88,7 @@ fn netns_allows_ping_and_disables_forwarding() {
 #[ignore = "root: needs root"]
 fn upgrade_checks_config_as_service_user() {
     let upgrade =
-        "deploy/upgrade/upgrade.sh --config /run/%.toml --installed /run/%/nova-supervisor --patience 0 /run/new || :";
+        "deploy/upgrade/upgrade.sh --config /run/%.toml --installed /run/%/nova-supervisor --timeout 0 /run/new || :";
     let output = run_after_boot(&format!("make_network; make_folders\n{INSTANCES}{upgrade}"));
     assert_eq!(output.matches("configuration is valid\n").count(), 2, "{output}");
     assert!(output.contains("a was not touched, because b could not take over"), "no instance is running: {output}");

@@ -174,7 +174,7 @@ fn checks_sni_of_second_client_hello() {
     let closes =
         node.wait_for_records(2, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
     assert!(
-        closes.iter().all(|record| has_fields(record, &[("detail", "another_name"), ("sni", "evil.test")])),
+        closes.iter().all(|record| has_fields(record, &[("detail", "different_sni"), ("sni", "evil.test")])),
         "{closes:#?}"
     );
     let mut verdicts: Vec<_> = closes.iter().map(|record| record["verdict"].as_str().unwrap()).collect();

@@ -89,7 +89,7 @@ fn rejects_unsolicited_101() {
     link.send(request("GET", "a", 0));
     assert_eq!(read_response(&mut link).unwrap().status, 502);
     node.wait_for_record(|record| {
-        has_fields(record, &[("reason", "upstream_malformed"), ("detail", "unasked_upgrade")])
+        has_fields(record, &[("reason", "upstream_malformed"), ("detail", "unsolicited_upgrade")])
     });
 }
 

@@ -161,7 +161,7 @@ fn restart_replaces_self_signed_ca() {
     assert!(!is_served(&node, &old_ca, INTERCEPTED_HOST));
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
     assert!(
-        has_fields(&record, &[("detail", "ca_not_asked"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]),
+        has_fields(&record, &[("detail", "ca_not_requested"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]),
         "{record}"
     );
     let new_ca = install_trust_update(&mut subscribe_trust(&node, POD_X));

@@ -138,7 +138,7 @@ fn reports_rejected_endpoint_changes() {
     let rejected_row = || rows().as_array().unwrap().iter().find(|row| row["stage"] == "refused").cloned();
     wait_until("the rejected endpoint is listed", || rejected_row().is_some());
     let row = rejected_row().unwrap();
-    assert!(has_fields(&row, &[("pod_uid", POD_A), ("reason", "changed_in_place"), ("phase", "REJECTED")]), "{row}");
+    assert!(has_fields(&row, &[("pod_uid", POD_A), ("reason", "immutable_field"), ("phase", "REJECTED")]), "{row}");
     assert!(row["message"].as_str().is_some_and(|message| message.contains("newer generation")), "{row}");
     assert!(node.warnings().contains("rejected endpoints: 1"), "{}", node.warnings());
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "the previous endpoint keeps serving");

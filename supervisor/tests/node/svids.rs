@@ -47,13 +47,13 @@ fn reports_svid_source_and_ttl() {
     let (agent, _dir, identity) = start_agent();
     let node =
         Node::start_with(NodeOptions { identity: format!("{identity}max_ttl = \"10m\"\n"), ..NodeOptions::default() });
-    let ttl = node.endpoint("b").unwrap()["svid_seconds_left"].as_u64().unwrap();
+    let ttl = node.endpoint("b").unwrap()["svid_ttl_seconds"].as_u64().unwrap();
     assert!((3000..=3600).contains(&ttl), "{ttl}");
     let ready = node.admin(&json!({"op": "ready"})).unwrap();
     assert_eq!((&ready["ready"], &ready["identity"]["source"]), (&json!(true), &json!("spire")), "{ready}");
     assert!(node.warnings().contains("longer than max_ttl (10m)"), "{ready}");
     let metrics = run_command(&node, "metrics");
-    assert!(metrics.contains("nova_svid_seconds_left{workload=\"b\",pod=\"pod-b\"} 3"), "{metrics}");
+    assert!(metrics.contains("nova_svid_ttl_seconds{workload=\"b\",pod=\"pod-b\"} 3"), "{metrics}");
     assert!(metrics.contains("nova_trust_roots_age_seconds "), "{metrics}");
     assert!(run_command(&node, "ready").contains("identity: spire, trust domain nova.test"));
     assert!(run_command(&node, "endpoints").contains(" min "));
@@ -65,7 +65,7 @@ fn reports_svid_source_and_ttl() {
     });
     let row = node.endpoint("b").unwrap();
     let message = row["message"].as_str().unwrap();
-    assert!(message.contains("nova:pod_uid:pod-b") && row["svid_seconds_left"].is_null(), "{row}");
+    assert!(message.contains("nova:pod_uid:pod-b") && row["svid_ttl_seconds"].is_null(), "{row}");
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "other endpoints keep serving");
     agent.stop();
     wait_until("the agent outage is reported", || node.warnings().contains("start the SPIRE agent"));

@@ -413,7 +413,7 @@ fn stops_using_pool_after_svid_expiry() {
     svids::write_pair(node.dir.path(), "x", &node.ca.issue(&id, "x.t.nova", ttl).unwrap());
     let expiry = SystemTime::now() + ttl;
     wait_until("the short-lived SVID is active", || {
-        let remaining = node.endpoint("x").and_then(|row| row["svid_seconds_left"].as_u64());
+        let remaining = node.endpoint("x").and_then(|row| row["svid_ttl_seconds"].as_u64());
         remaining.is_some_and(|remaining| remaining <= ttl.as_secs())
     });
     let mut link = node.connect_proxy(POD_X);

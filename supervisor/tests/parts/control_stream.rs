@@ -186,7 +186,7 @@ async fn reconnects_after_protocol_violation() {
 async fn listens_only_once_ready() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Pending)]).await;
     let status = session.phase("a", 1, Phase::Healthy).await;
-    assert_eq!(status.reason, "waiting_for_order");
+    assert_eq!(status.reason, "waiting_for_ready");
     assert_eq!(node.events.entries(), ["bind a:1 443", "acceptor+ a:1", "route+ 10.64.3.11"]);
     let a = node.endpoint("a");
     assert_eq!(a.stage(), EndpointStage::EgressOnly);

@@ -16,7 +16,7 @@ use super::tables::{BASELINE_SYSCALLS, LIBRARY_DIRS, significant_args};
 use super::{NovaExtension, Profile, Program, VERSION, check};
 
 /// Kind of the audit record that counts dropped records.
-const DROPPED_KIND: &str = "left_out";
+const DROPPED_KIND: &str = "dropped";
 
 /// Reasons that indicate a node failure rather than app behaviour.
 pub const OUTAGE_REASONS: [&str; 2] = ["unanswered", "log_unwritable"];

@@ -138,13 +138,13 @@ fn logs_denials_after_allowed_flood() {
         }
     };
     flood("/bin/app", 0);
-    node.wait_for_record(&["left_out", "\"allow\""]);
+    node.wait_for_record(&["dropped", "\"allow\""]);
     flood("/bin/other", EPERM);
     node.wait_for_record(&["program_not_listed"]);
     wait_until("every denial to be logged or summarized", || {
         node.audit_records(&["\"deny\""]).iter().filter_map(|record| record["count"].as_u64()).sum::<u64>() == 200
     });
-    node.wait_for_record(&["left_out", "\"deny\""]);
+    node.wait_for_record(&["dropped", "\"deny\""]);
 }
 
 #[test]

@@ -92,7 +92,7 @@ impl TestNode {
                 "--start",
                 &format!("echo start-% >> {dir}/orders; rm -f {dir}/%/admin.sock.away"),
             ])
-            .args(["--patience", "0", "--settle", "0"])
+            .args(["--timeout", "0", "--settle", "0"])
             .arg(to)
             .output()
             .unwrap();

@@ -35,7 +35,7 @@ pub(super) fn for_endpoint(endpoint: &Endpoint, scenarios: &[Scenario]) -> Vec<D
         State::Ready => vec![delayed(now, Phase::Serving, "")],
         _ => vec![
             delayed(now, Phase::SvidReady, "guest_refused"),
-            delayed(STEP_DELAY, Phase::Healthy, "waiting_for_order"),
+            delayed(STEP_DELAY, Phase::Healthy, "waiting_for_ready"),
         ],
     }
 }

@@ -191,8 +191,8 @@ mod tests {
             failure: None,
             socket: None,
             pids: Vec::new(),
-            shared_folder: "/".into(),
-            own_folder: "/".into(),
+            shared_dir: "/".into(),
+            private_dir: "/".into(),
         }
     }
 

@@ -307,8 +307,8 @@ impl PodHandle {
             failure: None,
             socket: node.delivery.resolve(placement),
             pids: Vec::new(),
-            shared_folder: dirs.shared.clone(),
-            own_folder: dirs.private.clone(),
+            shared_dir: dirs.shared.clone(),
+            private_dir: dirs.private.clone(),
         });
         let (desired, desired_rx) = watch::channel(desired);
         let task = tokio::spawn(PodActor::new(Arc::clone(node), desired_rx, status, dirs).run());

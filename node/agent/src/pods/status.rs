@@ -50,7 +50,7 @@ pub struct PodStatus {
     /// Name and PID of each of the pod's processes.
     pub pids: Vec<(String, u32)>,
     /// Directory shared with the supervisor.
-    pub shared_folder: PathBuf,
+    pub shared_dir: PathBuf,
     /// Private directory that holds the pod's logs.
-    pub own_folder: PathBuf,
+    pub private_dir: PathBuf,
 }

@@ -99,7 +99,7 @@ pub struct GuestConfig {
     /// Action when the relay exits in service mode. By default a VM powers off and a process guest
     /// exits.
     #[serde(default)]
-    pub at_end: Option<ExitAction>,
+    pub on_exit: Option<ExitAction>,
     /// Extra environment variables for the app. These override the built-in ones.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
@@ -188,7 +188,7 @@ impl GuestConfig {
     pub fn powers_off(&self) -> bool {
         let default_action =
             if matches!(self.link, HostLink::Vsock { .. }) { ExitAction::PowerOff } else { ExitAction::Exit };
-        self.is_service() && self.at_end.unwrap_or(default_action) == ExitAction::PowerOff
+        self.is_service() && self.on_exit.unwrap_or(default_action) == ExitAction::PowerOff
     }
 
     /// Returns whether the app listens on any Unix socket.

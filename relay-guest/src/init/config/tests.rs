@@ -116,13 +116,13 @@ fn validates_service_mode() {
     let service = GuestConfig { command: Vec::new(), is_guest_init: false, app_uid: None, ..sample() };
     assert_eq!(service.validate(), Ok(()));
     assert!(service.powers_off() && !sample().powers_off());
-    assert!(!GuestConfig { at_end: Some(ExitAction::Exit), ..service.clone() }.powers_off());
+    assert!(!GuestConfig { on_exit: Some(ExitAction::Exit), ..service.clone() }.powers_off());
     let process = GuestConfig { link: HostLink::Unix { dir: "/x".into() }, ..service.clone() };
     assert!(process.validate().is_ok() && !process.powers_off());
     for (invalid, message) in [
-        (GuestConfig { at_end: Some(ExitAction::PowerOff), ..process }, "cannot power off"),
+        (GuestConfig { on_exit: Some(ExitAction::PowerOff), ..process }, "cannot power off"),
         (GuestConfig { is_guest_init: true, app_uid: Some(1), ..service.clone() }, "command is empty"),
-        (GuestConfig { at_end: Some(ExitAction::Exit), ..sample() }, "this guest has a command"),
+        (GuestConfig { on_exit: Some(ExitAction::Exit), ..sample() }, "this guest has a command"),
         (GuestConfig { relay_uid: None, ..service.clone() }, "relay_uid is missing"),
         (GuestConfig { ready_timeout_s: 0, ..service }, "ready_timeout_s is 0"),
     ] {

@@ -58,12 +58,12 @@ impl GuestConfig {
         diagnostics.require(!(self.is_guest_init && self.is_service()), || {
             "command is empty: set it, or set is_guest_init to false to run nova-init in service mode".into()
         });
-        diagnostics.require(self.at_end.is_none() || self.is_service(), || {
-            "at_end only applies in service mode, but this guest has a command: remove one of them".into()
+        diagnostics.require(self.on_exit.is_none() || self.is_service(), || {
+            "on_exit only applies in service mode, but this guest has a command: remove one of them".into()
         });
         let is_vm = matches!(self.link, HostLink::Vsock { .. });
-        diagnostics.require(is_vm || self.at_end != Some(ExitAction::PowerOff), || {
-            "at_end is power_off, but a process guest cannot power off: use exit".into()
+        diagnostics.require(is_vm || self.on_exit != Some(ExitAction::PowerOff), || {
+            "on_exit is power_off, but a process guest cannot power off: use exit".into()
         });
         diagnostics.require((1..=MAX_READY_TIMEOUT_S).contains(&self.ready_timeout_s), || {
             format!("ready_timeout_s is {}: must be between 1 and {MAX_READY_TIMEOUT_S}", self.ready_timeout_s)

@@ -13,7 +13,7 @@ use crate::net::stream::Stream;
 /// Content type of a handshake record. No HTTP request starts with this byte.
 pub(crate) const HANDSHAKE: u8 = 0x16;
 /// Audit details of `sni_mismatch`.
-pub(crate) const DIFFERENT_SNI: &str = "another_name";
+pub(crate) const DIFFERENT_SNI: &str = "different_sni";
 pub(crate) const NO_SNI: &str = "no_name";
 pub(crate) const MALFORMED: &str = "hello_malformed";
 pub(crate) const TOO_LONG: &str = "hello_too_long";

@@ -33,7 +33,7 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
 
 /// Audit details explaining why no pod CA can sign for a name.
-const CA_NOT_REQUESTED: &str = "ca_not_asked";
+const CA_NOT_REQUESTED: &str = "ca_not_requested";
 const CA_NOT_COVERING: &str = "ca_not_covering";
 const CA_NOT_INSTALLED: &str = "ca_not_installed";
 

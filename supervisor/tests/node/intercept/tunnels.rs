@@ -58,8 +58,8 @@ fn rejects_sni_mismatch_when_intercepting() {
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let hellos = [
-        ("another_name", client_hello(&config, "evil.test")),
-        ("another_name", ech_hello()),
+        ("different_sni", client_hello(&config, "evil.test")),
+        ("different_sni", ech_hello()),
         ("hello_too_long", oversized_hello()),
     ];
     for (index, (detail, bytes)) in hellos.iter().enumerate() {

@@ -58,7 +58,7 @@ fn allows_only_recorded_behaviour() {
 fn reports_dropped_records() {
     let gap = |workload: &str, count: u64| {
         record("read", |l| {
-            (l["kind"], l["reason"]) = (json!("left_out"), json!("log_budget"));
+            (l["kind"], l["reason"]) = (json!("dropped"), json!("log_budget"));
             (l["workload"], l["count"]) = (json!(workload), json!(count));
             l.as_object_mut().unwrap().retain(|key, _| !["call", "number", "arch"].contains(&key.as_str()));
         })

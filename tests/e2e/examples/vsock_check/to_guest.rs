@@ -160,7 +160,7 @@ async fn init_rejects_non_host_config(fixture: &Fixture) -> CheckResult {
     let config = serde_json::json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": hex::encode(fixture.x.guest.boot_token.0),
         "link": {"vsock": {"host_cid": 2}}, "host_ports": [UNUSED_PORT], "guest_port": STRICT_PORT, "framed": false,
-        "proxy_port": 3129, "relay_uid": 64001, "at_end": "exit",
+        "proxy_port": 3129, "relay_uid": 64001, "on_exit": "exit",
     });
     let config = config.to_string();
     let mut stream = VsockStream::connect(VsockAddr::new(CID_X, CONFIG_PORT)).await.context("failed to connect")?;

@@ -68,7 +68,7 @@ fn search_guest(
             files.extend(memory::open_files(pid)?);
         }
     }
-    for dir in ["own_folder", "shared_folder"] {
+    for dir in ["private_dir", "shared_dir"] {
         files.extend(memory::list_files_recursive(Path::new(pod[dir].as_str().context(dir)?))?);
     }
     let in_files = memory::search_files(search, &files)?;

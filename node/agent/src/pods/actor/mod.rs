@@ -270,7 +270,7 @@ impl PodActor {
                 .admit(placement, generation, &token, &self.node.backend(placement))
                 .map_err(MissingProfileError)?;
         }
-        self.node.history.record(uid, generation, Step::FoldersMade, "");
+        self.node.history.record(uid, generation, Step::DirectoriesCreated, "");
         let ports = &self.node.link_ports(placement);
         let boot = BootSpec { placement, token, ports, dirs: &self.dirs, vmm_user, cid, children, sandbox };
         let guest = self.node.guests.start(&boot).await?;
