@@ -50,7 +50,6 @@ impl Archive {
     }
 
     /// Returns whether an entry exists at `path`.
-    #[must_use]
     pub fn contains(&self, path: &str) -> bool {
         self.entries.contains_key(path)
     }

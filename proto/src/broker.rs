@@ -75,7 +75,6 @@ pub struct MalformedMessageError;
 
 impl BrokerRequest {
     /// Encodes the request as a single message.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let operation = match self.operation {
             BrokerOperation::Dial => 1,
@@ -126,7 +125,6 @@ impl BrokerError {
     ];
 
     /// Returns the code used in metrics and audit records.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Absent => "absent",
@@ -142,7 +140,6 @@ impl BrokerError {
     }
 
     /// Returns the code followed by an explanation and a suggested fix.
-    #[must_use]
     pub fn remedy(self) -> &'static str {
         match self {
             Self::Absent => {
@@ -173,7 +170,6 @@ impl BrokerError {
 }
 
 /// Encodes a response as a single message.
-#[must_use]
 pub fn encode_response(response: Result<(), BrokerError>) -> [u8; RESPONSE_LEN] {
     let outcome = response
         .err()

@@ -35,7 +35,6 @@ pub struct InvalidRecordError;
 impl Record {
     /// Encodes the header. A `Data` length is clamped to [`MAX_PAYLOAD`]; send the remainder in
     /// another record.
-    #[must_use]
     pub fn encode(self) -> [u8; HEADER_LEN] {
         let (kind, len) = match self {
             Self::Data(len) => (0, u16::try_from(len).unwrap_or(u16::MAX)),

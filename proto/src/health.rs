@@ -12,7 +12,6 @@ struct HealthCheckResponse {
 }
 
 /// Returns `true` if `message` is an encoded `HealthCheckResponse` with status `SERVING`.
-#[must_use]
 pub fn is_serving(message: &[u8]) -> bool {
     HealthCheckResponse::decode(message).is_ok_and(|response| response.status == SERVING)
 }

@@ -70,7 +70,6 @@ impl HelloKind {
     }
 
     /// Returns `true` if a guest may send this kind.
-    #[must_use]
     pub fn is_from_guest(self) -> bool {
         (self as u8) < 16
     }
@@ -204,7 +203,6 @@ pub enum HelloStatus {
 
 impl HelloStatus {
     /// Parses a status byte, returning `None` for unknown values.
-    #[must_use]
     pub fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
             0 => Self::Ok,

@@ -44,7 +44,6 @@ pub struct UnknownMessageError;
 
 impl Message {
     /// Encodes the message.
-    #[must_use]
     pub fn encode(self) -> [u8; MESSAGE_LEN] {
         let (kind, echo) = match self {
             Self::Request(echo) => (1, echo),

@@ -38,7 +38,6 @@ macro_rules! name_type {
             }
 
             /// Returns the identifier as a string slice.
-            #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -91,7 +90,6 @@ fn is_image_digest(text: &str) -> bool {
 }
 
 /// Returns `true` if `text` is a SHA-256 digest in canonical form (64 lower-case hex digits).
-#[must_use]
 pub fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
@@ -143,7 +141,6 @@ name_type!(
 
 impl SpiffeId {
     /// Returns the trust domain, without the `spiffe://` scheme.
-    #[must_use]
     pub fn trust_domain(&self) -> &str {
         let rest = self.0.get("spiffe://".len()..).unwrap_or_default();
         rest.split('/').next().unwrap_or_default()
@@ -161,7 +158,6 @@ impl BootToken {
     pub const NONE: Self = Self([0; 16]);
 
     /// Compares in constant time, so that timing does not leak the token to a guest.
-    #[must_use]
     pub fn matches(&self, other: &[u8; 16]) -> bool {
         let is_same = self.0.iter().zip(other).fold(0u8, |acc, (a, b)| acc | (a ^ b)) == 0;
         is_same && *other != Self::NONE.0

@@ -8,6 +8,8 @@
 //! Apart from `framed` (feature `io`), the codecs are sans-io. Parsers accept exactly the
 //! documented format and reject everything else.
 
+#![warn(missing_docs)]
+
 pub mod broker;
 pub mod frame;
 #[cfg(feature = "io")]

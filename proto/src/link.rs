@@ -23,14 +23,12 @@ pub const MAX_HYBRID_LINE_LEN: usize = 32;
 pub const RELAY_READY: &str = "nova-init: relay ready";
 
 /// Returns the request line that asks a hybrid vsock muxer to connect to guest port `port`.
-#[must_use]
 pub fn hybrid_connect(port: u32) -> String {
     format!("CONNECT {port}\n")
 }
 
 /// Parses the port from a hybrid vsock request line (without its line feed). Case-insensitive,
 /// because muxers differ.
-#[must_use]
 pub fn parse_hybrid_connect(line: &[u8]) -> Option<u32> {
     let text = std::str::from_utf8(line).ok()?;
     let (command, port) = text.split_once(' ')?;
@@ -42,7 +40,6 @@ pub fn parse_hybrid_connect(line: &[u8]) -> Option<u32> {
 
 /// Returns `true` if a muxer's response line (without its line feed) is `OK <number>`, which
 /// accepts the connection.
-#[must_use]
 pub fn parse_hybrid_ok(line: &[u8]) -> bool {
     line.strip_prefix(b"OK ")
         .is_some_and(|rest| !rest.is_empty() && rest.len() <= 10 && rest.iter().all(u8::is_ascii_digit))

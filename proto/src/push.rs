@@ -76,7 +76,6 @@ pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, InvalidLengthErro
 
 impl PushResponse {
     /// Encodes the response, truncating a long message at a character boundary.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let (outcome, text) = match self {
             Self::Ready => (0, ""),
@@ -108,7 +107,6 @@ impl PushResponse {
 
 impl PushResponseHeader {
     /// Completes the response with its text. Invalid UTF-8 is replaced.
-    #[must_use]
     pub fn with_text(self, text: &[u8]) -> PushResponse {
         match self.outcome {
             0 => PushResponse::Ready,

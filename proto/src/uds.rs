@@ -98,7 +98,6 @@ impl UdsRejectReason {
     ];
 
     /// Returns the reason code.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Disabled => "disabled",
@@ -135,19 +134,16 @@ impl SocketFile {
     /// Returns the egress socket dedicated to `host:port`, or `None` if its path would be too long.
     ///
     /// Calls on this socket reach that destination regardless of the host that the client names.
-    #[must_use]
     pub fn for_egress(host: &str, port: u16) -> Option<Self> {
         Self::new(&format!("{EGRESS_PREFIX}{host}_{port}.sock")).ok().filter(|file| file.0.len() <= MAX_FILE_NAME_LEN)
     }
 
     /// Returns the name as a string slice.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Returns `true` if apps make outbound calls on this socket, `false` if an app serves on it.
-    #[must_use]
     pub fn is_egress(&self) -> bool {
         self.0.starts_with(EGRESS_PREFIX)
     }
@@ -228,7 +224,6 @@ pub enum Origin<'a> {
 /// first.
 ///
 /// `policies` yields `(name, request)` pairs.
-#[must_use]
 pub fn select_request<'a>(
     annotation: Option<&'a str>,
     policies: impl IntoIterator<Item = (&'a str, &'a str)>,

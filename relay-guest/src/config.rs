@@ -52,19 +52,16 @@ pub struct Dependency {
 
 impl Dependency {
     /// Returns the `host:port` target sent in the hello.
-    #[must_use]
     pub fn target(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
 
     /// Returns the address that the app connects to.
-    #[must_use]
     pub fn listen_addr(&self) -> SocketAddrV4 {
         SocketAddrV4::new(self.guest_ip, self.port)
     }
 
     /// Returns the file name of its egress socket.
-    #[must_use]
     pub fn socket_name(&self) -> String {
         self.socket.clone().unwrap_or_else(|| format!("{}_{}.sock", self.host, self.port))
     }

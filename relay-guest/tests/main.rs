@@ -1,6 +1,6 @@
 //! Integration tests for `nova-init`, `nova-relay` and `nova-shim`.
 
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod app_sockets;
 mod common;

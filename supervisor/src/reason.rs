@@ -143,7 +143,6 @@ pub enum Reason {
 
 impl Reason {
     /// Returns the label used in audit records and metrics.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Rule => "rule",
@@ -215,7 +214,6 @@ impl Reason {
     }
 
     /// Returns the coarser reason that is reported to the client.
-    #[must_use]
     pub fn public(self) -> PublicReason {
         match self {
             Self::Rule | Self::Connect | Self::WouldDeny | Self::Done => PublicReason::Ok,
@@ -323,7 +321,6 @@ pub enum PublicReason {
 
 impl PublicReason {
     /// Returns the HTTP status code.
-    #[must_use]
     pub fn status(self) -> u16 {
         match self {
             Self::Ok => 200,
@@ -344,7 +341,6 @@ impl PublicReason {
     }
 
     /// Returns the gRPC status code.
-    #[must_use]
     pub fn grpc_status(self) -> u16 {
         match self {
             Self::Ok => 0,
@@ -359,7 +355,6 @@ impl PublicReason {
     }
 
     /// Returns the `WWW-Authenticate` challenge for a 401 (RFC 6750, section 3).
-    #[must_use]
     pub fn challenge(self) -> Option<&'static str> {
         match self {
             Self::MissingToken => Some("Bearer realm=\"nova\""),
@@ -370,7 +365,6 @@ impl PublicReason {
 
     /// Like [`PublicReason::message`], but for guests, whose forward proxy supports different
     /// methods.
-    #[must_use]
     pub fn guest_message(self) -> &'static str {
         match self {
             Self::Unsupported => {
@@ -382,7 +376,6 @@ impl PublicReason {
     }
 
     /// Returns the message for the client, including a remedy where there is one.
-    #[must_use]
     pub fn message(self) -> &'static str {
         match self {
             Self::Ok => "",

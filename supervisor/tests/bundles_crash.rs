@@ -3,6 +3,8 @@
 //! This is a separate test binary because a child forked by an unrelated test would hold the
 //! store's lock between `fork` and `exec`.
 
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
+
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;

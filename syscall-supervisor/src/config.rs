@@ -72,7 +72,6 @@ pub(crate) struct AuditConfig {
 
 impl Config {
     /// Returns the vsock port that guests connect to.
-    #[must_use]
     pub fn port(&self) -> u32 {
         self.guests.port
     }

@@ -4,7 +4,7 @@
 //! `table` lists the pairs. CI runs a sample, one test per row; `--all` runs the full table, one test per server.
 //! `cargo xtask transparency` prints the full table.
 
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod clients;
 mod compare;

@@ -16,6 +16,7 @@
 //! The low bit of the owner pointer marks blocks that are zeroed when freed. Threads that handle
 //! secrets set it, because the HTTP and gRPC libraries free their buffers without clearing them.
 
+#![warn(missing_docs)]
 #![allow(unsafe_code, reason = "implements GlobalAlloc; each block states its invariant")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -81,13 +82,11 @@ pub fn with_wipe_on_free<T>(f: impl FnOnce() -> T) -> T {
 
 impl MemoryOwner {
     /// Creates an owner with no allocations.
-    #[must_use]
     pub fn new() -> Self {
         Self(NonNull::from(Box::leak(Box::new(ByteCounter(AtomicIsize::new(OWNER_BIAS))))))
     }
 
     /// Returns the number of bytes currently charged to this owner, including block headers.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         // SAFETY: the counter lives at least as long as the owner.
         let committed = unsafe { self.0.as_ref() }.0.load(Ordering::Relaxed) - OWNER_BIAS;

@@ -35,7 +35,6 @@ const AUTHORITY_INDEX: usize = 1;
 
 /// Returns `true` if an authority received over a Unix socket refers to that socket rather than to
 /// a host.
-#[must_use]
 pub fn is_socket_authority(authority: &[u8]) -> bool {
     // Clients append the port from their URL, if it has one.
     let host = authority.split(|byte| *byte == b':').next().unwrap_or_default();
@@ -110,7 +109,6 @@ impl Default for AuthorityRewriter {
 
 impl AuthorityRewriter {
     /// Creates a rewriter that replaces every authority, for servers that ignore it.
-    #[must_use]
     pub fn rewrite_all() -> Self {
         Self { replace_all: true, ..Self::default() }
     }

@@ -19,7 +19,6 @@ pub struct Backoff {
 
 impl Backoff {
     /// Creates a backoff that starts at `initial` and doubles up to `max`.
-    #[must_use]
     pub fn new(initial: Duration, max: Duration) -> Self {
         Self { initial, max, next: initial, attempt_started: None }
     }

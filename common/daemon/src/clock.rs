@@ -30,13 +30,11 @@ pub struct Deadline(Duration);
 impl Deadline {
     /// Returns the deadline at which the wall clock will read `at`, assuming that it is not
     /// stepped.
-    #[must_use]
     pub fn at(at: SystemTime) -> Self {
         Self(uptime() + at.duration_since(SystemTime::now()).unwrap_or_default())
     }
 
     /// Returns `true` if the deadline has passed.
-    #[must_use]
     pub fn is_expired(self) -> bool {
         uptime() >= self.0
     }

@@ -59,7 +59,6 @@ struct Entry {
 
 impl ComponentRegistry {
     /// Creates a registry. Components are reported to the operator in the given order.
-    #[must_use]
     pub fn new(components: Vec<Arc<dyn Component>>) -> Arc<Self> {
         let to_entry = |component| Entry { component, reload_error: ArcSwapOption::empty() };
         Arc::new(Self(components.into_iter().map(to_entry).collect()))
@@ -74,7 +73,6 @@ impl ComponentRegistry {
     }
 
     /// Returns the reload errors and warnings of all components.
-    #[must_use]
     pub fn warnings(&self, now: SystemTime) -> Vec<String> {
         let entry_warnings = |entry: &Entry| {
             let reload_error = entry.reload_error.load();
@@ -85,7 +83,6 @@ impl ComponentRegistry {
     }
 
     /// Collects the metrics of all components.
-    #[must_use]
     pub fn collect_metrics(&self) -> MetricsSnapshot {
         let mut snapshot = MetricsSnapshot::default();
         self.0.iter().for_each(|entry| entry.component.collect_metrics(&mut snapshot));

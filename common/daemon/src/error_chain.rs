@@ -4,7 +4,6 @@ use std::error::Error;
 
 /// Formats `error` and its sources as `outer: inner`, skipping any source whose message is already
 /// included.
-#[must_use]
 pub fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

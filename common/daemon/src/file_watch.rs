@@ -76,7 +76,6 @@ impl From<&Metadata> for Fingerprint {
 
 /// Returns the current fingerprint of `path`. Follows symlinks, since mounted configuration is
 /// updated by swapping them.
-#[must_use]
 pub fn fingerprint(path: &Path) -> Option<Fingerprint> {
     std::fs::metadata(path).ok().map(|meta| Fingerprint::from(&meta))
 }
@@ -109,7 +108,6 @@ pub fn versions(paths: impl IntoIterator<Item = PathBuf>) -> FileVersions {
 }
 
 /// Returns the current fingerprints of all entries in `dir`, or an empty set if it cannot be read.
-#[must_use]
 pub fn versions_in(dir: &Path) -> FileVersions {
     let mut paths: Vec<_> = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.sort();

@@ -77,7 +77,6 @@ pub fn check_writable(path: &Path) -> io::Result<()> {
 
 /// Suggests a fix for `error`, falling back to `permission_remedy` if the errno has no more
 /// specific one.
-#[must_use]
 pub fn remedy(error: &io::Error, permission_remedy: &'static str) -> &'static str {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::EMFILE) => "out of file descriptors: raise the open file limit",
@@ -90,7 +89,6 @@ pub fn remedy(error: &io::Error, permission_remedy: &'static str) -> &'static st
 }
 
 /// Describes a file type for use in messages, such as `a pipe`.
-#[must_use]
 pub fn describe_type(kind: FileType) -> &'static str {
     match () {
         () if kind.is_file() => "a regular file",

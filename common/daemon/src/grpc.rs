@@ -27,7 +27,6 @@ pub struct UnixConnector {
 impl UnixConnector {
     /// Creates a connector for `socket`, which must be served by root or `uid`. `remedy` is added
     /// to the error if it is not.
-    #[must_use]
     pub fn new(socket: PathBuf, uid: u32, remedy: &'static str) -> Self {
         Self { socket: socket.into(), uid, remedy }
     }

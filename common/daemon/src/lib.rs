@@ -22,6 +22,8 @@
 //! See the `minimal` example for a complete daemon. [`files`], [`report`], [`spelling`] and
 //! [`error_chain`] are available without the `runtime` feature.
 
+#![warn(missing_docs)]
+
 pub mod error_chain;
 pub mod files;
 pub mod report;

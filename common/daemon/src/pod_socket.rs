@@ -36,7 +36,6 @@ pub fn open_dir(root: &Path, pod: &PodUid) -> Result<OwnedFd, BrokerError> {
 }
 
 /// Returns `true` if `dir` is on a `nosymfollow` tmpfs, as the CSI driver creates them.
-#[must_use]
 pub fn is_csi_volume(dir: BorrowedFd<'_>) -> bool {
     fstatfs(dir).is_ok_and(|stat| stat.f_type == TMPFS_MAGIC && stat.f_flags & ST_NOSYMFOLLOW != 0)
 }

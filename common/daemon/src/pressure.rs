@@ -23,13 +23,11 @@ pub struct AcceptPressure(Arc<AtomicUsize>);
 
 impl AcceptPressure {
     /// Returns `true` if no accept loop is backing off.
-    #[must_use]
     pub fn is_clear(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
     /// Creates the backoff state for a new accept loop.
-    #[must_use]
     pub fn accept_loop(&self) -> AcceptBackoff {
         AcceptBackoff { pressure: self.clone(), delay: None }
     }

@@ -72,7 +72,6 @@ pub(crate) fn require_single_thread() -> Result<(), PrivilegeError> {
 }
 
 /// Returns the uid that the process has after [`drop`] with this `run_as`.
-#[must_use]
 pub fn final_uid(run_as: Option<(u32, u32)>) -> u32 {
     run_as.map_or_else(|| geteuid().as_raw(), |(uid, _)| uid)
 }

@@ -85,7 +85,6 @@ impl Report {
     }
 
     /// Returns `true` if further diagnostics would be dropped, so validation can stop early.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.problems.len() >= MAX_DIAGNOSTICS
     }
@@ -98,7 +97,6 @@ impl Report {
     }
 
     /// Returns `true` if there are no diagnostics.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.problems.is_empty()
     }

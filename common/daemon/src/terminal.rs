@@ -25,7 +25,6 @@ pub enum CliError {
 
 impl CliError {
     /// Returns the exit code: 2 for bad input (matching clap's usage errors), otherwise 1.
-    #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         match self {
             Self::BadInput(_) => ExitCode::from(2),
@@ -46,7 +45,6 @@ pub fn print(text: &str) -> Result<(), CliError> {
 }
 
 /// Renders a table with a trailing newline, or `when_empty` if there are no rows.
-#[must_use]
 pub fn table<const N: usize>(header: [&str; N], rows: Vec<[String; N]>, when_empty: &str) -> String {
     if rows.is_empty() {
         return format!("{when_empty}\n");
@@ -63,7 +61,6 @@ pub fn table<const N: usize>(header: [&str; N], rows: Vec<[String; N]>, when_emp
 
 /// Sanitizes a table cell so that text from a guest or client cannot inject terminal escape
 /// sequences. An empty cell becomes `-`.
-#[must_use]
 pub fn cell(text: impl AsRef<str>) -> String {
     let text = text.as_ref();
     if text.is_empty() {

@@ -28,14 +28,12 @@ impl Default for TokenBucket {
 
 impl TokenBucket {
     /// Creates a bucket whose capacity is `window` worth of tokens.
-    #[must_use]
     pub fn with_window(window: Duration) -> Self {
         Self { origin: Instant::now(), full_at: AtomicU64::new(0), capacity_nanos: nanos(window) }
     }
 
     /// Returns the time until the bucket is full again. Exceeds the window if the bucket is
     /// overdrawn.
-    #[must_use]
     pub fn time_to_refill(&self) -> Duration {
         Duration::from_nanos(self.full_at.load(Ordering::Relaxed).saturating_sub(self.now()))
     }
@@ -48,7 +46,6 @@ impl TokenBucket {
 
     /// Like [`Self::acquire`], but acquires nothing and returns `None` if the wait would exceed
     /// `max_wait`.
-    #[must_use]
     pub fn acquire_within(&self, amount: u64, rate: u64, max_wait: Duration) -> Option<Duration> {
         self.acquire_at(self.now(), amount, rate, nanos(max_wait))
     }

@@ -1,5 +1,7 @@
 //! End-to-end test of the `minimal` example daemon, which exercises the crate's public API.
 
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

@@ -127,7 +127,6 @@ impl<G> Endpoint<G> {
     }
 
     /// Returns the endpoint with its guest replaced.
-    #[must_use]
     pub fn with_guest<H>(self, guest: H) -> Endpoint<H> {
         Endpoint {
             workload: self.workload,
@@ -150,7 +149,6 @@ impl<G> Endpoint<G> {
 
 impl Backend {
     /// Returns whether the app runs in a guest rather than on the node.
-    #[must_use]
     pub fn has_guest(&self) -> bool {
         !matches!(self, Self::Uds { .. })
     }
@@ -171,7 +169,6 @@ impl Backend {
 
 impl Dependency {
     /// Returns a diagnostic if one of `others` uses the same guest address and port.
-    #[must_use]
     pub fn check_conflict(&self, others: &[Self]) -> Option<InvalidFieldError> {
         let ip = self.guest_ip?;
         let is_taken = others.iter().any(|other| (other.guest_ip, other.port) == (self.guest_ip, self.port));

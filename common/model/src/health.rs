@@ -66,7 +66,6 @@ impl HealthCheck {
 
 impl HealthPlan {
     /// Combines the plans of several ports by taking the minimum of each setting.
-    #[must_use]
     pub fn strictest(plans: impl IntoIterator<Item = Self>) -> Self {
         let stricter = |a: Self, b: Self| Self {
             interval: a.interval.min(b.interval),

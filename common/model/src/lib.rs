@@ -12,6 +12,8 @@
 //! `endpoints.yaml` configures a node without novalet, and `placements.yaml` configures the
 //! reference node agent. The compiler accepts either.
 
+#![warn(missing_docs)]
+
 mod check;
 mod endpoint;
 mod env;
@@ -156,7 +158,6 @@ fn read_root(reader: &mut Reader<'_>, root: &yaml::Node, table: &mut Table) {
 
 /// Returns whether `text` is a valid name for a credential, owner, external CA or proxy: 1 to 63 of
 /// `a-z`, `0-9` and `-`.
-#[must_use]
 pub fn is_plain_name(text: &str) -> bool {
     let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=63).contains(&text.len()) && text.bytes().all(is_valid_byte)

@@ -60,7 +60,6 @@ settings! {
 
 impl Limits {
     /// Returns a diagnostic if the limits are inconsistent.
-    #[must_use]
     pub fn validate(&self) -> Option<InvalidFieldError> {
         let lacks_lifetime = self.close_at_max_lifetime && self.max_lifetime.is_none();
         let (message, remedy) = ("close_at_max_lifetime requires max_lifetime_ms", "add max_lifetime_ms, or remove it");
@@ -68,7 +67,6 @@ impl Limits {
     }
 
     /// Returns the maximum number of concurrent connections to one external destination.
-    #[must_use]
     pub fn destination_connections(&self) -> usize {
         self.max_destination_connections.unwrap_or(self.max_connections)
     }

@@ -54,7 +54,6 @@ pub enum PortTarget {
 
 impl Port {
     /// Returns a diagnostic for each setting that conflicts with the port's mode or protocol.
-    #[must_use]
     pub fn validate(&self) -> Vec<InvalidFieldError> {
         let (terms, is_http) = (self.mode.properties(), self.protocol != Protocol::Tcp);
         let misplaced = [
@@ -80,7 +79,6 @@ impl Port {
     }
 
     /// Returns diagnostics for a name or number that one of `others` already uses.
-    #[must_use]
     pub fn check_conflicts(&self, others: &[Self]) -> Vec<InvalidFieldError> {
         let name = others.iter().any(|other| other.name == self.name);
         let port = others.iter().any(|other| other.port == self.port);

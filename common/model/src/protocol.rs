@@ -32,7 +32,6 @@ impl Mode {
     pub const NAMES: [(&str, Self); 3] = [("mtls", Self::Mtls), ("tls", Self::Tls), ("tcp", Self::Tcp)];
 
     /// Returns the TLS and authentication properties of this mode.
-    #[must_use]
     pub const fn properties(self) -> ModeProperties {
         match self {
             Self::Mtls => ModeProperties { tls: true, client_certificate: true, tokens: false },
@@ -42,7 +41,6 @@ impl Mode {
     }
 
     /// Returns the mode's name.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         name_of(&Self::NAMES, self)
     }
@@ -67,7 +65,6 @@ impl Protocol {
         [("tcp", Self::Tcp), ("raw", Self::Tcp), ("http", Self::Http), ("grpc", Self::Grpc)];
 
     /// Returns the protocol's primary name.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         name_of(&Self::NAMES, self)
     }

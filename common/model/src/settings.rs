@@ -41,7 +41,6 @@ macro_rules! settings {
             }
 
             /// Returns the settings that differ from their defaults, in configuration file form.
-            #[must_use]
             pub fn written(&self) -> serde_json::Map<String, serde_json::Value> {
                 let (mut written, default) = (serde_json::Map::new(), Self::default());
                 $(if self.$field != default.$field {

@@ -25,20 +25,17 @@ pub struct Workload {
 
 impl Workload {
     /// Returns `<workload>.<tenant>.nova`.
-    #[must_use]
     pub fn dns_name(&self) -> String {
         format!("{}.{}.nova", self.id, self.tenant)
     }
 
     /// Returns every name that callers may use, the fully qualified one first. This is the single
     /// source of names for rules, targets and explanations.
-    #[must_use]
     pub fn names(&self) -> [String; 2] {
         [self.dns_name(), self.id.to_string()]
     }
 
     /// Looks up a port by name.
-    #[must_use]
     pub fn port(&self, name: &str) -> Option<&Port> {
         self.ports.iter().find(|port| port.name.as_str() == name)
     }
@@ -70,7 +67,6 @@ pub fn spiffe_id(trust_domain: &str, tenant: &TenantId, workload: &WorkloadId) -
 }
 
 /// Returns the tenant in `identity`, or `None` if it is not an identity of `workload`.
-#[must_use]
 pub fn tenant_of(identity: &SpiffeId, workload: &WorkloadId) -> Option<TenantId> {
     let tenant = TenantId::new(identity.as_str().split('/').nth(4)?).ok()?;
     (spiffe_id(identity.trust_domain(), &tenant, workload).as_ref() == Ok(identity)).then_some(tenant)

@@ -51,13 +51,11 @@ struct Rejections {
 
 impl SocketStatus {
     /// Returns the file name of the socket that supervisors deliver to.
-    #[must_use]
     pub fn file(&self) -> Option<String> {
         self.path.as_deref().and_then(Path::file_name).map(|name| name.to_string_lossy().into_owned())
     }
 
     /// Returns a human-readable explanation if the request was rejected.
-    #[must_use]
     pub fn rejection_message(&self) -> Option<String> {
         let Self { asked: requested, path, reason, remedy, .. } = self;
         path.is_none().then(|| format!("not delivering to socket {requested}: {reason}; {remedy}"))
@@ -66,7 +64,6 @@ impl SocketStatus {
 
 impl SocketDelivery {
     /// Creates a resolver for sockets under `root`.
-    #[must_use]
     pub fn new(root: Option<PathBuf>) -> Self {
         Self { root, rejections: Mutex::default() }
     }
@@ -109,7 +106,6 @@ impl SocketDelivery {
     }
 
     /// Returns the number of pods rejected so far for each reason, including zeros.
-    #[must_use]
     pub fn rejection_counts(&self) -> BTreeMap<String, u64> {
         let rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
         let count =

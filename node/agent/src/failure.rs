@@ -42,7 +42,6 @@ impl FailureReason {
     ];
 
     /// Returns the reason code used in reports and admin responses.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::InvalidSpec => "invalid_spec",

@@ -99,7 +99,6 @@ pub async fn serve<T: Future<Output = ()> + Send + 'static>(
 }
 
 /// Returns whether the peer of `stream` runs as one of `uids`.
-#[must_use]
 pub fn peer_is_one_of(stream: &UnixStream, uids: &[u32]) -> bool {
     stream.peer_cred().is_ok_and(|peer| uids.contains(&peer.uid()))
 }

@@ -23,7 +23,6 @@ struct FileStamp {
 
 impl FileWatch {
     /// Starts watching `path`, treating its current contents as loaded.
-    #[must_use]
     pub fn new(path: &Path) -> Self {
         let current = stamp(path);
         Self { path: path.to_path_buf(), loaded: current, last: current }

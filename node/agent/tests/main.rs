@@ -1,6 +1,6 @@
 //! Integration tests for the node agent.
 
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod agent;
 mod common;

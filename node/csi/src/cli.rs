@@ -54,7 +54,6 @@ struct Options {
 }
 
 /// Parses the command line and runs the driver or an admin query.
-#[must_use]
 pub fn run() -> ExitCode {
     dispatch(Options::parse()).unwrap_or_else(|error| {
         eprintln!("{error}");

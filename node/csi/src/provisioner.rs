@@ -67,7 +67,6 @@ pub enum ProvisionError {
 
 impl VolumeProvisioner {
     /// Returns the directory of `pod`, which depends only on its UID.
-    #[must_use]
     pub fn dir(&self, pod: &PodUid) -> PathBuf {
         self.root.join(pod.as_str())
     }

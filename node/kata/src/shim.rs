@@ -50,7 +50,6 @@ pub enum GuestLocation {
 
 impl GuestLocation {
     /// Returns the address of a port in the guest.
-    #[must_use]
     pub fn port(&self, port: u32) -> GuestAddress {
         let transport = match self {
             Self::Vsock { cid } => Transport::Vsock(*cid),

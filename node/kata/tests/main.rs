@@ -1,6 +1,6 @@
 //! Integration tests for `nova-kata`.
 
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod cni;
 mod deploy;

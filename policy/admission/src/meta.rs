@@ -25,7 +25,6 @@ pub struct Metadata {
 impl Metadata {
     /// Returns whether the object is being deleted. Controllers must still be able to update it to
     /// remove finalizers.
-    #[must_use]
     pub fn is_deleting(&self) -> bool {
         self.deletion_timestamp.is_some()
     }

@@ -27,7 +27,6 @@ impl RejectReason {
     }
 
     /// Returns the metric label value.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Socket(reason) => reason.as_str(),
@@ -56,7 +55,6 @@ impl Rejection {
 
     /// Describes an invalid socket `request` found in `key`. `driver` is the CSI driver name to
     /// suggest.
-    #[must_use]
     pub fn for_request(key: &str, request: &str, reason: uds::UdsRejectReason, driver: &str) -> Self {
         let (volume, file) = request.split_once('/').unwrap_or((request, ""));
         let remedy = format!("declare it as csi: {{driver: {driver}}}, and set spec.securityContext.fsGroup");

@@ -36,7 +36,6 @@ impl ObjectKind {
     pub const ALL: [Self; 2] = [Self::Pod, Self::Policy];
 
     /// Returns the Kubernetes kind name.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Pod => "Pod",
@@ -165,7 +164,6 @@ fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, ReviewErr
 
 impl Verdict {
     /// Returns the `AdmissionReview` response.
-    #[must_use]
     pub fn to_json(&self) -> Value {
         let mut response = json!({"uid": self.uid, "allowed": self.rejection.is_none()});
         if let Some(rejection) = &self.rejection {

@@ -150,7 +150,6 @@ async fn serve_connection(
 
 impl Webhook {
     /// Creates a webhook that validates against `cluster`.
-    #[must_use]
     pub fn new(cluster: ClusterConfig) -> Self {
         let outcomes = || RejectReason::all().map(RejectReason::as_str).chain([ALLOWED]);
         let zeros = ObjectKind::ALL.into_iter().flat_map(|kind| outcomes().map(move |outcome| ((kind, outcome), 0)));

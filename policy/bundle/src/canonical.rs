@@ -60,7 +60,6 @@ impl Json {
     }
 
     /// Serializes the value in canonical form.
-    #[must_use]
     pub fn to_canonical(&self) -> String {
         let mut out = String::new();
         self.write(&mut out);
@@ -68,7 +67,6 @@ impl Json {
     }
 
     /// Returns a string's contents without quotes, or the canonical form of any other value.
-    #[must_use]
     pub fn to_plain(&self) -> String {
         match self {
             Self::String(text) => text.clone(),

@@ -31,7 +31,6 @@ pub enum DetachedError {
 
 impl DetachedError {
     /// Returns the stable, machine-readable error code.
-    #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Malformed(_) => "bad_form",

@@ -104,7 +104,6 @@ pub enum BundleError {
 
 impl BundleError {
     /// Returns the stable error code used in logs, metrics and JSON output.
-    #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::TooLarge(_) => "too_large",

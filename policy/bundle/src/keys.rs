@@ -37,7 +37,6 @@ impl VerifyKeys {
     }
 
     /// Serializes the keys in the form that [`Self::from_json`] accepts.
-    #[must_use]
     pub fn to_json(&self) -> String {
         serde_json::to_string_pretty(&self.0).unwrap_or_default()
     }
@@ -48,7 +47,6 @@ impl VerifyKeys {
     }
 
     /// Returns `true` if there is a key with this ID.
-    #[must_use]
     pub fn contains(&self, id: &str) -> bool {
         self.0.contains_key(id)
     }
@@ -154,7 +152,6 @@ impl SigningKey {
     }
 
     /// Returns the JOSE name of the key's algorithm.
-    #[must_use]
     pub fn algorithm(&self) -> &'static str {
         match self.algorithm {
             Algorithm::ES256 => "ES256",

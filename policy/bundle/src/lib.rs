@@ -8,6 +8,8 @@
 //! digests, and be scoped to the node. Delta bundles, duplicate names or JSON members, dot
 //! segments, expired bundles and rollbacks are rejected.
 
+#![warn(missing_docs)]
+
 mod archive;
 pub mod canonical;
 pub mod detached;

@@ -84,20 +84,17 @@ impl Manifest {
     }
 
     /// Returns the bundle's monotonically increasing serial.
-    #[must_use]
     pub fn serial(&self) -> Option<u64> {
         self.metadata.get("serial").and_then(Value::as_u64)
     }
 
     /// Returns the bundle's expiry time, in Unix seconds.
-    #[must_use]
     pub fn expires(&self) -> Option<u64> {
         self.metadata.get("expires").and_then(Value::as_u64)
     }
 
     /// Returns the workload whose dedicated supervisor this bundle is for, or `None` if any
     /// supervisor of the node may load it.
-    #[must_use]
     pub fn only(&self) -> Option<&str> {
         self.metadata.get("only").and_then(Value::as_str)
     }

@@ -50,32 +50,27 @@ pub struct VerifiedBundle {
 
 impl VerifiedBundle {
     /// Returns the bundle's manifest.
-    #[must_use]
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
     /// Returns the ID of the key that signed the bundle.
-    #[must_use]
     pub fn key_id(&self) -> &str {
         &self.key_id
     }
 
     /// Returns the expiry time in Unix seconds: the earlier of the token's `exp` and the manifest's
     /// `metadata.expires`.
-    #[must_use]
     pub fn expires(&self) -> Option<u64> {
         self.expires
     }
 
     /// Returns the hex-encoded SHA-256 of the compressed bundle.
-    #[must_use]
     pub fn sha256(&self) -> &str {
         &self.sha256
     }
 
     /// Returns the merged data documents as canonical JSON.
-    #[must_use]
     pub fn data_json(&self) -> String {
         self.data.to_canonical()
     }

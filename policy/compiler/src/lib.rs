@@ -10,6 +10,8 @@
 //! The decision core (`path`, `host`, `input`, `engine`, `explain`) does not use Tokio, a clock or
 //! logging. Callers pass in the current time.
 
+#![warn(missing_docs)]
+
 pub mod compile;
 pub mod import;
 pub mod publish;

@@ -26,7 +26,6 @@ pub enum EngineKind {
 }
 
 /// Returns whether a file with this name is significant in a bundle.
-#[must_use]
 pub fn is_bundle_file(name: &str) -> bool {
     let base = name.rsplit('/').next().unwrap_or(name);
     let reserved = [".manifest", ".signatures.json", VECTORS_FILE, WASM_FILE];

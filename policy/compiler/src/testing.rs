@@ -1,8 +1,6 @@
 //! Unit test helpers that turn rules and workloads into a loaded policy by way of a real signed
 //! bundle.
 
-#![allow(clippy::panic, reason = "tests abort by panicking")]
-
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys, VerifyOptions};
 use nova_daemon::report::Report;
 use nova_engine::condition::MAX_PATHS;

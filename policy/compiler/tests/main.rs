@@ -1,6 +1,6 @@
 //! Integration tests for `nova-policy`.
 
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod bundle_vectors;
 mod cli;

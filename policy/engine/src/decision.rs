@@ -81,7 +81,6 @@ pub enum DecisionReason {
 
 impl DecisionReason {
     /// Returns the code used in logs and metrics.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Rule => "rule",

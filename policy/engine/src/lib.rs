@@ -8,6 +8,8 @@
 //!
 //! This crate does no I/O, reads no clock and does not log. Callers pass the time in.
 
+#![warn(missing_docs)]
+
 pub mod condition;
 pub mod data;
 pub mod decision;

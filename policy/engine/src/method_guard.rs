@@ -27,7 +27,6 @@ pub enum MethodError {
 
 impl MethodError {
     /// Returns the machine-readable error code.
-    #[must_use]
     pub fn code(self) -> &'static str {
         match self {
             Self::Forbidden => "method_never_carried",
@@ -84,7 +83,6 @@ pub struct NormalizedName<'a>(Cow<'a, str>);
 
 impl<'a> NormalizedName<'a> {
     /// Normalizes `name`, which must already be lowercase.
-    #[must_use]
     pub fn new(name: &'a str) -> Self {
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';
         Self(if name.contains(is_separator) {
@@ -105,7 +103,6 @@ impl Deref for NormalizedName<'_> {
 
 /// Returns whether a header, given as a [`NormalizedName`], makes frameworks execute a method other
 /// than the authorized one.
-#[must_use]
 pub fn is_override_header(name: &str) -> bool {
     matches!(name, "x-http-method-override" | "x-http-method" | "x-method-override")
 }

@@ -23,7 +23,6 @@ macro_rules! kinds {
             pub const ALL: &[Self] = &[$(Self::$kind),*];
 
             /// Returns the name used in JSON.
-            #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$kind => $name,)*

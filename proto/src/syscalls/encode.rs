@@ -52,7 +52,6 @@ impl Writer {
 
 impl SyscallRequest {
     /// Encodes the request, including its length header.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Start { id, arch } => {
@@ -93,7 +92,6 @@ fn encode_call(call: &PendingCall) -> Vec<u8> {
 
 impl SyscallResponse {
     /// Encodes the response, including its length header.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Plan { id, plan: LaunchPlan { filters, executable_paths, hold_ms } } => Writer::new(kind::PLAN)

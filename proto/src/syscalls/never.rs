@@ -29,7 +29,6 @@ pub struct NamedSyscall {
 
 impl NamedSyscall {
     /// Returns the syscall number on `arch`, or `None` if the syscall does not exist there.
-    #[must_use]
     pub fn number(&self, arch: u32) -> Option<u32> {
         let number = match arch {
             X86_64 => self.x86_64,
@@ -168,7 +167,6 @@ impl ArgumentCondition {
 }
 
 /// Returns the errno if the syscall is always denied, or `None` if the profile decides.
-#[must_use]
 pub fn denial_errno(arch: u32, number: u32, registers: &[u64; 6]) -> Option<u16> {
     let is_match = |call: &NamedSyscall| call.number(arch) == Some(number);
     let guard = GUARDS.iter().find(|guard| is_match(&guard.call) && guard.condition.matches(registers));

@@ -23,7 +23,6 @@ const JAVA_OPTIONS_VAR: &str = "JAVA_TOOL_OPTIONS";
 const PASSWD_PATH: &str = "/etc/passwd";
 
 /// Renders the hosts file. The guest has no resolver, so the proxy resolves all other names.
-#[must_use]
 pub fn render_hosts(config: &GuestConfig) -> String {
     let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.workload);
     for dependency in &config.dependencies {
@@ -43,7 +42,6 @@ pub fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
 
 /// Builds the app's environment from the built-in variables and the configured overrides. Nothing
 /// is inherited.
-#[must_use]
 pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap<String, String> {
     let http = format!("http://127.0.0.1:{}", config.proxy_port);
     // `127.0.0.1` is listed separately for clients that do not support CIDR ranges.

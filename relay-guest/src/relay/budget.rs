@@ -27,7 +27,6 @@ pub struct ConnectionPermit {
 
 impl ConnectionBudget {
     /// Creates a budget of `max` connections.
-    #[must_use]
     pub fn new(max: usize) -> Self {
         let direction = max - RESERVED.min(max / 4);
         Self {

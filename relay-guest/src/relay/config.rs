@@ -144,7 +144,6 @@ impl RelayConfig {
     }
 
     /// Returns the lowest port below 1024 that the relay or the app listens on.
-    #[must_use]
     pub fn lowest_privileged_port(&self) -> Option<u16> {
         let tcp = self.ingress.iter().filter_map(|ingress| match ingress {
             IngressTarget::Tcp(port) => Some(*port),

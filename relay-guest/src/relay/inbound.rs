@@ -52,7 +52,6 @@ pub struct IngressTargets {
 
 impl IngressTargets {
     /// Takes the targets from the relay's configuration.
-    #[must_use]
     pub fn new(config: &RelayConfig) -> Self {
         Self {
             token: config.boot_token,

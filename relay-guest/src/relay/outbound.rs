@@ -75,7 +75,6 @@ impl Listener {
 
 impl Outbound {
     /// Creates a forwarder for `listener`.
-    #[must_use]
     pub fn new(listener: Listener, purpose: Purpose, slots: Arc<SupervisorSlots>, budget: ConnectionBudget) -> Self {
         Self { listener, purpose: Arc::new(purpose), slots, budget }
     }

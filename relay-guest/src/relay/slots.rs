@@ -100,20 +100,17 @@ impl LogThrottle {
 
 impl SupervisorSlots {
     /// Creates a slot for each of `ports`, without connecting.
-    #[must_use]
     pub fn new(link: HostLink, token: BootToken, framed: bool, ports: &[u32]) -> Self {
         let slot = |port: &u32| Slot { port: *port, alive: AtomicBool::new(false), open: Arc::default() };
         Self { link, token, framed, slots: ports.iter().map(slot).collect(), round_robin: AtomicUsize::new(0) }
     }
 
     /// Returns whether connections are framed.
-    #[must_use]
     pub fn framed(&self) -> bool {
         self.framed
     }
 
     /// Returns the number of instances.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.slots.len()
     }

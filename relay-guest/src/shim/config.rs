@@ -62,7 +62,6 @@ fn default_verdict_timeout_ms() -> u64 {
 
 impl ForwardConfig {
     /// Creates a configuration with defaults for all other fields.
-    #[must_use]
     pub fn new(boot_token: BootToken, link: HostLink) -> Self {
         Self {
             boot_token,
@@ -86,13 +85,14 @@ impl ForwardConfig {
                  {MAX_NAME_LEN} bytes"
             )
         });
-        diagnostics.require((1..=60_000).contains(&config.verdict_timeout_ms), || "verdict_timeout_ms must be 1 to 60000".into());
+        diagnostics.require((1..=60_000).contains(&config.verdict_timeout_ms), || {
+            "verdict_timeout_ms must be 1 to 60000".into()
+        });
         diagnostics.finish()?;
         Ok(config)
     }
 
     /// Returns the timeout for the node's verdict.
-    #[must_use]
     pub fn verdict_timeout(&self) -> Duration {
         Duration::from_millis(self.verdict_timeout_ms)
     }

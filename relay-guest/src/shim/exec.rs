@@ -74,7 +74,6 @@ pub enum ExecError {
 
 impl ExecError {
     /// Returns the exit code that a shell would use for this error.
-    #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::NotFound(_) => NOT_FOUND,

@@ -93,7 +93,6 @@ impl Diagnostics {
 }
 
 /// Formats an error with its chain of sources.
-#[must_use]
 pub fn error_chain(error: impl Error) -> String {
     error_chain::format_error_chain(&error)
 }

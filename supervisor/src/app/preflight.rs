@@ -22,7 +22,6 @@ use crate::net::run_dir::RunDir;
 use crate::policy::bundles::BundleStore;
 
 /// Returns every configuration error, each with its section and a remedy.
-#[must_use]
 pub fn diagnostics(config: &Config) -> Vec<String> {
     // An inherited descriptor can be read only once, so substitute a new CA for the one that it
     // holds.
@@ -54,7 +53,6 @@ pub(super) fn check_files(config: &Config) -> Vec<String> {
 
 /// Returns the reasons why startup would reject this user, kernel or run directory. Call this with
 /// the privileges that startup would have.
-#[must_use]
 pub fn check_confinement(config: &Config) -> Vec<String> {
     let uid = privileges::final_uid(config.node.run_as);
     // Apps can see the UID of the process that connects or writes to their socket.
@@ -67,7 +65,6 @@ pub fn check_confinement(config: &Config) -> Vec<String> {
 
 /// Returns the reason why startup would reject this process's network namespace. Call this with the
 /// privileges that startup would have.
-#[must_use]
 pub fn check_network_namespace(config: &Config) -> Option<String> {
     let result = match &config.routes {
         RouteConfig::Managed { .. } => ensure_isolated_namespace().and_then(|()| ensure_forwarding_disabled()),
@@ -79,7 +76,6 @@ pub fn check_network_namespace(config: &Config) -> Option<String> {
 
 /// Lists the entries of the endpoints file that would not be served, each with the reason. These
 /// are only warnings, since the supervisor starts and serves the rest.
-#[must_use]
 pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     let EndpointSource::File { path } = &config.endpoints else { return Vec::new() };
     // An unusable file or identity source is an error, which `diagnostics` reports.
@@ -94,7 +90,6 @@ pub fn unserved_endpoints(config: &Config) -> Vec<String> {
 }
 
 /// Like [`unserved_endpoints`], for placements that a node agent will turn into endpoints.
-#[must_use]
 pub fn unserved_placements(config: &Config, file: &Path, table: &Table) -> Vec<String> {
     let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(error_chain)) else { return Vec::new() };
     let unserved_reasons = |placement: &Placement| {

@@ -33,18 +33,15 @@ impl Entry {
     }
 
     /// Returns the decision ID that is reported to the client.
-    #[must_use]
     pub fn decision_id(&self) -> &str {
         &self.event.decision_id
     }
 
     /// Returns the endpoint's spec as of the time the record was opened.
-    #[must_use]
     pub fn endpoint(&self) -> &EndpointSpec {
         &self.event.endpoint
     }
 
-    #[must_use]
     pub fn pod_uid(&self) -> &PodUid {
         &self.event.endpoint.pod_uid
     }
@@ -139,7 +136,6 @@ impl Entry {
     }
 
     /// Returns the text passed to [`Entry::set_fault`], or an empty string.
-    #[must_use]
     pub fn fault_text(&self) -> &str {
         &self.event.fault
     }

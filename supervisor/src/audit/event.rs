@@ -46,7 +46,6 @@ pub enum Verdict {
 
 impl Verdict {
     /// Returns the label used in audit records and metrics.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Allow => "allow",
@@ -145,7 +144,6 @@ pub struct AuditEvent {
 
 impl AuditEvent {
     /// Creates a record for `endpoint` that defaults to a denial with [`Reason::Aborted`].
-    #[must_use]
     pub fn new(kind: RecordKind, direction: Direction, endpoint: &Arc<EndpointSpec>) -> Self {
         Self {
             time: SystemTime::UNIX_EPOCH,

@@ -43,7 +43,6 @@ pub enum AttemptRecord {
 
 impl Record {
     /// Opens a record for one of an endpoint's connections or requests.
-    #[must_use]
     pub fn open(sink: &Arc<AuditSink>, kind: RecordKind, direction: Direction, endpoint: &Arc<EndpointSpec>) -> Self {
         Self { entry: Entry::open(sink, kind, direction, endpoint), granted: None }
     }
@@ -99,7 +98,6 @@ impl Record {
     }
 
     /// Marks the call as having reached the upstream.
-    #[must_use]
     pub fn into_sent(mut self) -> SentRecord {
         self.allow();
         SentRecord(self.entry)
@@ -107,7 +105,6 @@ impl Record {
 
     /// Advances the record after a send attempt. `maybe_sent` is whether anything may have reached
     /// the upstream.
-    #[must_use]
     pub fn after_attempt(self, maybe_sent: bool) -> AttemptRecord {
         if maybe_sent { AttemptRecord::Sent(self.into_sent()) } else { AttemptRecord::Unsent(self) }
     }

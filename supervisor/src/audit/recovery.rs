@@ -50,7 +50,6 @@ struct OrderedFields(Vec<(String, Value)>);
 impl LostStreamScan {
     /// Captures the tails of the log at `path`. Call this after acquiring the log and before
     /// opening any stream.
-    #[must_use]
     pub fn new(path: &Path) -> Self {
         // Skip missing files and devices.
         let rotated = latest_rotation(path);

@@ -91,13 +91,11 @@ impl AuditSink {
 
     /// Returns whether new requests may be allowed: either the log is writable, or
     /// `[audit] required` is off.
-    #[must_use]
     pub fn is_writable(&self) -> bool {
         !self.required || self.log.is_writable()
     }
 
     /// Returns the number of records lost since startup.
-    #[must_use]
     pub fn lost(&self) -> u64 {
         self.log.lost()
     }

@@ -34,7 +34,6 @@ pub enum CredentialDenialReason {
 
 impl CredentialDenialReason {
     /// Returns the `reason` for the audit record.
-    #[must_use]
     pub fn reason(self) -> Reason {
         match self {
             Self::Pod => Reason::CredentialNotGranted,
@@ -43,7 +42,6 @@ impl CredentialDenialReason {
     }
 
     /// Returns the `detail` code for the audit record.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Host => "credential_host",

@@ -50,38 +50,32 @@ impl Permit {
     }
 
     /// Returns whether the request must be sent over HTTP/1.1, because of an upgrade or its target.
-    #[must_use]
     pub fn requires_http1(&self) -> bool {
         self.only_http1 || self.input.upgrade().is_some()
     }
 
     /// Returns the authorized input.
-    #[must_use]
     pub fn input(&self) -> &Input {
         &self.input
     }
 
     /// Returns the bundle that made the decision.
-    #[must_use]
     pub fn policy(&self) -> &Arc<Policy> {
         &self.policy
     }
 
     /// Returns the ID of the granting rule, which is empty in the connect phase.
-    #[must_use]
     pub fn rule(&self) -> &str {
         &self.decision.rule_id
     }
 
     /// Returns the credential to inject, and its form.
-    #[must_use]
     pub fn credential(&self) -> Option<(&Arc<Credential>, &CredentialForm)> {
         let credential = self.credential.as_ref()?;
         Some((credential, &self.policy.data().credentials.get(credential.name())?.form))
     }
 
     /// Returns the target of the granting egress rule, or `None` for ingress and the connect phase.
-    #[must_use]
     pub fn target(&self) -> Option<&EgressTarget> {
         let (host, port) = self.input.host().zip(self.input.dest_port())?;
         self.policy.egress_target(self.input.workload(), &self.decision.rule_id, host, port)
@@ -107,7 +101,6 @@ impl Permit {
 
     /// Returns whether the supervisor starts TLS to the destination. Besides where the rule says so, it does for an
     /// `https://` request under a rule that would pass the client's own TLS.
-    #[must_use]
     pub fn originates_tls(&self) -> bool {
         match self.target() {
             Some(EgressTarget::External { tls: UpstreamTls::Passthrough, .. } | EgressTarget::Cidr { .. }) => {
@@ -124,7 +117,6 @@ impl Permit {
     }
 
     /// Returns the ping grant, if an ICMP rule granted this permit.
-    #[must_use]
     pub fn ping(&self) -> Option<PingGrant> {
         let kind = self.input.icmp()?;
         let rate_per_s = self.policy.icmp_rate(self.input.workload(), &self.decision.rule_id, kind)?;
@@ -152,7 +144,6 @@ pub struct Decider {
 }
 
 impl Decider {
-    #[must_use]
     pub fn new(policy: Arc<PolicyCell>, audit: Arc<AuditSink>, credentials: Arc<Credentials>) -> Self {
         let (engine, cache) = (RefCell::default(), RefCell::default());
         Self { policy, audit, credentials, features: Vec::new(), engine, cache }
@@ -244,7 +235,6 @@ impl Decider {
 
     /// Returns whether the active policy allows `input`, without issuing a permit or writing an
     /// audit record.
-    #[must_use]
     pub fn would_allow(&self, endpoint: &str, input: Input) -> bool {
         let input = attach_features(input, &self.features);
         self.current_policy().is_some_and(|policy| self.evaluate_cached(&policy, endpoint, input).1.allow)
@@ -252,7 +242,6 @@ impl Decider {
 
     /// Returns whether the active policy still allows `permit`. Without an active policy, new calls
     /// are denied but open ones continue.
-    #[must_use]
     pub fn still_allows(&self, permit: &Permit) -> bool {
         let Some(policy) = self.current_policy() else { return true };
         // A decision depends only on the bundle and the input.

@@ -35,7 +35,6 @@ pub enum ProxyBypass {
 
 impl ProxyBypass {
     /// Returns whether `host` matches the pattern.
-    #[must_use]
     pub fn matches(&self, host: &Host) -> bool {
         match self {
             Self::Host(name) => name == host,

@@ -26,7 +26,6 @@ pub struct HttpLimits {
 
 impl HttpLimits {
     /// Creates the limits for a connection whose requests travel in the direction `flow`.
-    #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>, limits: &Limits, flow: Flow) -> Self {
         // Use per-connection `Rc`s so that requests never touch a reference count shared between
         // threads.

@@ -138,7 +138,6 @@ impl LifetimeTimer {
 impl CloseWatcher {
     /// Creates a watcher. The policy may have changed during the dial or handshake that followed
     /// the decision, so the first policy event fires immediately and the caller compares revisions.
-    #[must_use]
     pub fn new(endpoint: &Endpoint, policy: &PolicyCell) -> Self {
         let mut policy = policy.watch();
         policy.mark_changed();

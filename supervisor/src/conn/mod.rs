@@ -74,7 +74,6 @@ impl Accepted {
     }
 
     /// Wraps a connection that has already been admitted.
-    #[must_use]
     pub fn from_admission(admission: Admission, sink: &Arc<AuditSink>, direction: Direction) -> Self {
         let endpoint = Arc::clone(admission.endpoint());
         // Copy the spec: every request clones this `Arc`, and must not contend on a reference count
@@ -85,7 +84,6 @@ impl Accepted {
     }
 
     /// Advances to the next stage once the caller is known.
-    #[must_use]
     pub fn identify(mut self, caller: Caller) -> Identified {
         if let Some(peer) = &caller.identity {
             self.record.set_peer(&peer.label(), peer.ca.as_deref());

@@ -22,20 +22,17 @@ pub struct BodyRules {
 impl BodyRules {
     /// Creates rules for request bodies. At least one byte per second is required, so that a client
     /// cannot hold a connection by trickling data.
-    #[must_use]
     pub fn for_request(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, timeout.as_secs().max(1))) }
     }
 
     /// Creates rules for response bodies. These may be sparse event streams, so any byte counts as
     /// progress.
-    #[must_use]
     pub fn for_response(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, 1)) }
     }
 
     /// Returns the longest time without progress.
-    #[must_use]
     pub fn timeout(&self) -> Option<Duration> {
         self.progress.map(|(timeout, _)| timeout)
     }

@@ -24,7 +24,6 @@ pub struct PeerWatcher {
 impl PeerWatcher {
     /// Creates a watcher. The trust bundle may have changed since the handshake, so the first check
     /// runs immediately.
-    #[must_use]
     pub fn new(identity: PeerIdentity, verifier: Arc<PeerVerifier>) -> Self {
         let mut trust = verifier.trust().watch();
         trust.mark_changed();

@@ -37,7 +37,6 @@ impl ConnectionRegistry {
     }
 
     /// All open connections, oldest first.
-    #[must_use]
     pub fn list(&self) -> Vec<ConnectionInfo> {
         let mut all: Vec<_> = self.lock().iter().map(|(id, info)| (*id, info.clone())).collect();
         all.sort_by_key(|(id, _)| *id);

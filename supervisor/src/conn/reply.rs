@@ -44,7 +44,6 @@ pub enum ErrorFormat {
 
 impl ErrorFormat {
     /// Selects the format from the request's `Content-Type`.
-    #[must_use]
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let value = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         match value.strip_prefix(b"application/grpc") {
@@ -86,7 +85,6 @@ pub fn raw_error_response(record: &mut Entry, reason: Reason, call: &str) -> Vec
 
 /// Serializes the response for a request that the gate rejected. No audit record exists yet, so a
 /// new decision ID is returned with it.
-#[must_use]
 pub fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
     let (id, status) = (next_decision_id(), error.reason.status());
     let problem = ProblemDetails {

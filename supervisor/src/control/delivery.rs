@@ -48,7 +48,6 @@ pub fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
 
 /// Returns whether the pod requested socket delivery but has a guest with a port that targets
 /// something else. Such a pod is still served, since the socket is only an alternative transport.
-#[must_use]
 pub fn is_mismatched(spec: &EndpointSpec) -> bool {
     let Some(requested) = &spec.delivery else { return false };
     let is_requested_socket =

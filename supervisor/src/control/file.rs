@@ -36,7 +36,6 @@ pub struct FileSource {
 
 impl FileSource {
     /// Creates a source that ignores entries assigned to a node other than `node`.
-    #[must_use]
     pub fn new(path: PathBuf, node: String) -> Self {
         Self { path, node, trust_domain: DEV_TRUST_DOMAIN.to_owned(), dedicated: None }
     }

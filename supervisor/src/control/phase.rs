@@ -29,13 +29,11 @@ pub enum Phase {
 
 impl Phase {
     /// The name in `control.proto`.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         self.to_proto().as_str_name()
     }
 
     /// Returns the protobuf enum value.
-    #[must_use]
     pub fn to_proto(self) -> proto::Phase {
         match self {
             Self::Waiting => proto::Phase::Waiting,
@@ -150,7 +148,6 @@ pub enum PhaseReason {
 
 impl PhaseReason {
     /// Returns the reason code.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Normal => "",
@@ -206,20 +203,17 @@ impl PhaseReason {
     }
 
     /// Returns whether the endpoint is unexpectedly not serving as specified.
-    #[must_use]
     pub fn needs_attention(self) -> bool {
         use PhaseReason::{DrainTimeout, Normal, Requested, Shutdown, Superseded, WaitingForReady};
         !matches!(self, Normal | WaitingForReady | Requested | Superseded | Shutdown | DrainTimeout)
     }
 
     /// Returns whether the endpoint belongs to another instance.
-    #[must_use]
     pub fn is_for_other_instance(self) -> bool {
         matches!(self, Self::DedicatedNotHere | Self::OnlyOneWorkload)
     }
 
     /// Returns the phase to report for an update rejected with this reason.
-    #[must_use]
     pub fn phase(self) -> Phase {
         if self == Self::WaitingForBackend { Phase::Waiting } else { Phase::Rejected }
     }

@@ -101,7 +101,6 @@ impl ControlHandle {
     }
 
     /// Returns the queue of statuses for the node agent.
-    #[must_use]
     pub fn statuses(&self) -> &Arc<StatusQueue> {
         &self.statuses
     }

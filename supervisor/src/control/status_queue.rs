@@ -62,7 +62,6 @@ struct Queue {
 
 impl StatusQueue {
     /// Creates a queue that emits statuses with the same phase at most once per `min_interval`.
-    #[must_use]
     pub fn new(min_interval: Duration) -> Self {
         Self { min_interval, inner: Mutex::default(), notify: Notify::new() }
     }

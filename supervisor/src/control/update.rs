@@ -15,7 +15,6 @@ pub struct EndpointKey {
 }
 
 impl EndpointKey {
-    #[must_use]
     pub fn from_spec(endpoint: &EndpointSpec) -> Self {
         Self { pod: endpoint.pod_uid.clone(), generation: endpoint.generation }
     }

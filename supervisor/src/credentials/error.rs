@@ -19,7 +19,6 @@ pub enum InjectionError {
 
 impl InjectionError {
     /// Returns the `detail` code for the audit record.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Placeholder => "placeholder",

@@ -68,13 +68,11 @@ impl Credential {
         Self { name: name.to_owned(), version, value }
     }
 
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns a number that changes with the value and is unique within this process.
-    #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -146,7 +144,6 @@ impl Credentials {
     }
 
     /// Returns whether any credential listed by `endpoint` is stale.
-    #[must_use]
     pub fn any_stale(&self, endpoint: &EndpointSpec) -> bool {
         endpoint
             .credentials

@@ -22,7 +22,6 @@ pub const PREFIX: &str = nova_model::PLACEHOLDER;
 static FINDER: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(PREFIX));
 
 /// Returns the name in the first placeholder of `text`. It is empty if no name follows the prefix.
-#[must_use]
 pub fn first_name(text: &[u8]) -> Option<&str> {
     let start = FINDER.find(text)? + PREFIX.len();
     let is_name_char = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || *byte == b'-';
@@ -79,7 +78,6 @@ pub(super) fn substitute(
 
 /// Returns the name in the first placeholder of a head. Searches headers, Basic credentials, and
 /// the target both raw and percent-decoded.
-#[must_use]
 pub fn find_in_head(head: &Parts) -> Option<String> {
     find_in_headers(&head.headers).or_else(|| {
         let target = head.uri.path_and_query().map_or("", |target| target.as_str());

@@ -53,7 +53,6 @@ enum Destination {
 impl PoolKey {
     /// Creates the key for requests to the app of `spec`. `connect` is the connection's permit, and
     /// `caller` the digest of the client's certificate.
-    #[must_use]
     pub fn for_guest(
         spec: &EndpointSpec,
         connect: &Permit,

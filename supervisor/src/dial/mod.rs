@@ -99,7 +99,6 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    #[must_use]
     pub fn new(endpoints: Arc<EndpointTable>, links: AppConnector, config: EgressConfig) -> Self {
         Self {
             endpoints,
@@ -115,14 +114,12 @@ impl Dialer {
     }
 
     /// Returns this thread's HTTP connection pools.
-    #[must_use]
     pub fn pools(&self) -> &Rc<Pools> {
         &self.pools
     }
 
     /// Returns the pool for requests that `permit` grants to `caller`, with responses subject to
     /// `limits`.
-    #[must_use]
     pub fn pool(
         &self,
         permit: &Permit,

@@ -44,7 +44,6 @@ pub struct Pools {
 
 impl Pools {
     /// Returns the pool for `key`, creating it if needed.
-    #[must_use]
     pub fn get(&self, key: PoolKey) -> Rc<Pool> {
         let new = |key: &PoolKey| Rc::new(Pool::new(key.protocol, key.limits));
         Rc::clone(self.by_key.borrow_mut().entry(key).or_insert_with_key(new))
@@ -52,7 +51,6 @@ impl Pools {
 
     /// Creates a pool for one connection of an anonymous client. It is not shared, because the next
     /// connection from that address may be another client's.
-    #[must_use]
     pub fn new_private(
         &self,
         (pod, generation): (&PodUid, u64),
@@ -130,7 +128,6 @@ impl Pool {
     }
 
     /// Returns the limits for responses on this pool's connections.
-    #[must_use]
     pub fn limits(&self) -> &MessageLimits {
         &self.limits
     }
@@ -142,7 +139,6 @@ impl Pool {
 
     /// Records that the host negotiated HTTP/2 but does not speak it correctly. Returns whether
     /// HTTP/1.1 can be tried instead.
-    #[must_use]
     pub fn fall_back_to_http1(&self) -> bool {
         let Some(http1_fallback) = self.http1_fallback.get() else { return false };
         http1_fallback.activate();
@@ -153,7 +149,6 @@ impl Pool {
 
     /// Reserves a stream on a shared connection, or else takes the most recently used suitable idle
     /// connection, preferring those pinned to this client.
-    #[must_use]
     pub fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
         let now = Instant::now();
         let idle_timeout = if requirements.non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };

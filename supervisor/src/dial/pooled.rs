@@ -14,7 +14,6 @@ pub struct PooledUpstream {
 }
 
 impl PooledUpstream {
-    #[must_use]
     pub fn new(upstream: HttpUpstream, pool: Rc<Pool>) -> Box<Self> {
         Box::new(Self { upstream, pool })
     }

@@ -28,7 +28,6 @@ impl UpstreamProtocol {
     ///
     /// Cleartext has no ALPN, so an app that uses HTTP/2 with prior knowledge is assumed to know
     /// that the destination supports it.
-    #[must_use]
     pub fn for_permit(permit: &Permit, version: Version) -> Self {
         let protocol = match permit.target() {
             Some(

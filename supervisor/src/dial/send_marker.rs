@@ -22,7 +22,6 @@ pub enum SendMarker {
 impl SendMarker {
     /// Returns whether any of the request may have been sent. On HTTP/2, any newly opened stream is
     /// assumed to be the request's.
-    #[must_use]
     pub fn was_sent(&self) -> bool {
         match self {
             Self::Http1 { gate, writes } => gate.write_count() != *writes,

@@ -79,7 +79,6 @@ impl Endpoint {
     }
 
     /// Registers a connection from `source`, or from the guest, as a candidate for eviction.
-    #[must_use]
     pub fn register_evictable(&self, source: Option<IpAddr>) -> EvictionHandle {
         self.evictable.register(source.map_or(Source::GUEST, Source::from))
     }
@@ -115,14 +114,12 @@ impl Endpoint {
 
     /// Returns whether callers are waiting for a connection to the app, so that idle ones should be
     /// closed.
-    #[must_use]
     pub fn has_link_waiters(&self) -> bool {
         self.links.has_waiters()
     }
 
     /// Returns whether capacity is scarce enough that connections in direction `flow` should close
     /// after their response instead of being kept alive.
-    #[must_use]
     pub fn is_crowded(&self, flow: Flow) -> bool {
         let is_full = self.open_connections() >= self.max_connections().div_ceil(4) * 3;
         is_full || (flow == Flow::FromGuest && self.links.is_crowded())

@@ -24,14 +24,12 @@ pub struct BandwidthLimiter {
 }
 
 impl BandwidthLimiter {
-    #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>, flow: Flow) -> Self {
         Self { endpoint: Arc::clone(endpoint), flow }
     }
 
     /// Returns the maximum bytes to charge at a time, or `None` if bandwidth is currently
     /// unlimited.
-    #[must_use]
     pub fn chunk_size(&self) -> Option<usize> {
         let rate = self.endpoint.bytes_per_second();
         let chunk_size = (rate / CHUNKS_PER_SECOND).clamp(*CHUNK_SIZE_RANGE.start(), *CHUNK_SIZE_RANGE.end());
@@ -39,7 +37,6 @@ impl BandwidthLimiter {
     }
 
     /// Charges `bytes` and returns how long to wait before forwarding them.
-    #[must_use]
     pub fn charge(&self, bytes: usize) -> Duration {
         self.endpoint.charge_bytes(self.flow, bytes as u64)
     }

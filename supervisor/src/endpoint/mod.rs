@@ -116,13 +116,11 @@ pub struct EndpointStatus {
 
 impl Endpoint {
     /// Creates a standalone endpoint in the `Waiting` stage, with an unlimited budget.
-    #[must_use]
     pub fn new(spec: EndpointSpec) -> Arc<Self> {
         Self::with_budget(&ConnectionBudget::unlimited(), spec)
     }
 
     /// Creates an endpoint in the `Waiting` stage, with a share of `budget`.
-    #[must_use]
     pub fn with_budget(budget: &Arc<ConnectionBudget>, spec: EndpointSpec) -> Arc<Self> {
         Arc::new_cyclic(|weak| Self {
             weak: Weak::clone(weak),
@@ -156,7 +154,6 @@ impl Endpoint {
     }
 
     /// Returns the current spec.
-    #[must_use]
     pub fn spec(&self) -> Arc<EndpointSpec> {
         self.spec.load_full()
     }
@@ -167,13 +164,11 @@ impl Endpoint {
     }
 
     /// Returns the current stage.
-    #[must_use]
     pub fn stage(&self) -> EndpointStage {
         *self.stage.borrow()
     }
 
     /// Returns whether the endpoint is serving and has a guest, which is then expected to connect.
-    #[must_use]
     pub fn serves_guest(&self) -> bool {
         self.stage() == EndpointStage::Serving && self.spec().guest.backend.has_guest()
     }
@@ -192,13 +187,11 @@ impl Endpoint {
     }
 
     /// Returns whether the endpoint has never left the `Waiting` stage.
-    #[must_use]
     pub fn is_new(&self) -> bool {
         self.is_new.load(Ordering::Relaxed)
     }
 
     /// Subscribes to stage changes.
-    #[must_use]
     pub fn watch_stage(&self) -> watch::Receiver<EndpointStage> {
         self.stage.subscribe()
     }
@@ -209,18 +202,15 @@ impl Endpoint {
     }
 
     /// Returns whether a lost guest may resume.
-    #[must_use]
     pub fn awaits_guest(&self) -> bool {
         self.awaits_guest.load(Ordering::Relaxed)
     }
 
-    #[must_use]
     pub fn weak(&self) -> Weak<Self> {
         Weak::clone(&self.weak)
     }
 
     /// Returns the number of open connections in both directions.
-    #[must_use]
     pub fn open_connections(&self) -> usize {
         self.open.load(Ordering::Relaxed)
     }
@@ -233,7 +223,6 @@ impl Endpoint {
     }
 
     /// Returns whether there are no open connections and no active acceptors.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         // Order matters: an acceptor deregisters only after its connections have been counted.
         self.acceptors.load(Ordering::Acquire) == 0 && self.open_connections() == 0
@@ -264,14 +253,12 @@ impl Endpoint {
     }
 
     /// Charges a new connection against the rate limit and returns how long it must wait.
-    #[must_use]
     pub fn charge_connection(&self) -> Duration {
         self.charge_connection_within(Duration::MAX).unwrap_or_default()
     }
 
     /// Like [`Endpoint::charge_connection`], but returns `None` if the wait would exceed
     /// `max_wait`.
-    #[must_use]
     pub fn charge_connection_within(&self, max_wait: Duration) -> Option<Duration> {
         self.accept_limiter.charge_rate(self.connections_per_second(), max_wait)
     }
@@ -288,7 +275,6 @@ impl Endpoint {
 
     /// Charges a DNS lookup against the rate limit and returns how long it must wait, or `None` if
     /// that is too long.
-    #[must_use]
     pub fn charge_lookup(&self) -> Option<Duration> {
         self.dns_cache.charge_lookup(self.lookups_per_second())
     }
@@ -373,7 +359,6 @@ pub struct Admission {
 }
 
 impl Admission {
-    #[must_use]
     pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint
     }

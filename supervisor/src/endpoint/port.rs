@@ -28,20 +28,17 @@ pub struct OpenPort {
 }
 
 impl OpenPort {
-    #[must_use]
     pub fn new(spec: Arc<Port>, stage: watch::Receiver<PortStage>) -> Self {
         Self { spec, stage }
     }
 
     /// Returns the current stage.
-    #[must_use]
     pub fn stage(&self) -> PortStage {
         *self.stage.borrow()
     }
 
     /// Subscribes to stage changes. A removed port publishes its final stage before the sender is
     /// dropped.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<PortStage> {
         self.stage.clone()
     }
@@ -60,7 +57,6 @@ impl OpenPort {
 ///
 /// Connections to `old` must then be closed, since `new` would not have accepted them on the same
 /// terms.
-#[must_use]
 pub fn is_incompatible_replacement(new: &Port, old: &Port) -> bool {
     let is_same_port = new.port == old.port || new.name == old.name;
     is_same_port && (new.mode != old.mode || new.protocol != old.protocol)

@@ -43,7 +43,6 @@ enum ChargedTo {
 
 impl UpstreamQuota {
     /// Creates the quota for an admitted client connection.
-    #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>) -> Rc<Self> {
         Rc::new(Self { endpoint: Arc::clone(endpoint), admission_in_use: Cell::new(false) })
     }
@@ -97,19 +96,16 @@ impl Lease {
 
 impl SharedLease {
     /// Wraps a lease. Each clone is an additional holder.
-    #[must_use]
     pub fn new(lease: Lease) -> Self {
         Self(Rc::new(RefCell::new(Some(lease))))
     }
 
     /// Returns whether the lease is charged to the client's admission.
-    #[must_use]
     pub fn is_charged_to_client(&self) -> bool {
         matches!(&*self.0.borrow(), Some(Lease(ChargedTo::Client(_))))
     }
 
     /// Applies [`Lease::into_idle`] in place. Returns `false` if the connection must be closed.
-    #[must_use]
     pub fn mark_idle(&self) -> bool {
         let result = self.0.take().map(Lease::into_idle);
         let is_idle = matches!(result, Some(Ok(_)));

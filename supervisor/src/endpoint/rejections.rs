@@ -40,13 +40,11 @@ struct Inner {
 
 impl EndpointRejections {
     /// Returns all rejections, ordered by pod UID.
-    #[must_use]
     pub fn list(&self) -> Vec<EndpointRejection> {
         self.lock().by_pod.values().cloned().collect()
     }
 
     /// Returns the error that prevents the source as a whole from being applied, if any.
-    #[must_use]
     pub fn source_error(&self) -> Option<String> {
         self.lock().source_error.clone()
     }

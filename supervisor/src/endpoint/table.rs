@@ -22,20 +22,17 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    #[must_use]
     pub fn get(&self, pod: &PodUid) -> Option<&Arc<Endpoint>> {
         self.by_pod.get(pod)
     }
 
     /// Returns the endpoint that owns `ip`.
-    #[must_use]
     pub fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Endpoint>> {
         self.by_ip.get(&ip)
     }
 
     /// Returns the endpoint with the given `AF_VSOCK` CID. This is a linear search, because a CID
     /// may change within a generation.
-    #[must_use]
     pub fn by_cid(&self, cid: u32) -> Option<&Arc<Endpoint>> {
         self.iter().find(|endpoint| endpoint.spec().guest.backend == Backend::Vsock { cid })
     }
@@ -45,12 +42,10 @@ impl Endpoints {
         self.by_pod.values()
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.by_pod.values().count()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_pod.values().next().is_none()
     }
@@ -91,7 +86,6 @@ impl Default for EndpointTable {
 
 impl EndpointTable {
     /// Creates an empty table whose endpoints share `budget`.
-    #[must_use]
     pub fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
         Self {
             current: ArcSwap::default(),
@@ -101,12 +95,10 @@ impl EndpointTable {
         }
     }
 
-    #[must_use]
     pub fn budget(&self) -> &Arc<ConnectionBudget> {
         &self.budget
     }
 
-    #[must_use]
     pub fn rejections(&self) -> &EndpointRejections {
         &self.rejections
     }
@@ -124,7 +116,6 @@ impl EndpointTable {
     }
 
     /// Returns the current snapshot.
-    #[must_use]
     pub fn load(&self) -> Arc<Endpoints> {
         self.current.load_full()
     }

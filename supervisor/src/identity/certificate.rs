@@ -42,7 +42,6 @@ impl ServerCertificate {
     }
 
     /// Returns whether `now` is within the leaf's validity period.
-    #[must_use]
     pub fn is_valid_at(&self, now: SystemTime) -> bool {
         self.not_before <= now && now < self.not_after
     }

@@ -66,7 +66,6 @@ impl CrlSet {
     ///
     /// An unusable file keeps its previous CRLs in force. A removed CRL applies until it expires,
     /// so that losing a file or directory does not reinstate revoked certificates.
-    #[must_use]
     pub fn reload(&self, paths: &[impl AsRef<Path>], grace: Duration) -> (Self, Vec<IdentityError>) {
         let (mut crls, mut errors) = (Self { grace, ..Self::default() }, Vec::new());
         for path in paths {
@@ -141,7 +140,6 @@ impl CrlSet {
     }
 
     /// Returns an operator warning for each expired CRL.
-    #[must_use]
     pub fn warnings(&self, now: SystemTime) -> Vec<String> {
         let expired = self.in_force(now).filter(|crl| crl.next_update <= now);
         expired
@@ -158,7 +156,6 @@ impl CrlSet {
     }
 
     /// Returns whether both sets have the same CRLs and grace period.
-    #[must_use]
     pub fn same_as(&self, other: &Self) -> bool {
         let digests = |crls: &Self| crls.lists.iter().map(|crl| crl.digest.clone()).collect::<Vec<_>>();
         self.grace == other.grace && digests(self) == digests(other)

@@ -115,7 +115,6 @@ impl DevCa {
     }
 
     /// Returns the CA certificate as PEM. It is public and may be written to a file for clients.
-    #[must_use]
     pub fn certificate_pem(&self) -> String {
         pem::encode("CERTIFICATE", &self.certificate).to_string()
     }
@@ -148,19 +147,16 @@ impl DevCa {
 
 impl IssuedCertificate {
     /// Returns the chain as PEM, leaf first.
-    #[must_use]
     pub fn chain_pem(&self) -> String {
         self.chain.iter().map(|der| pem::encode("CERTIFICATE", der).to_string()).collect()
     }
 
     /// Returns the key as PKCS#8 PEM.
-    #[must_use]
     pub fn key_pem(&self) -> Zeroizing<String> {
         pem::encode("PRIVATE KEY", &self.key)
     }
 
     /// Returns the key as PKCS#8 DER.
-    #[must_use]
     pub fn key_der(&self) -> &[u8] {
         &self.key
     }

@@ -86,7 +86,6 @@ pub(super) fn parse_certificate<'a>(der: &'a CertificateDer<'_>) -> Result<X509C
 
 /// Returns the subject's common name, or the last one if there are several, as Go does. For display
 /// only, never for authorization.
-#[must_use]
 pub fn common_name(der: &CertificateDer<'_>) -> Option<String> {
     let certificate = parse_certificate(der).ok()?;
     let name = certificate.subject().iter_common_name().last()?;
@@ -94,7 +93,6 @@ pub fn common_name(der: &CertificateDer<'_>) -> Option<String> {
 }
 
 /// Returns the certificate's expiry time, or `None` if it cannot be parsed.
-#[must_use]
 pub fn not_after(der: &CertificateDer<'_>) -> Option<SystemTime> {
     parse_certificate(der).ok().map(|certificate| system_time(certificate.validity().not_after))
 }

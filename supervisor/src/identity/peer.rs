@@ -49,7 +49,6 @@ pub struct PeerIdentity {
 impl PeerIdentity {
     /// Returns the peer's name for audit records: its SPIFFE ID, or a name prefixed with `dns:` or
     /// `cn:`.
-    #[must_use]
     pub fn label(&self) -> String {
         let name = |names: &CertificateNames| match (names.dns.first(), &names.cn) {
             (Some(dns), _) => format!("dns:{dns}"),

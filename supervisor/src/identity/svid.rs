@@ -66,7 +66,6 @@ impl Svid {
     }
 
     /// Returns whether the SVID has expired at `now`.
-    #[must_use]
     pub fn is_expired(&self, now: SystemTime) -> bool {
         now >= self.not_after
     }

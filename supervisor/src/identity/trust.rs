@@ -41,7 +41,6 @@ impl TrustDomain {
     }
 
     /// Returns the name as a string slice.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -118,37 +117,31 @@ impl RootSet {
     }
 
     /// Returns whether `certificate` is itself a member of the set.
-    #[must_use]
     pub fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
         self.certificates.iter().chain(&self.servers).any(|member| member == certificate)
     }
 
     /// Returns whether the set has no CA certificates.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.certificates.is_empty()
     }
 
     /// Returns a hex SHA-256 over all CA certificates. Part of the connection pool key.
-    #[must_use]
     pub fn fingerprint(&self) -> &str {
         &self.fingerprint
     }
 
     /// Returns the CA certificates as PEM.
-    #[must_use]
     pub fn to_pem(&self) -> String {
         self.certificates.iter().map(|der| pem::encode("CERTIFICATE", der).to_string()).collect()
     }
 
     /// Returns whether any CA is valid at `now`, or the set pins a server, whose validity is checked in the handshake.
-    #[must_use]
     pub fn has_valid_root(&self, now: UnixTime) -> bool {
         self.validity.iter().any(|validity| is_within(*validity, now)) || !self.servers.is_empty()
     }
 
     /// Returns the next time after `now` at which an anchor becomes valid or expires, if any.
-    #[must_use]
     pub fn next_change(&self, now: UnixTime) -> Option<UnixTime> {
         let changes =
             self.validity.iter().flat_map(|(not_before, not_after)| [*not_before, not_after.saturating_add(1)]);
@@ -184,7 +177,6 @@ pub struct FederatedBundle {
 
 impl FederatedBundle {
     /// Returns the name that rules use for a trust domain without a configured one.
-    #[must_use]
     pub fn default_name(trust_domain: &str) -> String {
         trust_domain.replace(['.', '_'], "-")
     }
@@ -192,7 +184,6 @@ impl FederatedBundle {
 
 impl TrustBundles {
     /// Creates bundles that trust only the local domain.
-    #[must_use]
     pub fn new(trust_domain: TrustDomain, local_roots: Arc<RootSet>) -> Self {
         Self {
             trust_domain,
@@ -216,61 +207,51 @@ impl TrustBundles {
     }
 
     /// Returns a copy with the federated bundles replaced. They are keyed by trust domain.
-    #[must_use]
     pub fn with_federated(&self, federated: BTreeMap<String, FederatedBundle>) -> Self {
         Self { federated, ..self.clone() }
     }
 
     /// Returns all federated bundles, keyed by trust domain.
-    #[must_use]
     pub fn all_federated(&self) -> &BTreeMap<String, FederatedBundle> {
         &self.federated
     }
 
     /// Returns a copy in which these external CAs may identify peers by DNS or common name.
-    #[must_use]
     pub fn with_named_peer_cas(&self, named_peer_cas: BTreeSet<String>) -> Self {
         Self { named_peer_cas, ..self.clone() }
     }
 
     /// Returns a copy with the CRLs replaced.
-    #[must_use]
     pub fn with_crls(&self, crls: Arc<CrlSet>) -> Self {
         Self { crls, ..self.clone() }
     }
 
     /// Returns the local trust domain.
-    #[must_use]
     pub fn trust_domain(&self) -> &TrustDomain {
         &self.trust_domain
     }
 
     /// Returns the local trust domain's roots.
-    #[must_use]
     pub fn local_roots(&self) -> &RootSet {
         &self.local_roots
     }
 
     /// Returns the bundle of a federated trust domain.
-    #[must_use]
     pub fn federated(&self, trust_domain: &str) -> Option<&FederatedBundle> {
         self.federated.get(trust_domain)
     }
 
     /// Returns whether rules match on DNS or common names for peers of the external CA `ca`.
-    #[must_use]
     pub fn has_named_peers(&self, ca: &str) -> bool {
         self.named_peer_cas.contains(ca)
     }
 
     /// Returns the CRLs that apply to peers.
-    #[must_use]
     pub fn crls(&self) -> &CrlSet {
         &self.crls
     }
 
     /// Returns whether both snapshots have the same roots, names and CRLs.
-    #[must_use]
     pub fn same_as(&self, other: &Self) -> bool {
         let domains = |bundles: &Self| -> Vec<_> {
             let entry = |(domain, federated): (&String, &FederatedBundle)| {

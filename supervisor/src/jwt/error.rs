@@ -36,7 +36,6 @@ pub enum TokenError {
 
 impl TokenError {
     /// Returns the label used as the audit record's detail.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Repeated => "token_repeated",

@@ -228,7 +228,6 @@ impl TokenIssuer {
 
 impl VerifiedToken {
     /// Builds the policy input: the issuer, the subject, and any of `claim_names` that are present.
-    #[must_use]
     pub fn to_policy_token<'a>(&self, claim_names: impl Iterator<Item = &'a str>) -> Arc<Token> {
         let claim = |name: &'a str| Some((Arc::from(name), claim_values(name, self.claims.get(name)?)));
         let claims = claim_names.filter_map(claim).filter(|(_, values)| !values.is_empty()).collect();
@@ -236,12 +235,10 @@ impl VerifiedToken {
     }
 
     /// Returns the subject and issuer, formatted for the audit record.
-    #[must_use]
     pub fn audit_labels(&self) -> (String, String) {
         (format!("token:{}", escape_label(self.subject.as_deref().unwrap_or_default())), escape_label(&self.issuer))
     }
 
-    #[must_use]
     pub fn issuer(&self) -> &str {
         &self.issuer
     }

@@ -69,7 +69,6 @@ impl TokenIssuers {
     }
 
     /// Returns whether a previously verified token is still valid.
-    #[must_use]
     pub fn is_still_valid(&self, verified: &VerifiedToken) -> bool {
         let issuer = self.iter().find(|issuer| &*issuer.name == verified.issuer());
         issuer.is_some_and(|issuer| issuer.is_still_valid(verified))

@@ -49,14 +49,12 @@ pub struct BudgetSnapshot {
 
 impl ConnectionBudget {
     /// Derives the budget from the open file limit and the total bytes of connection memory.
-    #[must_use]
     pub fn from_limits(files: u64, memory: usize) -> Arc<Self> {
         let eighth = usize::try_from(files / 8).unwrap_or(usize::MAX);
         Self::new(eighth.saturating_mul(3), eighth, memory)
     }
 
     /// Creates a budget with no limits, for a standalone endpoint.
-    #[must_use]
     pub fn unlimited() -> Arc<Self> {
         Self::new(usize::MAX, usize::MAX, usize::MAX)
     }
@@ -72,7 +70,6 @@ impl ConnectionBudget {
         })
     }
 
-    #[must_use]
     pub fn snapshot(&self) -> BudgetSnapshot {
         let guaranteed = self.guaranteed();
         BudgetSnapshot {
@@ -84,7 +81,6 @@ impl ConnectionBudget {
     }
 
     /// Returns the process-wide connection memory tracker.
-    #[must_use]
     pub fn memory(&self) -> &Arc<MemoryCounter> {
         &self.memory
     }

@@ -43,7 +43,6 @@ struct CacheEntry {
 
 impl DnsCache {
     /// Returns the cached result for `name`, unless it has expired.
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<ResolvedName> {
         self.get_at(name, Instant::now())
     }

@@ -142,7 +142,6 @@ impl ActivityHandle {
 
 impl EvictionHandle {
     /// Returns a handle for reporting the connection's activity.
-    #[must_use]
     pub fn activity(&self) -> ActivityHandle {
         self.activity.clone()
     }

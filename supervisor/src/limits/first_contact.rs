@@ -29,13 +29,11 @@ impl FirstContact {
     }
 
     /// Returns whether the guest has ever connected.
-    #[must_use]
     pub fn has_connected(&self) -> bool {
         self.has_connected.load(Ordering::Relaxed)
     }
 
     /// Returns whether the guest should have connected by `now` but has not.
-    #[must_use]
     pub fn is_overdue(&self, now: Instant) -> bool {
         !self.has_connected() && now.saturating_duration_since(self.since) > FIRST_CONTACT_TIMEOUT
     }

@@ -34,7 +34,6 @@ pub struct AppSockets {
 
 impl AppSockets {
     /// Creates a connector from the `[sockets]` section.
-    #[must_use]
     pub fn new(config: Option<SocketConfig>) -> Self {
         Self { config, ..Self::default() }
     }
@@ -45,7 +44,6 @@ impl AppSockets {
     }
 
     /// Returns the broker's socket path, if one is configured.
-    #[must_use]
     pub fn broker(&self) -> Option<&Path> {
         self.config.as_ref()?.broker.as_deref()
     }

@@ -76,7 +76,6 @@ pub enum LookupError {
 
 impl LookupError {
     /// Returns the label used as the audit record's detail.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::NoName => "dns_no_name",
@@ -104,14 +103,12 @@ impl Resolver {
     }
 
     /// Returns whether any DNS server is configured.
-    #[must_use]
     pub fn has_servers(&self) -> bool {
         !self.servers.is_empty()
     }
 
     /// Returns the statically configured addresses for `name`, which take the place of a DNS
     /// lookup.
-    #[must_use]
     pub fn static_addresses(&self, name: &str) -> Option<&[IpAddr]> {
         self.hosts.get(name).map(Vec::as_slice)
     }

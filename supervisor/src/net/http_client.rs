@@ -114,7 +114,6 @@ impl RemoteService {
     }
 
     /// Returns the URL without its path, for use in messages.
-    #[must_use]
     pub fn origin(&self) -> String {
         match &self.url.transport {
             ServiceTransport::Unix(path) => format!("unix://{}", path.display()),

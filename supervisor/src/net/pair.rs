@@ -45,13 +45,11 @@ pub struct InstancePair {
 impl InstancePair {
     /// Advertises that this instance serves inbound connections to `ip` while the stream is polled.
     /// The stream never yields.
-    #[must_use]
     pub fn advertise_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
         stream::once(hold_socket(self.socket_path("serves", &ip, self.slot)).map(|never| match never {})).boxed()
     }
 
     /// Yields `true` when the peer instance starts serving `ip`, and `false` when it stops.
-    #[must_use]
     pub fn watch_peer_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
         let socket = self.socket_path("serves", &ip, self.slot ^ 1);
         watch_connection(move || connect_to_peer(socket.clone()))
@@ -60,7 +58,6 @@ impl InstancePair {
     /// Yields `true` when a peer instance that reads `file` appears, and `false` when it exits.
     ///
     /// Slot 1 connects to slot 0, so both see each change at the same time.
-    #[must_use]
     pub fn watch_peer_reader(&self, file: &Path) -> BoxStream<'static, bool> {
         let socket = self.socket_path("reads", &short_hash(file.as_os_str().as_encoded_bytes()), 0);
         if self.slot == 0 {

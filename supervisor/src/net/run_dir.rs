@@ -70,7 +70,6 @@ impl RunDir {
     }
 
     /// Returns a path to the entry `name` that is valid in this process, and short enough for a socket address.
-    #[must_use]
     pub fn join(&self, name: &str) -> PathBuf {
         format!("/proc/self/fd/{}/{name}", self.0.as_raw_fd()).into()
     }

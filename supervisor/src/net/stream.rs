@@ -48,7 +48,6 @@ pub struct PlaintextProof(());
 
 impl Stream {
     /// Returns a [`PlaintextProof`], or `None` if this is a TLS stream.
-    #[must_use]
     pub fn plaintext(&self) -> Option<PlaintextProof> {
         match self {
             Self::Tcp(_) | Self::Dialled(..) | Self::Guest(..) => Some(PlaintextProof(())),
@@ -57,7 +56,6 @@ impl Stream {
     }
 
     /// Returns the negotiated ALPN protocol.
-    #[must_use]
     pub fn alpn(&self) -> Option<&[u8]> {
         match self {
             Self::TlsServer(tls) => tls.get_ref().1.alpn_protocol(),
@@ -68,21 +66,18 @@ impl Stream {
     }
 
     /// Returns the server's leaf certificate on a TLS client stream.
-    #[must_use]
     pub fn server_certificate(&self) -> Option<&CertificateDer<'static>> {
         let Self::TlsClient(tls, _) = self else { return None };
         tls.get_ref().1.peer_certificates()?.first()
     }
 
     /// Returns the callee, if this is a TLS client stream to a workload.
-    #[must_use]
     pub fn callee(&self) -> Option<&Arc<Callee>> {
         let Self::TlsClient(_, callee) = self else { return None };
         callee.as_ref()
     }
 
     /// Returns the peer's address, if the transport has one.
-    #[must_use]
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         self.tcp()?.peer_addr().ok()
     }
@@ -99,7 +94,6 @@ impl Stream {
 
     /// Returns the number of bytes in the kernel's send queue, which a reset would discard. Returns
     /// 0 if the peer has disconnected.
-    #[must_use]
     pub fn unsent_bytes(&self) -> u32 {
         let tcp = self.peer_addr().and_then(|_| self.tcp());
         tcp.map_or(0, |tcp| sys::unacked_bytes(tcp.as_fd()))
@@ -220,7 +214,6 @@ const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl PrefixedStream {
     /// Creates a stream that yields `prefix` before reading from `inner`.
-    #[must_use]
     pub fn new(prefix: bytes::Bytes, inner: Stream) -> Self {
         Self { prefix, inner, stall_timer: LazyTimer::default() }
     }
@@ -237,31 +230,26 @@ impl PrefixedStream {
     }
 
     /// Returns the unconsumed part of the prefix.
-    #[must_use]
     pub fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
     /// See [`Stream::callee`].
-    #[must_use]
     pub fn callee(&self) -> Option<&Arc<Callee>> {
         self.inner.callee()
     }
 
     /// See [`Stream::alpn`].
-    #[must_use]
     pub fn alpn(&self) -> Option<&[u8]> {
         self.inner.alpn()
     }
 
     /// See [`Stream::plaintext`].
-    #[must_use]
     pub fn plaintext(&self) -> Option<PlaintextProof> {
         self.inner.plaintext()
     }
 
     /// Returns the unconsumed prefix and the underlying stream.
-    #[must_use]
     pub fn into_parts(self) -> (bytes::Bytes, Stream) {
         (self.prefix, self.inner)
     }

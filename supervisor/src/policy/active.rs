@@ -30,7 +30,6 @@ impl Default for PolicyCell {
 impl PolicyCell {
     /// Returns the active policy. Load it once per decision, so that the verdict, audit record and
     /// dial agree.
-    #[must_use]
     pub fn load(&self) -> Option<Arc<Policy>> {
         self.active.load_full()
     }
@@ -50,7 +49,6 @@ impl PolicyCell {
 
     /// Returns whether this instance can make decisions. If not, it denies every call, and traffic
     /// should go to the peer instance.
-    #[must_use]
     pub fn can_decide(&self) -> bool {
         self.peek().is_some() && !self.audit_unavailable.load(Ordering::Relaxed)
     }
@@ -60,7 +58,6 @@ impl PolicyCell {
     ///
     /// A policy that lacks the workload would deny every call. Without an SVID, external hosts are
     /// still reachable, so calls move to the peer only if inbound traffic already has.
-    #[must_use]
     pub fn serves(&self, endpoint: &Endpoint) -> bool {
         let spec = endpoint.spec();
         let is_known = || self.load().is_some_and(|policy| policy.has_workload(spec.workload.id.as_str()));
@@ -73,7 +70,6 @@ impl PolicyCell {
 
     /// Like [`PolicyCell::serves`], but also requires that the endpoint is neither waiting nor
     /// draining, so that a new call can run to completion.
-    #[must_use]
     pub fn serves_new_calls(&self, endpoint: &Endpoint) -> bool {
         matches!(endpoint.stage(), EndpointStage::EgressOnly | EndpointStage::Serving) && self.serves(endpoint)
     }
@@ -88,7 +84,6 @@ impl PolicyCell {
     }
 
     /// Subscribes to policy activations and to changes of [`PolicyCell::can_decide`].
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }

@@ -27,7 +27,6 @@ pub enum ParseStatus<T> {
 
 /// Parses the greeting and returns whether it offers "no authentication", the only supported
 /// method.
-#[must_use]
 pub fn parse_greeting(bytes: &[u8]) -> ParseStatus<bool> {
     let [version, count, methods @ ..] = bytes else { return ParseStatus::Incomplete(2) };
     if methods.len() < usize::from(*count) {
@@ -37,7 +36,6 @@ pub fn parse_greeting(bytes: &[u8]) -> ParseStatus<bool> {
 }
 
 /// Parses a request into its host and port. The host is not validated.
-#[must_use]
 pub fn parse_request(bytes: &[u8]) -> ParseStatus<(String, u16)> {
     let [version, command, reserved, kind, address @ ..] = bytes else { return ParseStatus::Incomplete(4) };
     if *version != VERSION || *reserved != 0 {

@@ -126,13 +126,11 @@ impl Workers {
     }
 
     /// Returns the number of threads. A port needs one listening socket for each.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.threads.len()
     }
 
     /// Returns the resource pressure state shared by all accept loops.
-    #[must_use]
     pub fn pressure(&self) -> &AcceptPressure {
         &self.pressure
     }
@@ -163,7 +161,6 @@ impl Workers {
 
     /// Dispatches a guest connection to the next thread, round-robin. Returns false, and closes the
     /// connection, if that thread's queue is full.
-    #[must_use]
     pub fn dispatch_guest(&self, connection: GuestConnection) -> bool {
         let thread = self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len();
         self.threads[thread].try_send(Job::Guest(connection)).is_ok()

@@ -30,7 +30,6 @@ impl Callee {
     /// Returns whether the callee's chain is no longer trusted.
     ///
     /// Expiry is ignored here, since the next handshake requires a valid certificate.
-    #[must_use]
     pub fn is_distrusted(&self) -> bool {
         self.trust.reverify(&self.identity, CertUsage::Server).is_err()
     }

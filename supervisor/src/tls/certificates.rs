@@ -86,7 +86,6 @@ impl Certificates {
         configs.iter().map(open).collect::<Result<_, _>>().map(Self)
     }
 
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<&Arc<CertificateCell>> {
         self.0.get(name)
     }

@@ -52,7 +52,6 @@ pub enum HandshakeError {
 
 impl HandshakeError {
     /// Returns the label used in audit records and metrics.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::NoClientCert => "no_client_cert",
@@ -80,7 +79,6 @@ impl HandshakeError {
     ///
     /// Outbound connections report certificate errors as [`Reason::UpstreamIdentity`] instead; see
     /// [`is_certificate_error`](Self::is_certificate_error).
-    #[must_use]
     pub fn reason(self) -> Reason {
         match self {
             Self::NoClientCert => Reason::NoClientCert,
@@ -102,7 +100,6 @@ impl HandshakeError {
     }
 
     /// Returns whether the peer's certificate was missing or rejected.
-    #[must_use]
     pub fn is_certificate_error(self) -> bool {
         matches!(
             self.reason(),
@@ -111,7 +108,6 @@ impl HandshakeError {
     }
 
     /// Classifies an I/O error from a tokio-rustls handshake.
-    #[must_use]
     pub fn from_io(error: &io::Error) -> Self {
         if let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
             return Self::from(tls);

@@ -28,19 +28,16 @@ pub const DEFAULT_PEER_GRACE: Duration = Duration::from_secs(60);
 
 impl PeerVerifier {
     /// Creates a verifier that uses `trust` and the default grace period.
-    #[must_use]
     pub fn new(trust: Arc<TrustCell>) -> Arc<Self> {
         Self::with_grace(trust, DEFAULT_PEER_GRACE)
     }
 
     /// Creates a verifier that lets connections outlive their peer's certificate by `grace`.
-    #[must_use]
     pub fn with_grace(trust: Arc<TrustCell>, grace: Duration) -> Arc<Self> {
         Arc::new(Self { trust, grace })
     }
 
     /// Returns how long a connection may outlive its peer's certificate.
-    #[must_use]
     pub fn grace(&self) -> Duration {
         self.grace
     }
@@ -51,7 +48,6 @@ impl PeerVerifier {
         self.trust.reverify(peer, CertUsage::Client)
     }
 
-    #[must_use]
     pub fn trust(&self) -> &Arc<TrustCell> {
         &self.trust
     }

@@ -18,7 +18,6 @@ pub struct SvidCell(ArcSwapOption<Svid>);
 
 impl SvidCell {
     /// Creates an empty cell. Handshakes fail until an SVID is stored.
-    #[must_use]
     pub fn empty() -> Arc<Self> {
         Arc::default()
     }
@@ -34,14 +33,12 @@ impl SvidCell {
     }
 
     /// Returns the current SVID, or `None` if it is absent or expired.
-    #[must_use]
     pub fn current(&self) -> Option<Arc<Svid>> {
         self.0.load_full().filter(|svid| !svid.is_expired(SystemTime::now()))
     }
 
     /// Returns the seconds until the SVID expires (0 if it already has), or `None` if there is
     /// none.
-    #[must_use]
     pub fn ttl_secs(&self, now: SystemTime) -> Option<u64> {
         let svid = self.0.load();
         svid.as_ref().map(|svid| svid.not_after.duration_since(now).unwrap_or_default().as_secs())

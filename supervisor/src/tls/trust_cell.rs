@@ -20,13 +20,11 @@ pub struct TrustCell {
 }
 
 impl TrustCell {
-    #[must_use]
     pub fn from_pointee(bundles: TrustBundles) -> Self {
         Self::from(Arc::new(bundles))
     }
 
     /// Returns the current bundles.
-    #[must_use]
     pub fn load_full(&self) -> Arc<TrustBundles> {
         self.current.load_full()
     }
@@ -63,13 +61,11 @@ impl TrustCell {
     }
 
     /// Returns a counter that increases whenever the bundles change.
-    #[must_use]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
     /// Subscribes to bundle changes.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }

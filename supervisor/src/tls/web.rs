@@ -13,7 +13,6 @@ struct WebRoots {
 }
 
 /// Returns a warning for the operator about the system's roots, if any. The first call loads them.
-#[must_use]
 pub fn web_roots_warning() -> Option<&'static str> {
     WEB_ROOTS.warning
 }

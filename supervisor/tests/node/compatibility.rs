@@ -234,8 +234,9 @@ fn accepts_self_signed_upstream_named_as_ca() {
 
 #[test]
 fn response_header_timeout_is_configurable() {
-    let node =
-        Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"response_body_timeout_ms": 200}})));
+    let node = Node::start_with(
+        NodeOptions::default().edit_endpoint("x", json!({"limits": {"response_body_timeout_ms": 200}})),
+    );
     let _upstream = Upstream::start(&plain_address(&node), |mut stream| drop(stream.read_to_end(&mut Vec::new())));
     assert_eq!(send_request(&node, &plain_request("GET", "/", "")).status, 504);
 }

@@ -1,7 +1,7 @@
 //! End-to-end tests of the supervisor binary. Guests, clients and upstreams are either simulated or
 //! real programs.
 
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod admin_socket;
 mod app_sockets;

@@ -1,6 +1,6 @@
 //! Component tests: each supervisor subsystem is tested through its own public API.
 
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod accept;
 mod bundles_feed;

@@ -26,13 +26,11 @@ impl Arch {
     pub const ALL: [Self; 2] = [Self::X86_64, Self::Aarch64];
 
     /// Converts an `AUDIT_ARCH_*` value. Returns `None` for unsupported architectures.
-    #[must_use]
     pub fn from_audit(value: u32) -> Option<Self> {
         Self::ALL.into_iter().find(|arch| arch.audit_arch() == value)
     }
 
     /// Returns the `AUDIT_ARCH_*` value.
-    #[must_use]
     pub fn audit_arch(self) -> u32 {
         match self {
             Self::X86_64 => X86_64,
@@ -41,7 +39,6 @@ impl Arch {
     }
 
     /// Returns the name used in logs.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::X86_64 => "x86_64",
@@ -50,13 +47,11 @@ impl Arch {
     }
 
     /// Returns the name of a syscall, or its number if it is unknown to this build.
-    #[must_use]
     pub fn syscall_name(self, number: u32) -> String {
         self.known_name(number).map_or_else(|| number.to_string(), str::to_owned)
     }
 
     /// Returns the number of a syscall, or `None` if this architecture lacks it.
-    #[must_use]
     pub fn syscall_number(self, name: &str) -> Option<u32> {
         let number = match (self, name) {
             (Self::X86_64, _) => x86_64::Sysno::from_str(name).ok()?.id(),

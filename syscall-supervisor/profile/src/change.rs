@@ -21,7 +21,6 @@ pub enum Role {
 
 impl Role {
     /// Returns the lowercase role name.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Owner => "owner",
@@ -44,7 +43,6 @@ pub enum ChangeKind {
 
 impl ChangeKind {
     /// Returns the name used in JSON.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Call => "call",
@@ -69,7 +67,6 @@ pub struct Change {
 
 impl Change {
     /// Returns the role that must approve this change. Removals need no approval.
-    #[must_use]
     pub fn role(&self) -> Option<Role> {
         match (self.added, self.risk.is_empty()) {
             (false, _) => None,
@@ -81,7 +78,6 @@ impl Change {
 
 /// Returns the differences between `live` and `next`. Without a live profile, everything in `next`
 /// is an addition.
-#[must_use]
 pub fn compare(live: Option<&Profile>, next: &Profile) -> Vec<Change> {
     let (before, after) = (live.map(grants).unwrap_or_default(), grants(next));
     let added = after.iter().filter(|grant| !grant.is_covered_by(&before)).map(|grant| grant.to_change(true));

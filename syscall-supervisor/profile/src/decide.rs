@@ -60,7 +60,6 @@ impl SyscallReason {
     ];
 
     /// Returns the label used in logs and metrics.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Listed => "listed",
@@ -78,7 +77,6 @@ impl SyscallReason {
 
 impl SyscallDecision {
     /// Returns whether the syscall may proceed.
-    #[must_use]
     pub fn is_allowed(self) -> bool {
         self.errno == 0
     }
@@ -150,7 +148,6 @@ pub fn decide_while_recording(call: &PendingCall) -> SyscallDecision {
 
 /// Returns whether any profile could allow this syscall, which requires that it and every file it
 /// executes can be listed.
-#[must_use]
 pub fn could_allow(call: &PendingCall) -> bool {
     let name = precheck(call).ok().and_then(|arch| arch.known_name(call.number));
     let Some(name) = name.filter(|name| !is_always_denied(name)) else { return false };

@@ -44,7 +44,6 @@ pub enum ProfileError {
 
 impl ProfileError {
     /// Returns the machine-readable error code.
-    #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::TooLarge => "too_large",

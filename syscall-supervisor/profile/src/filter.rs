@@ -59,7 +59,6 @@ struct Instruction {
 
 impl Profile {
     /// Returns the seccomp filter and executable paths for running the app on `arch`.
-    #[must_use]
     pub fn plan(&self, arch: Arch) -> LaunchPlan {
         let execute = self.nova.execute.iter().map(|path| path.clone().into_bytes()).collect();
         LaunchPlan {
@@ -71,7 +70,6 @@ impl Profile {
 }
 
 /// Returns the launch plan for recording, in which all but the baseline syscalls notify.
-#[must_use]
 pub fn plan_for_recording(arch: Arch) -> LaunchPlan {
     let numbers = BASELINE_SYSCALLS.iter().filter_map(|name| arch.syscall_number(name));
     let baseline = numbers.map(|number| (number, vec![UNCONDITIONAL])).collect();
@@ -83,7 +81,6 @@ pub fn plan_for_recording(arch: Arch) -> LaunchPlan {
 /// Syscalls listed in [`never`](nova_proto::syscalls::never) fail without notification, and all
 /// others are allowed. That includes denying `AF_VSOCK` sockets, so a compromised VMM cannot
 /// connect to other guests as their host.
-#[must_use]
 pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
     let mut program = prologue(arch, RET_KILL_PROCESS);
     let audit_arch = arch.audit_arch();

@@ -12,6 +12,8 @@
 //! others block until the node decides. Syscalls listed in [`nova_proto::syscalls::never`] are
 //! always denied, regardless of the profile.
 
+#![warn(missing_docs)]
+
 mod approval;
 mod arch;
 mod change;
@@ -108,7 +110,6 @@ impl Profile {
     }
 
     /// Serializes the profile as pretty-printed JSON.
-    #[must_use]
     pub fn to_json(&self) -> String {
         // Serializing strings and numbers cannot fail.
         serde_json::to_string_pretty(self).unwrap_or_default() + "\n"
@@ -116,7 +117,6 @@ impl Profile {
 
     /// Returns the hex SHA-256 digest of the canonical JSON, which identifies the profile in
     /// approvals, logs and revocations.
-    #[must_use]
     pub fn sha256(&self) -> String {
         let text = serde_json::to_vec(self).unwrap_or_default();
         let canonical = Json::parse(&text).map(|json| json.to_canonical()).unwrap_or_default();

@@ -4,7 +4,6 @@
 ///
 /// Terminal controls, bidirectional overrides and invisible characters could mislead the approver
 /// of a profile.
-#[must_use]
 pub fn is_printable_char(c: char) -> bool {
     // Unicode default ignorable code points, line separators and annotation delimiters.
     let is_invisible = matches!(

@@ -154,7 +154,6 @@ impl Seccomp {
 
 impl Condition {
     /// Returns whether the arguments satisfy the condition.
-    #[must_use]
     pub fn holds(&self, registers: &[u64; SYSCALL_ARG_COUNT]) -> bool {
         let Some(register) = registers.get(usize::from(self.index)) else { return false };
         let width = if self.ignores_high_bits() { u32::MAX.into() } else { u64::MAX };
@@ -176,7 +175,6 @@ impl Condition {
     /// "above 40" and then act as 40. These comparisons therefore ignore the high bits. For a
     /// 64-bit argument that is stricter, never looser, so no table of argument types is needed.
     /// Setting high bits cannot satisfy any other comparison with a 32-bit value.
-    #[must_use]
     pub fn ignores_high_bits(&self) -> bool {
         match self.op {
             Operator::NotEqual => true,

@@ -4,7 +4,6 @@
 use nova_proto::syscalls::never::{ALWAYS_DENIED, ArgumentCondition, GUARDS};
 
 /// Returns whether a syscall is denied regardless of profile and arguments.
-#[must_use]
 pub fn is_always_denied(call: &str) -> bool {
     let is_guarded = GUARDS.iter().any(|guard| guard.call.name == call && guard.condition == ArgumentCondition::Always);
     is_guarded || ALWAYS_DENIED.iter().any(|denied| denied.name == call)
@@ -157,7 +156,6 @@ const SIGNIFICANT_ARGS: [(&str, &[(u8, u64)]); 2] = [
 
 /// Returns the index and mask of each significant argument of a syscall. If there are any, audit
 /// records should include the arguments.
-#[must_use]
 pub fn significant_args(call: &str) -> &'static [(u8, u64)] {
     SIGNIFICANT_ARGS.iter().find(|(name, _)| *name == call).map(|(_, registers)| *registers).unwrap_or_default()
 }

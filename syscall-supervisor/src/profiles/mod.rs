@@ -64,7 +64,6 @@ pub struct ProfileStore {
 impl ProfileStore {
     /// Creates an empty store for `node`. Nothing is read until [`ProfileStore::refresh`] is
     /// called.
-    #[must_use]
     pub fn new(config: &ProfileConfig, node: &str) -> Self {
         let revoked = RevocationList::new(config.bundle.clone(), node);
         Self {
@@ -90,7 +89,6 @@ impl ProfileStore {
     }
 
     /// Returns whether `app` has an active profile.
-    #[must_use]
     pub fn has_profile(&self, app: &AppIdentity) -> bool {
         self.get(app).is_some()
     }

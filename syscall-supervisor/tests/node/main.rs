@@ -1,5 +1,5 @@
 //! End-to-end tests of the `nova-syscall-supervisor` binary with scripted guests.
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod hostile;
 mod test_node;

@@ -1,6 +1,6 @@
 //! Integration tests of the whole system.
 
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod architecture;
 mod chaos;

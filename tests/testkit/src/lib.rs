@@ -3,8 +3,7 @@
 //!
 //! Each [`Node`] has its own loopback subnet, so tests can run in parallel.
 
-#![allow(missing_docs, reason = "test helpers with self-explanatory names")]
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod admin;
 mod audit_log;

@@ -101,7 +101,6 @@ impl AdminSocket {
     }
 
     /// Returns the path that the socket is bound to.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

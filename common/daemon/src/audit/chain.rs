@@ -132,7 +132,6 @@ impl ChainTail {
 ///
 /// This is the newest sibling file whose name starts with the log's name and that contains chained
 /// lines, so it works with any suffix scheme and skips compressed files.
-#[must_use]
 pub fn latest_rotation(path: &Path) -> Option<PathBuf> {
     let name = path.file_name()?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));

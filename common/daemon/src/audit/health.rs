@@ -35,7 +35,6 @@ pub struct LogHealth {
 impl LogHealth {
     /// Returns the free space on the log's file system in bytes, or the maximum value if the log is
     /// a device.
-    #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.space.free()
     }

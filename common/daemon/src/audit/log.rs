@@ -156,31 +156,26 @@ impl AuditLog {
     }
 
     /// Returns `true` if writes are succeeding and the disk has room for upcoming records.
-    #[must_use]
     pub fn is_writable(&self) -> bool {
         self.health.is_healthy() && self.health.space.problem().is_none()
     }
 
     /// Describes why the log is not writable, if that is the case.
-    #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.health.problem().or_else(|| self.health.space.problem())
     }
 
     /// Returns a warning if the log's disk is running out of space.
-    #[must_use]
     pub fn warning(&self) -> Option<String> {
         self.health.space.warning()
     }
 
     /// Returns the number of records lost since the log was opened.
-    #[must_use]
     pub fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
     }
 
     /// Returns the health state that the writer thread maintains.
-    #[must_use]
     pub fn health(&self) -> &Arc<LogHealth> {
         &self.health
     }

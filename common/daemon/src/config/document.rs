@@ -47,7 +47,6 @@ pub struct Document<'a> {
 
 impl<'a> Document<'a> {
     /// Parses `text`, the contents of `file`. Syntax errors are recorded and parsing continues.
-    #[must_use]
     pub fn new(text: &'a str, file: &'a Path) -> Self {
         let (root, errors) = DeTable::parse_recoverable(text);
         let mut document = Self { file, text, root, diagnostics: RefCell::default(), invalid_lines: BTreeSet::new() };
@@ -112,7 +111,6 @@ impl<'a> Document<'a> {
     }
 
     /// Returns `true` if `section` contains `key`, whether or not its value is valid.
-    #[must_use]
     pub fn section_has(&self, section: &str, key: &str) -> bool {
         let table = self.root.get_ref().get(section).and_then(|value| value.get_ref().as_table());
         table.is_some_and(|table| table.contains_key(key))
@@ -183,7 +181,6 @@ pub struct Section<'d> {
 
 impl<'d> Section<'d> {
     /// Returns `true` if the file contains this section.
-    #[must_use]
     pub fn is_present(&self) -> bool {
         self.table.is_some()
     }
@@ -243,7 +240,6 @@ impl<'d> Section<'d> {
     }
 
     /// Returns `true` if the section contains `key`, whether or not its value is valid.
-    #[must_use]
     pub fn has(&self, key: &str) -> bool {
         self.find(key).is_some()
     }
@@ -264,7 +260,6 @@ impl<'d> Section<'d> {
     }
 
     /// Resolves `path` relative to the configuration file's directory.
-    #[must_use]
     pub fn path(&self, path: PathBuf) -> PathBuf {
         self.document.file.parent().map_or(path.clone(), |dir| dir.join(path))
     }
@@ -280,7 +275,6 @@ impl<'d> Section<'d> {
     }
 
     /// Returns `path` if it is short enough for a Unix socket; otherwise reports an error at `key`.
-    #[must_use]
     pub fn check_socket_path(&self, key: &str, path: PathBuf) -> Option<PathBuf> {
         match value::check_socket_path(&path) {
             Ok(()) => Some(path),

@@ -54,7 +54,6 @@ impl HybridListener {
     }
 
     /// Returns the socket's path. The endpoint's owner is responsible for removing it.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -94,7 +94,6 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Starts with the system paths and `[sandbox] read`.
-    #[must_use]
     pub fn new(config: &SandboxConfig) -> Self {
         let paths = SYSTEM_PATHS.iter().map(PathBuf::from).chain(config.read.iter().cloned());
         Self { config: config.clone(), rules: paths.map(|path| (path, READ)).collect(), watched: BTreeSet::new() }

@@ -59,7 +59,6 @@ impl SecretBytes {
     }
 
     /// Returns `true` if `mlock` succeeded, so the pages cannot be swapped out.
-    #[must_use]
     pub fn is_locked(&self) -> bool {
         self.locked
     }

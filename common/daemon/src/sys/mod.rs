@@ -35,7 +35,6 @@ pub fn take_inherited_fd(fd: RawFd) -> io::Result<OwnedFd> {
 /// Returns `true` if a connect failed for lack of descriptors, memory or Unix socket backlog.
 ///
 /// These errors are usually transient and do not indicate that the peer is down.
-#[must_use]
 pub fn is_resource_exhausted(error: &io::Error) -> bool {
     use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
     error.raw_os_error().is_some_and(|code| [EMFILE, ENFILE, ENOMEM, ENOBUFS, EAGAIN].contains(&code))
@@ -74,7 +73,6 @@ pub fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
 
 /// Returns the number of bytes written to a TCP socket that the peer has not acknowledged
 /// (`TIOCOUTQ`).
-#[must_use]
 pub fn unacked_bytes(socket: std::os::fd::BorrowedFd<'_>) -> u32 {
     use std::os::fd::AsRawFd;
 

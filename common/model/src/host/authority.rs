@@ -39,25 +39,21 @@ impl Authority {
     }
 
     /// Creates an authority with an explicit port.
-    #[must_use]
     pub fn new(host: &Host, port: u16) -> Self {
         Self { host: host.clone(), port: Some(port) }
     }
 
     /// Returns the canonical host.
-    #[must_use]
     pub fn host(&self) -> &Host {
         &self.host
     }
 
     /// Returns the explicit port, if any.
-    #[must_use]
     pub fn port(&self) -> Option<u16> {
         self.port
     }
 
     /// Returns the explicit port, or else the scheme's `default`.
-    #[must_use]
     pub fn port_or(&self, default: u16) -> u16 {
         self.port.unwrap_or(default)
     }

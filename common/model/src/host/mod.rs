@@ -67,7 +67,6 @@ pub enum HostError {
 
 impl HostError {
     /// Returns the code used in logs and metrics.
-    #[must_use]
     pub fn code(self) -> &'static str {
         match self {
             Self::Empty => "host_empty",
@@ -117,7 +116,6 @@ impl Host {
     }
 
     /// Returns the canonical form, without brackets for IPv6.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -127,25 +125,21 @@ impl Host {
     }
 
     /// Returns the canonical form as a shared string.
-    #[must_use]
     pub fn to_arc_str(&self) -> Arc<str> {
         Arc::clone(&self.text)
     }
 
     /// Returns the address if this is an IP literal.
-    #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         self.address
     }
 
     /// Returns whether this names the local host or a cloud metadata service.
-    #[must_use]
     pub fn is_special_name(&self) -> bool {
         SPECIAL_NAMES.contains(&&*self.text) || self.text.ends_with(".localhost")
     }
 
     /// Returns whether a wildcard for this domain would cover a special name.
-    #[must_use]
     pub fn is_parent_of_special_name(&self) -> bool {
         SPECIAL_NAMES.iter().any(|name| name.strip_suffix(&*self.text).is_some_and(|rest| rest.ends_with('.')))
     }

@@ -7,7 +7,6 @@ use super::{NodeStatus, SlotAck};
 use crate::delivery::SocketStatus;
 
 /// Formats the node status as a table followed by notes.
-#[must_use]
 pub fn format_status(status: &NodeStatus) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);

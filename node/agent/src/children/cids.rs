@@ -40,7 +40,6 @@ impl CidAllocator {
     }
 
     /// Returns the CID of the pod's guest, if it has one.
-    #[must_use]
     pub fn get(&self, pod_uid: &str) -> Option<u32> {
         self.lock().by_pod.get(pod_uid).copied()
     }

@@ -73,7 +73,6 @@ impl ManagedProcess {
     }
 
     /// Adopts a process started by a previous agent. Returns `None` if it has exited.
-    #[must_use]
     pub fn adopt(process: &ProcessRecord, grace_period: Duration) -> Option<Self> {
         let handle = process.open_pidfd()?;
         Some(Self::with_monitor(&process.name, process.pid, &process.log, |stop| {
@@ -100,19 +99,16 @@ impl ManagedProcess {
     }
 
     /// Returns the name used in messages.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the PID.
-    #[must_use]
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
     /// Returns a description of the exit, or `None` while the process is running.
-    #[must_use]
     pub fn exit_message(&self) -> Option<String> {
         self.exit_rx
             .borrow()

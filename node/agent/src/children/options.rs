@@ -30,13 +30,11 @@ pub struct IdRange {
 
 impl IdRange {
     /// Returns whether `id` is in the range.
-    #[must_use]
     pub fn contains(&self, id: u32) -> bool {
         (self.first..=self.last).contains(&id)
     }
 
     /// Returns whether the ranges share any ID.
-    #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.first <= other.last && other.first <= self.last
     }

@@ -23,13 +23,11 @@ pub struct ProcessRecord {
 
 impl ProcessRecord {
     /// Identifies the running process `pid`. Returns `None` if it has already exited.
-    #[must_use]
     pub fn from_pid(name: &str, pid: u32, log: PathBuf) -> Option<Self> {
         Some(Self { name: name.to_owned(), pid, started: start_time(pid)?, log })
     }
 
     /// Returns whether the process is still running.
-    #[must_use]
     pub fn is_running(&self) -> bool {
         start_time(self.pid).as_ref() == Some(&self.started)
     }

@@ -43,7 +43,6 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
     }
 
     /// Returns whether records are persisted.
-    #[must_use]
     pub fn is_persistent(&self) -> bool {
         self.dir.is_some()
     }

@@ -25,7 +25,6 @@ struct Allocations {
 
 impl UidAllocator {
     /// Creates an allocator for `range`, or a disabled one if it is `None`.
-    #[must_use]
     pub fn new(range: Option<IdRange>, self_exe: PathBuf) -> Self {
         Self { range, self_exe, state: Mutex::default() }
     }
@@ -59,13 +58,11 @@ impl UidAllocator {
     }
 
     /// Returns the UID allocated to the pod's VMM, if any.
-    #[must_use]
     pub fn get(&self, pod_uid: &str) -> Option<u32> {
         self.lock().by_pod.get(pod_uid).copied()
     }
 
     /// Returns the peer UID that supervisors see on connections from the pod's guest.
-    #[must_use]
     pub fn peer_uid(&self, pod_uid: &str) -> u32 {
         self.get(pod_uid).unwrap_or_else(|| nix::unistd::geteuid().as_raw())
     }

@@ -25,7 +25,6 @@ pub enum Accel {
 
 impl Accel {
     /// Returns the accelerator's name.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Auto => "auto",

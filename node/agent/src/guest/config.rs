@@ -136,7 +136,6 @@ pub struct LinkPorts {
 
 impl GuestConfig {
     /// Builds the configuration for one boot of a pod.
-    #[must_use]
     pub fn new(placement: &Placement, token: &[u8; 16], ports: &LinkPorts, guest_env: GuestEnvironment) -> Self {
         let dependencies = placement.endpoint.dependencies.iter().map(|dependency| Dependency {
             host: dependency.host.to_string(),

@@ -81,7 +81,6 @@ impl PodDirs {
     }
 
     /// Returns the directory private to the VMM's processes.
-    #[must_use]
     pub fn vmm_dir(&self) -> PathBuf {
         self.private.join("vmm")
     }
@@ -204,7 +203,6 @@ impl GuestRuntime {
     }
 
     /// Returns whether a pod can start only after its sandbox has been registered.
-    #[must_use]
     pub fn needs_sandbox(&self) -> bool {
         matches!(self, Self::Kata(_))
     }
@@ -224,13 +222,11 @@ impl GuestRuntime {
 
     /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the
     /// guest.
-    #[must_use]
     pub fn needs_cid(&self) -> bool {
         matches!(self, Self::Microvm(microvm) if *microvm.vsock() == VsockBackend::Kernel)
     }
 
     /// Returns the runtime's name for status output.
-    #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
             Self::None => "none",
@@ -269,14 +265,12 @@ impl Guest {
     }
 
     /// Returns the sandbox ID of an externally started VM.
-    #[must_use]
     pub fn sandbox(&self) -> Option<&str> {
         self.sandbox.as_ref().map(|sandbox| sandbox.id.as_str())
     }
 
     /// Returns the CID of an externally started VM on kernel vsock. Other guests get theirs from
     /// [`BootSpec::cid`].
-    #[must_use]
     pub fn cid(&self) -> Option<u32> {
         match self.sandbox.as_ref()?.address {
             GuestLocation::Vsock { cid } => Some(cid),
@@ -302,7 +296,6 @@ impl Guest {
     }
 
     /// Returns the name and PID of each process.
-    #[must_use]
     pub fn pids(&self) -> Vec<(&str, u32)> {
         let processes = self.children.iter().filter(|child| child.pid() != 0);
         processes.map(|child| (child.name(), child.pid())).collect()

@@ -107,14 +107,12 @@ pub struct Mounts {
 
 impl Launch {
     /// Describes a child that runs in a new network namespace with only `lo`.
-    #[must_use]
     pub fn with_private_network(command: Vec<String>) -> Self {
         Self::new(command, Network::Own)
     }
 
     /// Describes a supervisor that runs in `namespace` (such as `/run/netns/node`), or in the
     /// agent's.
-    #[must_use]
     pub fn supervisor(command: Vec<String>, namespace: Option<PathBuf>) -> Self {
         Self::new(command, Network::OfSupervisor(namespace))
     }
@@ -170,19 +168,16 @@ impl Launch {
 
     /// Returns whether the child outlives the agent. If so, it waits for one byte on stdin before
     /// starting.
-    #[must_use]
     pub fn is_detached(&self) -> bool {
         self.parent.is_none()
     }
 
     /// Returns how long the child may take to exit after a stop request.
-    #[must_use]
     pub fn grace_period(&self) -> Duration {
         if self.is_supervisor() { SUPERVISOR_GRACE_PERIOD + MONITOR_MARGIN } else { GRACE_PERIOD }
     }
 
     /// Returns the agent arguments that perform this launch. They contain no secrets.
-    #[must_use]
     pub fn to_args(&self) -> [String; 2] {
         [SUBCOMMAND.to_owned(), serde_json::to_string(self).unwrap_or_default()]
     }

@@ -99,7 +99,6 @@ impl Ipam {
     }
 
     /// Returns the addresses in cooldown and their remaining time.
-    #[must_use]
     pub fn cooling(&self) -> Vec<(IpAddr, Duration)> {
         let now = Instant::now();
         let leases = self.lock();

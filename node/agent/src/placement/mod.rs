@@ -29,27 +29,23 @@ pub struct Placement {
 
 impl Placement {
     /// Returns the pod UID, which is also the name of its directory under the guest root.
-    #[must_use]
     pub fn pod_uid(&self) -> &str {
         self.endpoint.pod_uid.as_str()
     }
 
     /// Returns the workload whose dedicated supervisor serves this pod, or `None` for the shared
     /// supervisor.
-    #[must_use]
     pub fn dedicated_workload(&self) -> Option<&WorkloadId> {
         self.dedicated.then_some(&self.endpoint.workload.id)
     }
 
     /// Returns whether the pod is an externally managed container on the host kernel.
-    #[must_use]
     pub fn is_container(&self) -> bool {
         self.guest.is_container
     }
 
     /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is
     /// empty if the request comes from the pod itself.
-    #[must_use]
     pub fn requested_socket(&self) -> Option<(String, String)> {
         let from_pod = self.socket.requested.clone().or_else(|| self.socket_from_ports());
         let policy = self.socket.policy.iter().map(|(name, request)| (name.as_str(), request.as_str()));
@@ -74,7 +70,6 @@ impl Placement {
     }
 
     /// Returns the distinct port targets that are passed to the relay at boot.
-    #[must_use]
     pub fn ingress_targets(&self) -> Vec<PortTarget> {
         let mut targets = Vec::new();
         for port in &self.endpoint.workload.ports {
@@ -86,7 +81,6 @@ impl Placement {
     }
 
     /// Returns whether changing from `self` to `next` requires rebooting the guest.
-    #[must_use]
     pub fn needs_restart(&self, next: &Self) -> bool {
         self.boot_settings() != next.boot_settings()
             || (next.boot_token.is_some() && self.boot_token != next.boot_token)

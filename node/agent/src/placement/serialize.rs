@@ -15,7 +15,6 @@ impl Placement {
     ///
     /// Structs are destructured exhaustively so that a new field fails to compile until it is
     /// handled here.
-    #[must_use]
     pub fn to_json(&self) -> Value {
         let Self { endpoint, dedicated, boot_token, socket_file, half_close, guest, socket } = self;
         let SocketSelection { requested: asked, volumes, policy } = socket;

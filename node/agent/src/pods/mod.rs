@@ -172,7 +172,6 @@ struct PodHandle {
 pub struct UnknownPodError(String);
 
 impl Pods {
-    #[must_use]
     pub fn new(node: Arc<Node>) -> Self {
         Self { node, handles: BTreeMap::new() }
     }
@@ -272,13 +271,11 @@ impl Pods {
     }
 
     /// Returns whether all pod actors have finished.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.handles.values().all(|handle| handle.task.is_finished())
     }
 
     /// Returns the status of every pod.
-    #[must_use]
     pub fn status(&self) -> Vec<PodStatus> {
         let live = self.handles.values().filter(|handle| !handle.task.is_finished());
         live.map(|handle| handle.status.borrow().clone()).collect()

@@ -73,7 +73,6 @@ pub struct Supervisors {
 impl Supervisors {
     /// Creates the manager without starting anything. `orphans` are the records of a previous agent
     /// process.
-    #[must_use]
     pub fn new(
         launcher: SupervisorLauncher,
         configs: Vec<PathBuf>,
@@ -105,13 +104,11 @@ impl Supervisors {
 
     /// Returns whether the agent starts supervisors for dedicated workloads that have no external
     /// one.
-    #[must_use]
     pub fn manages_dedicated(&self) -> bool {
         self.dedicated.is_some()
     }
 
     /// Returns a workload's managed supervisor, or `None` if no pod needs it yet or it is external.
-    #[must_use]
     pub fn dedicated_for(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
         self.dedicated.as_ref()?.lookup(workload)
     }
@@ -178,7 +175,6 @@ impl Supervisors {
     }
 
     /// Returns the status of every supervisor.
-    #[must_use]
     pub fn status(&self) -> Vec<SupervisorStatus> {
         let mut all: Vec<SupervisorStatus> = lock(&self.shared).iter().map(ManagedSupervisor::status).collect();
         all.extend(self.dedicated.iter().flat_map(DedicatedSupervisors::status));

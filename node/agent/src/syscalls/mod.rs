@@ -58,7 +58,6 @@ impl SyscallIntegration {
     }
 
     /// Returns the port that guests connect to.
-    #[must_use]
     pub fn port(&self) -> u32 {
         self.port
     }

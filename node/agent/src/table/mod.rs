@@ -78,7 +78,6 @@ struct Session {
 
 impl EndpointTable {
     /// Creates an empty table. A restarted agent must use a higher `epoch` than its predecessor.
-    #[must_use]
     pub fn new(epoch: u64) -> Self {
         let inner = Inner {
             epoch,
@@ -194,13 +193,11 @@ impl EndpointTable {
 
     /// Returns the endpoints of one workload's supervisors, or of the shared supervisor if
     /// `dedicated` is empty.
-    #[must_use]
     pub fn endpoints_for(&self, dedicated: &str) -> Vec<Endpoint> {
         self.lock().visible_to(&SlotKey { dedicated: dedicated.to_owned(), slot: 0 })
     }
 
     /// Returns the status of this endpoint generation in every slot that may see it.
-    #[must_use]
     pub fn statuses(&self, pod_uid: &str, generation: u64) -> Vec<SlotEndpointStatus> {
         let inner = self.lock();
         let Some(endpoint) = inner.endpoints.get(pod_uid) else { return Vec::new() };
@@ -219,7 +216,6 @@ impl EndpointTable {
     }
 
     /// Returns whether any connected slot reports one of `phases`.
-    #[must_use]
     pub fn any_reached(&self, pod_uid: &str, generation: u64, phases: &[Phase]) -> bool {
         self.statuses(pod_uid, generation).iter().any(|slot| slot.live && slot.is_in(phases))
     }
@@ -227,7 +223,6 @@ impl EndpointTable {
     /// Returns whether every known slot has reported `DRAINED` or `REJECTED` for this generation.
     ///
     /// A disconnected slot may still be serving, so it is not exempt.
-    #[must_use]
     pub fn is_drained(&self, pod_uid: &str, generation: u64) -> bool {
         self.statuses(pod_uid, generation).iter().all(|slot| slot.is_in(&[Phase::Drained, Phase::Rejected]))
     }
@@ -238,20 +233,17 @@ impl EndpointTable {
     }
 
     /// Returns all known slots.
-    #[must_use]
     pub fn slots(&self) -> BTreeMap<SlotKey, SlotInfo> {
         self.lock().slots.clone()
     }
 
     /// Returns the epoch and revision.
-    #[must_use]
     pub fn version(&self) -> (u64, u64) {
         let inner = self.lock();
         (inner.epoch, inner.revision)
     }
 
     /// Returns a receiver that is notified after every change.
-    #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }

@@ -50,7 +50,6 @@ pub struct Broker {
 impl Broker {
     /// Creates a broker for the pod directories under `root`. Only the UIDs in `supervisors` may
     /// send requests. Apps see its connections as coming from `client`.
-    #[must_use]
     pub fn new(root: PathBuf, supervisors: Vec<u32>, client: ClientIds) -> Self {
         Self { root, supervisors, client, listeners: Listeners::default() }
     }

@@ -35,7 +35,6 @@ pub struct CniError {
 
 impl CniError {
     /// Creates an error with a short message.
-    #[must_use]
     pub fn new(code: ErrorCode, msg: impl Into<String>) -> Self {
         Self::from_parts(code as u32, msg.into(), String::new())
     }

@@ -75,7 +75,6 @@ struct Allocation {
 
 impl CniArgs {
     /// Reads the parameters from the process environment.
-    #[must_use]
     pub fn from_environment() -> Self {
         let env_var = |name| std::env::var(name).unwrap_or_default();
         Self {

@@ -1,5 +1,5 @@
 //! Integration tests for the `nova-admission` binary and its manifests in `deploy/kubernetes`.
-#![allow(clippy::panic, reason = "tests fail by panicking")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod fake_api;
 mod manifests;

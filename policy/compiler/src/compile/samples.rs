@@ -22,7 +22,6 @@ struct SampleInputs {
 }
 
 /// Generates the test vectors for a node's data.
-#[must_use]
 pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
     let mut inputs = SampleInputs::default();
     for (source, egress) in &data.egress {

@@ -90,7 +90,6 @@ pub enum ApprovalError {
 
 impl ApprovalError {
     /// Returns the machine-readable error code.
-    #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::NotNeeded => "nothing_held",

@@ -73,7 +73,6 @@ impl InUse {
     }
 
     /// Returns the number of truncated lines that were skipped.
-    #[must_use]
     pub fn truncated_lines(&self) -> usize {
         self.truncated_lines
     }

@@ -66,7 +66,6 @@ pub enum ReviewError {
 
 impl ReviewError {
     /// Returns the machine-readable error code.
-    #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::NoSerial(_) => "no_serial",
@@ -103,13 +102,11 @@ pub struct Comparison {
 
 impl Comparison {
     /// Returns whether the change needs approval before it is published.
-    #[must_use]
     pub fn needs_approval(&self) -> bool {
         !self.risks.is_empty()
     }
 
     /// Returns the hex SHA-256 digest of the risks. An approval is bound to exactly this list.
-    #[must_use]
     pub fn risks_sha256(&self) -> String {
         // Serializing strings cannot fail.
         let text = serde_json::to_vec(&self.risks).unwrap_or_default();

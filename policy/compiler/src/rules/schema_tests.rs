@@ -2,8 +2,6 @@
 //!
 //! Includes a minimal JSON Schema validator. A keyword that it does not implement fails the test.
 
-#![allow(clippy::panic, reason = "tests abort by panicking")]
-
 use std::collections::BTreeSet;
 
 use nova_daemon::report::Report;

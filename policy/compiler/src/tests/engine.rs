@@ -1,7 +1,5 @@
 //! Engine tests: the published decision cases, and attacks on the original policy proposal.
 
-#![allow(clippy::panic, reason = "tests abort by panicking")]
-
 use nova_engine::data::EgressTarget;
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::*;

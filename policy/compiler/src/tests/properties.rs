@@ -1,8 +1,6 @@
 //! Property tests over random rule sets: the engine agrees with `explain`, and egress agrees with
 //! ingress.
 
-#![allow(clippy::panic, reason = "tests abort by panicking")]
-
 use std::fmt::Write;
 
 use nova_engine::condition;

@@ -94,7 +94,6 @@ const FORBIDDEN_HEADERS: [&str; 14] = [
 impl CredentialForm {
     /// Returns whether a credential may be injected into the header `name`, which must be
     /// lowercase.
-    #[must_use]
     pub fn is_allowed_header(name: &str) -> bool {
         !FORBIDDEN_HEADERS.contains(&name) && !name.starts_with("x-nova-")
     }

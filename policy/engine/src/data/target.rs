@@ -71,7 +71,6 @@ pub enum EgressTarget {
 
 impl EgressTarget {
     /// Returns whether the supervisor originates TLS to this target and verifies the server.
-    #[must_use]
     pub fn originates_tls(&self) -> bool {
         match self {
             Self::Workload { .. } => true,
@@ -81,7 +80,6 @@ impl EgressTarget {
     }
 
     /// Returns whether the supervisor terminates the app's own TLS.
-    #[must_use]
     pub fn intercepts(&self) -> bool {
         match self {
             Self::Workload { intercept, .. } | Self::External { intercept, .. } => *intercept,
@@ -93,7 +91,6 @@ impl EgressTarget {
     ///
     /// The name or pattern that matched is irrelevant, and the allowed addresses may grow. All
     /// other fields must be equal, including any added in the future.
-    #[must_use]
     pub fn is_preserved_by(&self, next: &Self) -> bool {
         let mut next = next.clone();
         match (self, &mut next) {
@@ -118,7 +115,6 @@ impl EgressTarget {
     }
 
     /// Returns whether this target matches `host` and `port`.
-    #[must_use]
     pub fn covers(&self, host: &Host, port: u16) -> bool {
         match self {
             Self::Workload { host: name, aliases, port: target_port, .. } => {

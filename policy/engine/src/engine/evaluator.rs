@@ -18,7 +18,6 @@ struct CachedInstance {
 
 impl Evaluator {
     /// Creates an evaluator with no cached instance.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }

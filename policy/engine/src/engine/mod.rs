@@ -145,7 +145,6 @@ pub enum LoadError {
 
 impl LoadError {
     /// Returns the code used in logs and metrics.
-    #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Metadata(_) => "no_metadata",
@@ -206,13 +205,11 @@ impl Policy {
 
     /// Returns the same policy backed by `engine`, without validating it. Intended for conformance
     /// tests.
-    #[must_use]
     pub fn with_engine(&self, engine: impl Engine + 'static) -> Self {
         Self { loaded: Arc::clone(&self.loaded), pool: Arc::new(InstancePool::new(Box::new(engine))) }
     }
 
     /// Returns the engine name for audit records: `regorus` or `opa-wasm`.
-    #[must_use]
     pub fn engine_name(&self) -> &'static str {
         self.pool.engine.name()
     }
@@ -267,56 +264,47 @@ impl Policy {
     }
 
     /// Returns the bundle revision, for logs and audit records.
-    #[must_use]
     pub fn revision(&self) -> &str {
         &self.loaded.manifest.revision
     }
 
     /// Returns the serial number, which increases with every publish.
-    #[must_use]
     pub fn serial(&self) -> u64 {
         self.loaded.serial
     }
 
     /// Returns the bundle's expiry time in Unix seconds.
-    #[must_use]
     pub fn expires_at(&self) -> u64 {
         self.loaded.expires
     }
 
     /// Returns the hex SHA-256 digest of the bundle file.
-    #[must_use]
     pub fn sha256(&self) -> &str {
         &self.loaded.sha256
     }
 
     /// Returns the compiled rules.
-    #[must_use]
     pub fn data(&self) -> &NodeData {
         &self.loaded.data
     }
 
     /// Returns whether the bundle was compiled with this workload on the node.
-    #[must_use]
     pub fn has_workload(&self, workload: &str) -> bool {
         self.loaded.data.workloads.contains_key(workload)
     }
 
     /// Returns the DER certificates of the external CAs, by name.
-    #[must_use]
     pub fn external_cas(&self) -> &BTreeMap<String, Vec<Vec<u8>>> {
         &self.loaded.external_cas
     }
 
     /// Returns the dial target of the rule that allowed an egress call.
-    #[must_use]
     pub fn egress_target(&self, source: &str, rule_id: &str, host: &Host, port: u16) -> Option<&EgressTarget> {
         let targets = self.loaded.data.targets.get(source)?.get(rule_id)?;
         targets.iter().find(|target| target.covers(host, port))
     }
 
     /// Returns the rule's limit for ICMP type `kind`, in messages per second.
-    #[must_use]
     pub fn icmp_rate(&self, source: &str, rule_id: &str, kind: &str) -> Option<u32> {
         let ranges = &self.loaded.data.egress.get(source)?.icmp;
         let rule = ranges.iter().flat_map(|range| &range.rules).find(|rule| rule.id == rule_id)?;
@@ -341,7 +329,6 @@ impl Policy {
     ///
     /// A bundle compiled without a trust domain uses a placeholder, which is substituted only when
     /// a node loads it.
-    #[must_use]
     pub fn to_bundle_domain(&self, input: &Input) -> Input {
         let input = input.clone();
         if self.loaded.data.trust_domain == DEV_TRUST_DOMAIN {

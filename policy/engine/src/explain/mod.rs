@@ -56,7 +56,6 @@ pub struct RuleEvaluation {
 }
 
 /// Explains the decision for `input`, using the reference evaluator instead of the engine.
-#[must_use]
 pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     let data = policy.data();
     let candidates = reference::candidates(data, input);

@@ -43,7 +43,6 @@ pub enum Direction {
 
 impl Direction {
     /// Returns the name used in inputs, audit records and metrics.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Egress => "egress",
@@ -146,7 +145,6 @@ struct Fields {
 
 impl Input {
     /// Creates a connect-phase input for a connection from `source` to `host` and `port`.
-    #[must_use]
     pub fn egress_connect(source: impl Into<Arc<str>>, host: &Host, port: u16) -> Self {
         Self(Fields {
             source: Some(source.into()),
@@ -157,13 +155,11 @@ impl Input {
     }
 
     /// Creates an input for an opaque stream from `source` to `host` and `port`.
-    #[must_use]
     pub fn egress_opaque(source: impl Into<Arc<str>>, host: &Host, port: u16) -> Self {
         Self::egress_connect(source, host, port).opaque()
     }
 
     /// Creates an input for an HTTP request from `source` to `host` and `port`.
-    #[must_use]
     pub fn egress_request(
         source: impl Into<Arc<str>>,
         host: &Host,
@@ -175,7 +171,6 @@ impl Input {
     }
 
     /// Creates a connect-phase input for a connection from `peer` to the named `port` of `target`.
-    #[must_use]
     pub fn ingress_connect(
         target: impl Into<Arc<str>>,
         port: impl Into<Arc<str>>,
@@ -205,7 +200,6 @@ impl Input {
     }
 
     /// Creates an input for an opaque stream from `peer` to the named `port` of `target`.
-    #[must_use]
     pub fn ingress_opaque(
         target: impl Into<Arc<str>>,
         port: impl Into<Arc<str>>,
@@ -216,7 +210,6 @@ impl Input {
     }
 
     /// Creates an input for an HTTP request from `peer` to the named `port` of `target`.
-    #[must_use]
     pub fn ingress_request(
         target: impl Into<Arc<str>>,
         port: impl Into<Arc<str>>,
@@ -230,7 +223,6 @@ impl Input {
 
     /// Creates an input for an ICMP message from `source` to `address`. The only supported `kind`
     /// is `echo`.
-    #[must_use]
     pub fn egress_icmp(source: impl Into<Arc<str>>, address: IpAddr, kind: impl Into<Arc<str>>) -> Self {
         Self(Fields {
             source: Some(source.into()),
@@ -241,19 +233,16 @@ impl Input {
     }
 
     /// Returns the opaque-phase input for the same pair.
-    #[must_use]
     pub fn opaque(&self) -> Self {
         Self(Fields { phase: Phase::Opaque, ..self.connect().0 })
     }
 
     /// Returns a request-phase input for the same pair, sharing the connection's strings.
-    #[must_use]
     pub fn request(&self, method: &str, path: &CanonicalPath) -> Self {
         Self(Fields { phase: Phase::Request, ..self.connect().0 }).with_method(method).with_path(path)
     }
 
     /// Returns the connect-phase input for the same pair.
-    #[must_use]
     pub fn connect(&self) -> Self {
         let (method, method_override, path, readings) = (None, None, None, None);
         Self(Fields {
@@ -342,19 +331,16 @@ impl Input {
     }
 
     /// Returns whether this is an egress or an ingress input.
-    #[must_use]
     pub fn direction(&self) -> Direction {
         self.0.direction
     }
 
     /// Returns the stage being authorized.
-    #[must_use]
     pub fn phase(&self) -> Phase {
         self.0.phase
     }
 
     /// Returns the workload whose rules apply: the source for egress, the target for ingress.
-    #[must_use]
     pub fn workload(&self) -> &str {
         let workload = match self.0.direction {
             Direction::Egress => self.0.source.as_deref(),
@@ -415,97 +401,81 @@ impl Input {
     }
 
     /// Returns the port name of an ingress input.
-    #[must_use]
     pub fn port(&self) -> Option<&str> {
         self.0.port.as_deref()
     }
 
     /// Returns the peer's SPIFFE ID.
-    #[must_use]
     pub fn peer(&self) -> Option<&str> {
         self.0.peer.as_deref()
     }
 
     /// Returns the name of the CA that verified the peer, which is [`LOCAL_CA`] for the node's own.
-    #[must_use]
     pub fn peer_ca(&self) -> Option<&str> {
         self.0.peer_ca.as_deref()
     }
 
     /// Returns the DNS names in the peer's certificate.
-    #[must_use]
     pub fn peer_dns(&self) -> &[Arc<str>] {
         self.0.peer_dns.as_deref().unwrap_or_default()
     }
 
     /// Returns the common name in the peer's certificate.
-    #[must_use]
     pub fn peer_cn(&self) -> Option<&str> {
         self.0.peer_cn.as_deref()
     }
 
     /// Returns the request's verified bearer token.
-    #[must_use]
     pub fn token(&self) -> Option<&Token> {
         self.0.jwt.as_deref()
     }
 
     /// Returns the ICMP message type.
-    #[must_use]
     pub fn icmp(&self) -> Option<&str> {
         self.0.icmp.as_deref()
     }
 
     /// Returns the protocol that the request asks to upgrade to.
-    #[must_use]
     pub fn upgrade(&self) -> Option<&str> {
         self.0.upgrade.as_deref()
     }
 
     /// Returns the supervisor's optional features (`can` in JSON).
-    #[must_use]
     pub fn features(&self) -> &[Arc<str>] {
         self.0.can.as_deref().unwrap_or_default()
     }
 
     /// Returns the source address of an ingress input.
-    #[must_use]
     pub fn src_ip(&self) -> Option<&str> {
         self.0.src_ip.as_deref()
     }
 
     /// Returns the destination host of an egress input as a string.
-    #[must_use]
     pub fn dest_host(&self) -> Option<&str> {
         self.0.dest_host.as_ref().map(Host::as_str)
     }
 
     /// Returns the destination host of an egress input.
-    #[must_use]
     pub fn host(&self) -> Option<&Host> {
         self.0.dest_host.as_ref()
     }
 
     /// Returns the destination port of an egress input.
-    #[must_use]
     pub fn dest_port(&self) -> Option<u16> {
         self.0.dest_port
     }
 
     /// Returns the request method.
-    #[must_use]
     pub fn method(&self) -> Option<&str> {
         self.0.method.as_deref()
     }
 
     /// Returns the method that a header or query parameter asks the server to execute instead.
-    #[must_use]
     pub fn method_override(&self) -> Option<&str> {
         self.0.method_override.as_deref()
     }
 
     /// Returns the canonical request path.
-    #[must_use]
     pub fn path(&self) -> Option<&str> {
         self.0.path.as_deref()
     }

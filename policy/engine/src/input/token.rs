@@ -24,7 +24,6 @@ pub struct Token {
 
 impl Token {
     /// Returns the values of a claim, or an empty slice if it is absent.
-    #[must_use]
     pub fn claim(&self, name: &str) -> &[Arc<str>] {
         self.claims.get(name).map(Vec::as_slice).unwrap_or_default()
     }

@@ -35,7 +35,6 @@ impl Ambiguity {
     pub const ALL: [Self; 4] = [Self::Literal, Self::EscapedSlash, Self::EscapedPercent, Self::EmptySegment];
 
     /// Returns the rule key that opts in to this ambiguity.
-    #[must_use]
     pub fn option(self) -> &'static str {
         match self {
             Self::Literal => "literal_paths",
@@ -46,7 +45,6 @@ impl Ambiguity {
     }
 
     /// Returns a description for use in messages.
-    #[must_use]
     pub fn description(self) -> &'static str {
         match self {
             Self::Literal => "dot segments and unsafe escapes",
@@ -57,7 +55,6 @@ impl Ambiguity {
     }
 
     /// Returns whether the canonical `path` has this ambiguity.
-    #[must_use]
     pub fn is_in(self, path: &str) -> bool {
         match self {
             Self::Literal => CanonicalPath::literal(path.as_bytes()).is_some(),

@@ -78,7 +78,6 @@ pub enum PathError {
 
 impl PathError {
     /// Returns the code used in logs and metrics.
-    #[must_use]
     pub fn code(self) -> &'static str {
         match self {
             Self::NotOriginForm => "not_origin_form",
@@ -98,7 +97,6 @@ impl PathError {
     }
 
     /// Formats the error with its 1-based position in `target`, if it has one.
-    #[must_use]
     pub fn describe_with_position(self, target: &[u8]) -> String {
         let Some(offset) = error_position::find(self, target) else { return self.to_string() };
         let byte = target.get(offset).copied().unwrap_or_default();
@@ -145,7 +143,6 @@ impl CanonicalPath {
 
     /// Parses a target for a server that neither resolves dot segments nor decodes twice. Only the spelling of escapes is
     /// normalized. Returns `None` if the target is invalid even so, or if [`Self::parse`] yields the same path.
-    #[must_use]
     pub fn literal(target: &[u8]) -> Option<Self> {
         let mut parts = target.splitn(2, |byte| *byte == b'?');
         let path = parts.next()?;
@@ -169,25 +166,21 @@ impl CanonicalPath {
     /// explicitly.
     ///
     /// The caller must check that the method is OPTIONS.
-    #[must_use]
     pub fn asterisk() -> Self {
         Self { text: "*".to_owned(), path_len: 1, alternates: None }
     }
 
     /// Returns the path without the query. Rules are matched against this.
-    #[must_use]
     pub fn path(&self) -> &str {
         &self.text[..self.path_len]
     }
 
     /// Returns the other interpretations of the path, if it is ambiguous.
-    #[must_use]
     pub fn alternates(&self) -> Option<&Arc<AlternatePaths>> {
         self.alternates.as_ref()
     }
 
     /// Returns the exact request target to forward.
-    #[must_use]
     pub fn path_and_query(&self) -> &str {
         &self.text
     }

@@ -78,7 +78,6 @@ impl PathPattern {
     }
 
     /// Returns whether the canonical `path` matches.
-    #[must_use]
     pub fn matches(&self, path: &str) -> bool {
         match self {
             Self::Exact(exact) => path == exact,

@@ -177,14 +177,12 @@ impl GuestConfig {
     }
 
     /// Returns whether `nova-init` runs in service mode, without an app of its own.
-    #[must_use]
     pub fn is_service(&self) -> bool {
         self.command.is_empty()
     }
 
     /// Returns whether `nova-init` is in service mode and powers off the machine when the relay
     /// exits.
-    #[must_use]
     pub fn powers_off(&self) -> bool {
         let default_action =
             if matches!(self.link, HostLink::Vsock { .. }) { ExitAction::PowerOff } else { ExitAction::Exit };
@@ -192,25 +190,21 @@ impl GuestConfig {
     }
 
     /// Returns whether the app listens on any Unix socket.
-    #[must_use]
     pub fn has_sockets(&self) -> bool {
         self.ingress.iter().any(|ingress| matches!(ingress, IngressTarget::Socket(_)))
     }
 
     /// Returns the group that gives the relay access to the app's sockets, if there are any.
-    #[must_use]
     pub fn socket_group(&self) -> Option<u32> {
         self.socket_gid.or(self.app_uid).filter(|_| self.has_sockets())
     }
 
     /// Returns the startup timeout for the relay and the forwarder.
-    #[must_use]
     pub fn ready_timeout(&self) -> Duration {
         Duration::from_secs(self.ready_timeout_s.into())
     }
 
     /// Returns the sockets to create in `egress_dir`: the proxy socket, then one per dependency.
-    #[must_use]
     pub fn egress_sockets(&self) -> Vec<EgressSocket> {
         if self.egress_dir.is_none() {
             return Vec::new();
@@ -224,13 +218,11 @@ impl GuestConfig {
     }
 
     /// Returns the path of the egress proxy socket.
-    #[must_use]
     pub fn proxy_socket(&self) -> Option<PathBuf> {
         self.egress_dir.as_ref().map(|dir| dir.join(PROXY_SOCKET))
     }
 
     /// Derives the relay's configuration.
-    #[must_use]
     pub fn for_relay(&self) -> RelayConfig {
         RelayConfig {
             boot_token: self.boot_token,

@@ -186,7 +186,6 @@ impl TrustFiles {
     }
 
     /// Returns the system properties that select the trust store.
-    #[must_use]
     pub fn java_options(&self) -> String {
         let store = self.dir.join("truststore.p12");
         format!("-Djavax.net.ssl.trustStore={} -Djavax.net.ssl.trustStoreType=PKCS12", store.display())

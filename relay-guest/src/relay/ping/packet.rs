@@ -51,7 +51,6 @@ impl DropReason {
     ];
 
     /// Returns the label used in logs.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::NotIpv4 => "not_ipv4",
@@ -111,7 +110,6 @@ fn parse_echo(message: &[u8], destination: Ipv4Addr) -> Result<(Echo, &[u8]), Dr
 }
 
 /// Builds the echo reply for `echo` with the app's original payload.
-#[must_use]
 pub fn reply(echo: Echo, to: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
     let payload = &payload[..payload.len().min(MAX_PAYLOAD_LEN)];
     let length = IP_HEADER_LEN + ECHO_HEADER_LEN + payload.len();

@@ -40,7 +40,6 @@ impl StreamDrain {
     /// `Content-Length` mismatch.
     ///
     /// Discards any buffered data, so call this only on a stream that has been reset.
-    #[must_use]
     pub fn is_protocol_error(&self) -> bool {
         // A closed stream is always ready, so no waker is needed.
         let mut cx = Context::from_waker(Waker::noop());

@@ -48,7 +48,6 @@ impl BodyError {
     }
 
     /// Returns the HTTP/2 error code with which to reset the stream.
-    #[must_use]
     pub fn code(&self) -> h2::Reason {
         let code = |error: &(dyn Error + 'static)| error.downcast_ref::<h2::Error>().and_then(h2::Error::reason);
         causes(self).find_map(code).unwrap_or(h2::Reason::INTERNAL_ERROR)
@@ -56,7 +55,6 @@ impl BodyError {
 }
 
 /// Returns whether a connection failed because it exceeded its memory limit.
-#[must_use]
 pub fn is_out_of_memory(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|error| {
         let h2_io_error = error.downcast_ref::<h2::Error>().and_then(h2::Error::get_io);

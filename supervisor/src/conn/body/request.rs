@@ -44,7 +44,6 @@ impl RequestBodyMeter {
     }
 
     /// Returns the handle that releases the body, if the client sent `Expect: 100-continue`.
-    #[must_use]
     pub fn continue_signal(&self) -> Option<ContinueSignal> {
         self.continue_signal.get().cloned()
     }
@@ -57,31 +56,26 @@ impl RequestBodyMeter {
     }
 
     /// Returns whether the entire body has been forwarded.
-    #[must_use]
     pub fn is_done(&self) -> bool {
         self.done.get()
     }
 
     /// Returns the number of payload bytes forwarded so far.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes.get()
     }
 
     /// Returns whether the body ended with an error.
-    #[must_use]
     pub fn is_aborted(&self) -> bool {
         self.aborted.get()
     }
 
     /// Returns whether the body was aborted because the client stalled.
-    #[must_use]
     pub fn is_timed_out(&self) -> bool {
         self.timed_out.get()
     }
 
     /// Returns whether the body was aborted because its `aws-chunked` framing is invalid.
-    #[must_use]
     pub fn has_bad_chunks(&self) -> bool {
         self.bad_chunks.get()
     }
@@ -92,14 +86,12 @@ impl RequestBodyMeter {
     }
 
     /// Returns the time since the request last made progress.
-    #[must_use]
     pub fn idle_time(&self) -> Duration {
         self.last_progress.get().map_or(Duration::ZERO, |last| last.elapsed())
     }
 
     /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the gate
     /// records the error instead.
-    #[must_use]
     pub fn rejection(&self) -> Option<RejectReason> {
         self.rejection.get()
     }
@@ -139,7 +131,6 @@ pub struct Http2RequestBody {
 impl InboundBody {
     /// Wraps an HTTP/2 stream. Also returns the handle that drains the stream once the body is
     /// dropped.
-    #[must_use]
     pub fn from_h2(stream: h2::RecvStream, headers: &HeaderMap) -> (Self, Rc<StreamDrain>) {
         let remaining = if stream.is_end_stream() { Some(0) } else { content_length(headers) };
         let drain = Rc::new(StreamDrain::new(stream));
@@ -149,7 +140,6 @@ impl InboundBody {
         )
     }
 
-    #[must_use]
     pub fn is_end_stream(&self) -> bool {
         match self {
             Self::Http1(body) => body.is_end_stream(),
@@ -259,7 +249,6 @@ pub struct RequestBody {
 
 impl RequestBody {
     /// Wraps `inner` and returns the meter that tracks its progress.
-    #[must_use]
     pub fn new(inner: impl Into<InboundBody>) -> (Self, Rc<RequestBodyMeter>) {
         let inner = inner.into();
         let meter = Rc::new(RequestBodyMeter::default());
@@ -310,7 +299,6 @@ impl RequestBody {
 
     /// Creates a body from buffered `bytes`. `meter` keeps reporting the size received from the
     /// client, since `bytes` may be longer after credential injection.
-    #[must_use]
     pub fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
         meter.done.set(bytes.is_empty());
         Self {

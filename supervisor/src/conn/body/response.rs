@@ -32,13 +32,11 @@ pub struct InFlight {
 
 impl InFlight {
     /// Creates the state for a connection whose response bodies are subject to `rules`.
-    #[must_use]
     pub fn with_response_rules(rules: BodyRules) -> Self {
         Self { response_rules: Some(rules), ..Self::default() }
     }
 
     /// Returns how long the upstream may take to send response headers.
-    #[must_use]
     pub fn response_timeout(&self) -> Duration {
         self.response_rules.as_ref().and_then(BodyRules::timeout).unwrap_or(Duration::MAX)
     }
@@ -50,7 +48,6 @@ impl InFlight {
     }
 
     /// Returns the interim (1xx) responses of the current exchange.
-    #[must_use]
     pub fn interims(&self) -> &InterimResponses {
         &self.interims
     }
@@ -61,7 +58,6 @@ impl InFlight {
     }
 
     /// Returns whether a response is still in progress.
-    #[must_use]
     pub fn is_active(&self) -> bool {
         self.active.get()
     }
@@ -72,13 +68,11 @@ impl InFlight {
     }
 
     /// Returns whether the exchange was aborted.
-    #[must_use]
     pub fn is_aborted(&self) -> bool {
         self.abort_reason.get().is_some()
     }
 
     /// Returns why the exchange was aborted, unless its own connection closed or was reset.
-    #[must_use]
     pub fn aborted_by(&self) -> Option<Reason> {
         self.abort_reason.get().filter(|reason| !matches!(reason, Reason::Done | Reason::Reset))
     }
@@ -89,7 +83,6 @@ const END_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether responses with this status never have a body, regardless of their headers (RFC
 /// 9112, section 6.3).
-#[must_use]
 pub fn is_bodiless(status: StatusCode) -> bool {
     matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
 }
@@ -139,7 +132,6 @@ pub struct ForwardedBody {
 impl ForwardedBody {
     /// Wraps an upstream body. `in_flight` is notified when the body ends, and supplies the reason
     /// if the connection is aborted.
-    #[must_use]
     pub fn new(
         (inner, is_bodiless): (UpstreamBody, bool),
         request: Rc<RequestBodyMeter>,

@@ -46,13 +46,11 @@ pub struct UploadTask(Option<JoinHandle<()>>);
 
 impl UploadTask {
     /// Wraps an upload that is in progress.
-    #[must_use]
     pub fn running(task: JoinHandle<()>) -> Self {
         Self(Some(task))
     }
 
     /// Returns an upload that has already finished.
-    #[must_use]
     pub fn done() -> Self {
         Self(None)
     }
@@ -77,7 +75,6 @@ impl Drop for UploadTask {
 
 impl H2ResponseBody {
     /// Wraps the body of a response with the given headers.
-    #[must_use]
     pub fn new(stream: RecvStream, headers: &HeaderMap, upload: UploadTask, streams: OpenedStreams) -> Self {
         Self { stream, data_done: false, is_complete: false, remaining: content_length(headers), upload, streams }
     }

@@ -17,14 +17,12 @@ pub struct StatusReporter {
 }
 
 impl StatusReporter {
-    #[must_use]
     pub fn new(endpoint: Arc<Endpoint>, statuses: Arc<StatusQueue>) -> Self {
         let spec = endpoint.spec();
         let key = EndpointKey { pod: spec.pod_uid.clone(), generation: spec.generation };
         Self { endpoint, key, statuses, last: Mutex::new(None) }
     }
 
-    #[must_use]
     pub fn key(&self) -> &EndpointKey {
         &self.key
     }

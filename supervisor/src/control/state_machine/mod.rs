@@ -125,7 +125,6 @@ pub struct EndpointStateMachine {
 
 impl EndpointStateMachine {
     /// Creates the state machine and returns it with its initial actions.
-    #[must_use]
     pub fn new(desired: DesiredState, timing: Timing, now: &Conditions) -> (Self, Vec<Action>) {
         let (backend, svid) = (desired.spec.guest.backend.clone(), SvidStatus::Missing(String::new()));
         let mut machine = Self {
@@ -144,7 +143,6 @@ impl EndpointStateMachine {
     }
 
     /// Handles an event and returns the actions to execute, in order.
-    #[must_use]
     pub fn handle(&mut self, event: Event, now: &Conditions) -> Vec<Action> {
         match event {
             Event::Desired(desired) => self.on_desired_state(desired, now),
@@ -166,7 +164,6 @@ impl EndpointStateMachine {
     }
 
     /// Returns when the next timer event is due, if any.
-    #[must_use]
     pub fn next_timeout(&self) -> Option<Instant> {
         match &self.state {
             LifecycleState::Opening(retry) | LifecycleState::AddingRoute(retry) => retry.next_attempt,
@@ -182,7 +179,6 @@ impl EndpointStateMachine {
     }
 
     /// Returns whether the endpoint has released all of its resources.
-    #[must_use]
     pub fn is_terminated(&self) -> bool {
         matches!(self.state, LifecycleState::Terminated)
     }

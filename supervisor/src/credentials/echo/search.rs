@@ -32,18 +32,15 @@ pub struct EchoScanner {
 }
 
 impl EchoScanner {
-    #[must_use]
     pub fn new(secret: Arc<Secret>) -> Self {
         Self { secret, window: Zeroizing::default(), withheld: 0 }
     }
 
     /// Returns whether the trailers contain the secret.
-    #[must_use]
     pub fn appears_in_headers(&self, trailers: &HeaderMap) -> bool {
         self.secret.appears_in_headers(trailers)
     }
 
-    #[must_use]
     pub fn is_withholding(&self) -> bool {
         self.withheld > 0
     }

@@ -87,13 +87,11 @@ impl HttpUpstream {
     }
 
     /// Returns the peer's socket address, if it has one.
-    #[must_use]
     pub fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
 
     /// Returns a marker that later shows whether the request was sent. Call this before sending.
-    #[must_use]
     pub fn send_marker(&self) -> SendMarker {
         match &self.kind {
             UpstreamKind::Http1 { gate, .. } => SendMarker::Http1 { gate: gate.clone(), writes: gate.write_count() },
@@ -132,7 +130,6 @@ impl HttpUpstream {
     }
 
     /// Returns whether another exchange can start, now or once hyper has finished the previous one.
-    #[must_use]
     pub fn is_usable(&self) -> bool {
         match &self.kind {
             UpstreamKind::Http1 { sender, gate, .. } => !sender.is_closed() && gate.is_reusable(),

@@ -96,7 +96,6 @@ impl ParentProxies {
     }
 
     /// Returns the rule features that these proxies enable.
-    #[must_use]
     pub fn features(&self) -> Vec<Arc<str>> {
         if self.by_name.is_empty() { Vec::new() } else { vec!["via".into()] }
     }
@@ -194,7 +193,6 @@ impl ParentProxy {
         Ok(Self { config: config.clone(), current, version: AtomicU64::new(0) })
     }
 
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.config.name
     }

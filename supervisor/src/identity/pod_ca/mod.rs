@@ -80,7 +80,6 @@ pub struct PodLeaf {
 
 impl PodCaIssuer {
     /// Creates an issuer of self-signed CAs that are valid for `lifetime`.
-    #[must_use]
     pub fn self_signed(lifetime: Duration) -> Self {
         Self { lifetime, files: None, intermediate: ArcSwapOption::empty(), version: watch::Sender::new(0) }
     }
@@ -98,7 +97,6 @@ impl PodCaIssuer {
     }
 
     /// Returns a receiver that is notified when the intermediate changes.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
@@ -108,7 +106,6 @@ impl PodCaIssuer {
     }
 
     /// Returns whether guests trust an operator root, and therefore any pod CA below it.
-    #[must_use]
     pub fn has_operator_root(&self) -> bool {
         self.files.is_some()
     }
@@ -199,7 +196,6 @@ impl PodCa {
 
     /// Returns whether the name constraints permit `host`, that is, whether it is a listed name or
     /// a subdomain of one.
-    #[must_use]
     pub fn covers(&self, host: &str) -> bool {
         is_in_any_subtree(&self.names, host)
     }
@@ -210,27 +206,23 @@ impl PodCa {
     }
 
     /// Returns the creation time.
-    #[must_use]
     pub fn created_at(&self) -> SystemTime {
         self.created_at
     }
 
     /// Returns the expiry time.
-    #[must_use]
     pub fn not_after(&self) -> SystemTime {
         self.not_after
     }
 
     /// Returns when the guest should receive the next CA, so that programs started from then on
     /// trust both.
-    #[must_use]
     pub fn renew_after(&self) -> SystemTime {
         self.created_at + self.lifetime() / 2
     }
 
     /// Returns whether the CA expires within a week, or within the last eighth of its lifetime if
     /// that is shorter.
-    #[must_use]
     pub fn expires_soon(&self, now: SystemTime) -> bool {
         self.not_after < now + EXPIRY_WARNING_PERIOD.min(self.lifetime() / 8)
     }

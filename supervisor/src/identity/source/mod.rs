@@ -87,7 +87,6 @@ impl IdentityConfig {
     }
 
     /// Returns the node's own trust domain.
-    #[must_use]
     pub fn trust_domain(&self) -> &str {
         match self {
             Self::Dev { .. } => DEV_TRUST_DOMAIN,
@@ -96,7 +95,6 @@ impl IdentityConfig {
     }
 
     /// Returns the value of `[identity] source`.
-    #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
             Self::Dev { .. } => "dev",
@@ -106,7 +104,6 @@ impl IdentityConfig {
     }
 
     /// Returns whether the source also supplies federated trust bundles.
-    #[must_use]
     pub fn provides_federated_bundles(&self) -> bool {
         matches!(self, Self::Spire(_))
     }

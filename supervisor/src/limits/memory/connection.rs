@@ -41,7 +41,6 @@ pub struct MemoryAccount {
 
 impl MemoryAccount {
     /// Opens an account for a connection from `source`, or from the guest's app if it is `None`.
-    #[must_use]
     pub fn open(endpoint: &Arc<EndpointMemory>, source: Option<IpAddr>) -> Rc<Self> {
         Self::for_source(endpoint.for_source(source))
     }
@@ -131,7 +130,6 @@ fn over_budget_for() -> Option<Duration> {
 }
 
 /// Returns whether the current task's connection is over budget and should take on no new work.
-#[must_use]
 pub fn is_over_budget() -> bool {
     over_budget_for().is_some()
 }

@@ -18,7 +18,6 @@ const TRIM_THRESHOLD: usize = 16 << 20;
 ///
 /// This is the smallest of a quarter of the host's RAM (which workloads also use), a quarter of
 /// `RLIMIT_AS` (threads reserve much of the address space) and half of the tightest cgroup limit.
-#[must_use]
 pub fn connection_memory_limit() -> usize {
     let info = sysinfo();
     let total_ram = info.totalram.saturating_mul(info.mem_unit.into());

@@ -49,7 +49,6 @@ enum Scope {
 
 impl MemoryCounter {
     /// Creates the process-level counter, with a limit of `limit` bytes.
-    #[must_use]
     pub fn with_limit(limit: usize) -> Arc<Self> {
         Arc::new(Self { used: AtomicUsize::new(0), scope: Scope::Root(limit) })
     }
@@ -59,13 +58,11 @@ impl MemoryCounter {
     }
 
     /// Returns the current usage in bytes.
-    #[must_use]
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
     /// Returns the process-wide limit in bytes.
-    #[must_use]
     pub fn limit(&self) -> usize {
         match &self.scope {
             Scope::Root(limit) => *limit,

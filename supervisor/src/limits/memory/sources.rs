@@ -31,20 +31,17 @@ pub(super) struct SourceMemory {
 
 impl EndpointMemory {
     /// Creates an empty tracker under the process-level counter.
-    #[must_use]
     pub fn new(process: &Arc<MemoryCounter>) -> Arc<Self> {
         Arc::new(Self { total: Arc::new(MemoryCounter::child_of(process)), sources: Mutex::default() })
     }
 
     /// Returns the endpoint's total usage in bytes.
-    #[must_use]
     pub fn used(&self) -> usize {
         self.total.used()
     }
 
     /// Returns whether `source` may open another connection: it has none yet, or the minimum charge
     /// still fits.
-    #[must_use]
     pub fn has_capacity(&self, source: Source) -> bool {
         let entry = self.lock().get(&source).and_then(Weak::upgrade);
         entry.is_none_or(|entry| entry.memory.available() >= CHARGE_GRANULARITY)

@@ -52,7 +52,6 @@ const SLOT_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs the helper for instance `slot` until standard input closes.
 ///
 /// The working directory must be the run directory.
-#[must_use]
 pub fn run(slot: u8, subnets: Vec<IpNet>) -> ExitCode {
     // Inspecting PID 1 needs ptrace access, so do it before dropping privileges.
     let evidence = NamespaceEvidence::gather();

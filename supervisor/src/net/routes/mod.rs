@@ -202,7 +202,6 @@ impl RouteHelper {
     }
 
     /// Returns the helper's process ID.
-    #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.lock().unwrap_or_else(PoisonError::into_inner).id()
     }

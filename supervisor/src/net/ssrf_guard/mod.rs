@@ -46,7 +46,6 @@ pub enum ForbiddenReason {
 
 impl ForbiddenReason {
     /// Returns the label used as the audit record's detail.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unspecified => "unspecified",
@@ -75,19 +74,16 @@ impl AddressGuard {
     ///
     /// `lab` lists exempt ranges and is empty in production. `nat64` lists the network's /96 NAT64
     /// prefixes other than the well-known one.
-    #[must_use]
     pub fn new(lab: Vec<IpNet>, nat64: Vec<Ipv6Net>) -> Self {
         Self { lab, nat64 }
     }
 
     /// Returns whether `address` is in an exempt lab range.
-    #[must_use]
     pub fn is_lab(&self, address: IpAddr) -> bool {
         self.lab.iter().any(|net| net.contains(&address))
     }
 
     /// Returns whether `address` may be dialed.
-    #[must_use]
     pub fn allows(&self, address: IpAddr, kind: DestinationKind) -> bool {
         self.check(address, kind).is_ok()
     }

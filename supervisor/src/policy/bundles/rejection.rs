@@ -65,7 +65,6 @@ pub enum BundleRejection {
 
 impl BundleRejection {
     /// Returns the reason code.
-    #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Read(ReadError::Missing(_)) => "bundle_missing",

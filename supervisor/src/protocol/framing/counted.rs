@@ -37,7 +37,6 @@ pub struct FloodSignal(Rc<(Cell<Option<FloodKind>>, Notify)>);
 
 impl FloodSignal {
     /// Returns the exhausted budget, if any.
-    #[must_use]
     pub fn get(&self) -> Option<FloodKind> {
         self.0.0.get()
     }
@@ -71,14 +70,12 @@ impl RejectedStreams {
     }
 
     /// Returns the next rejection that has already been sent to the client.
-    #[must_use]
     pub fn try_next(&self) -> Option<StreamRejection> {
         self.frames.borrow_mut().pop_rejection()
     }
 
     /// Returns a stream that was neither delivered nor rejected. Call this after the connection has
     /// closed.
-    #[must_use]
     pub fn next_dropped(&self) -> Option<u32> {
         self.frames.borrow_mut().pop_dropped()
     }
@@ -101,13 +98,11 @@ pub struct OpenedStreams(Rc<RefCell<FrameTracker>>);
 impl OpenedStreams {
     /// Returns the ID of the last stream whose HEADERS were sent, or 0. If it is unchanged, no new
     /// request has been sent.
-    #[must_use]
     pub fn last_id(&self) -> u32 {
         self.0.borrow().highest_stream_id()
     }
 
     /// Returns whether the server has ended `stream`.
-    #[must_use]
     pub fn has_ended(&self, stream: u32) -> bool {
         self.0.borrow().has_ended(stream)
     }
@@ -140,13 +135,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     }
 
     /// Returns a handle that reports streams that never became requests.
-    #[must_use]
     pub fn rejected_streams(&self) -> RejectedStreams {
         RejectedStreams { frames: Rc::clone(&self.frames), rejection_notify: Rc::clone(&self.rejection_notify) }
     }
 
     /// Returns a handle that tracks opened streams.
-    #[must_use]
     pub fn opened_streams(&self) -> OpenedStreams {
         OpenedStreams(Rc::clone(&self.frames))
     }
@@ -158,7 +151,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     }
 
     /// Returns a handle that reports floods.
-    #[must_use]
     pub fn flood_signal(&self) -> FloodSignal {
         self.flood_signal.clone()
     }

@@ -35,14 +35,12 @@ pub struct ExchangeTracker {
 
 impl ExchangeTracker {
     /// Creates a tracker for a new connection.
-    #[must_use]
     pub fn new(limits: MessageLimits) -> Self {
         Self::with_limits(limits, limits)
     }
 
     /// Creates a tracker with separate request and response limits. The pipeline depth comes from
     /// the request limits.
-    #[must_use]
     pub fn with_limits(limits: MessageLimits, response_limits: MessageLimits) -> Self {
         Self {
             requests: Gate::requests(limits),
@@ -136,7 +134,6 @@ impl ExchangeTracker {
 
     /// Returns the offset in `next` at which the current response's trailers start. `unscanned`
     /// holds the bytes that precede `next`.
-    #[must_use]
     pub fn trailers_offset(&self, unscanned: &[u8], next: &[u8]) -> Option<usize> {
         let mut responses = self.responses.clone();
         if !responses.expects_response() {
@@ -155,19 +152,16 @@ impl ExchangeTracker {
     }
 
     /// Returns the number of requests without a complete response.
-    #[must_use]
     pub fn outstanding(&self) -> usize {
         self.pending.len() + usize::from(self.current_response.is_some())
     }
 
     /// Returns whether the only outstanding request still has body data to come.
-    #[must_use]
     pub fn awaits_request_body(&self) -> bool {
         self.outstanding() == 1 && self.requests.is_in_body()
     }
 
     /// Returns whether more requests can be read.
-    #[must_use]
     pub fn read_state(&self) -> ReadState {
         if self.requests.is_closed() || self.requests.rejection().is_some() {
             ReadState::Closed
@@ -181,7 +175,6 @@ impl ExchangeTracker {
     }
 
     /// Returns whether the connection has switched protocols and is no longer checked.
-    #[must_use]
     pub fn is_raw(&self) -> bool {
         self.requests.is_raw() || self.responses.is_raw()
     }
@@ -190,7 +183,6 @@ impl ExchangeTracker {
     ///
     /// This requires that every response was complete, that none was close-delimited, and that no
     /// message had a body that its recipient may have ignored.
-    #[must_use]
     pub fn is_reusable(&self) -> bool {
         !self.is_raw()
             && !self.saw_close_delimited
@@ -212,12 +204,10 @@ impl ExchangeTracker {
         self.replacement.take()
     }
 
-    #[must_use]
     pub fn request_gate(&self) -> &Gate {
         &self.requests
     }
 
-    #[must_use]
     pub fn response_gate(&self) -> &Gate {
         &self.responses
     }

@@ -23,32 +23,27 @@ pub struct GateHandle(Arc<HandleState>);
 
 impl GateHandle {
     /// Returns why the peer's input was rejected, if it was.
-    #[must_use]
     pub fn rejection(&self) -> Option<RejectReason> {
         RejectReason::from_u8(self.0.rejection.load(Relaxed))
     }
 
     /// Returns the diagnostic for rejected client input.
-    #[must_use]
     pub fn diagnostic(&self) -> Option<&RejectionDiagnostic> {
         self.0.diagnostic.get()
     }
 
     /// Returns the decision ID sent to the client in the rejection response, if one was sent.
-    #[must_use]
     pub fn decision_id(&self) -> Option<&str> {
         self.0.decision_id.get().map(String::as_str)
     }
 
     /// Returns why our own output was rejected, if it was.
-    #[must_use]
     pub fn outbound_rejection(&self) -> Option<RejectReason> {
         RejectReason::from_u8(self.0.outbound_rejection.load(Relaxed))
     }
 
     /// Returns whether the connection can carry another request: nothing was rejected, no response
     /// was close-delimited, and the protocol has not been switched.
-    #[must_use]
     pub fn is_reusable(&self) -> bool {
         !self.0.unusable.load(Relaxed)
     }
@@ -57,13 +52,11 @@ impl GateHandle {
     ///
     /// A response that starts now must be the connection's last, because later bytes may belong to
     /// that request.
-    #[must_use]
     pub fn awaits_request_body(&self) -> bool {
         self.0.awaits_request_body.load(Relaxed)
     }
 
     /// Returns the number of writes to the peer. If it is unchanged, nothing new has been sent.
-    #[must_use]
     pub fn write_count(&self) -> u32 {
         self.0.write_count.load(Relaxed)
     }

@@ -104,7 +104,6 @@ impl MessageLimits {
     /// body data.
     ///
     /// hyper's default is six times larger, and a peer that stops reading can force it to fill.
-    #[must_use]
     pub fn buffer_bytes(self) -> usize {
         self.for_forwarding().head_bytes.max(64 * 1024)
     }
@@ -125,7 +124,6 @@ pub enum RequestKind {
 
 impl RequestKind {
     /// Classifies a request by its method alone, which cannot detect upgrades.
-    #[must_use]
     pub fn from_method(method: &http::Method) -> Self {
         match *method {
             http::Method::HEAD => Self::Head,

@@ -111,7 +111,6 @@ impl RejectReason {
     ];
 
     /// Returns the label used in metrics and audit records.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::BareLf => "bare_lf",
@@ -150,7 +149,6 @@ impl RejectReason {
     }
 
     /// Returns the status code sent to the client.
-    #[must_use]
     pub fn status(self) -> http::StatusCode {
         match self {
             Self::HeadTooLarge | Self::TooManyHeaders => http::StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
@@ -161,7 +159,6 @@ impl RejectReason {
 
     /// Returns the generic `application/problem+json` body. It names only the class of error,
     /// leaving details to the audit record.
-    #[must_use]
     pub fn body(self) -> &'static str {
         match self.status() {
             http::StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => {
@@ -182,7 +179,6 @@ impl RejectReason {
 }
 
 /// Serializes the complete response to a rejected request, including `Connection: close`.
-#[must_use]
 pub fn rejection_response(reason: RejectReason) -> Vec<u8> {
     let (status, body) = (reason.status(), reason.body());
     format!(

@@ -58,14 +58,12 @@ pub struct Gate {
 
 impl Gate {
     /// Creates a gate for data from a client.
-    #[must_use]
     pub fn requests(limits: MessageLimits) -> Self {
         Self::new(Side::Requests, limits)
     }
 
     /// Creates a gate for data from a server. Each response must first be announced with
     /// [`Gate::expect`] or [`Gate::expect_response_to`].
-    #[must_use]
     pub fn responses(limits: MessageLimits) -> Self {
         Self::new(Side::Responses, limits)
     }
@@ -101,7 +99,6 @@ impl Gate {
     }
 
     /// Returns whether an announced response is still incomplete.
-    #[must_use]
     pub fn expects_response(&self) -> bool {
         self.request_kind.is_some()
     }
@@ -187,7 +184,6 @@ impl Gate {
 
     /// Returns the offset in `input` at which a chunked message's trailers start, if `input`
     /// reaches that far. Does not advance the gate.
-    #[must_use]
     pub fn trailers_offset(&self, input: &[u8]) -> Option<usize> {
         let mut lookahead = self.clone();
         let mut offset = 0;
@@ -213,7 +209,6 @@ impl Gate {
 
     /// Returns how many upcoming bytes are body data that can go straight to the reader without
     /// scanning.
-    #[must_use]
     pub fn passthrough_len(&self) -> u64 {
         match self.state {
             State::Length(remaining) | State::ChunkData(remaining) => remaining,
@@ -223,44 +218,37 @@ impl Gate {
     }
 
     /// Returns whether the next unreleased byte starts a new message.
-    #[must_use]
     pub fn between_messages(&self) -> bool {
         matches!(self.state, State::Head | State::Held | State::Closed)
     }
 
     /// Returns whether a body is in progress.
-    #[must_use]
     pub fn is_in_body(&self) -> bool {
         use State::{ChunkData, ChunkEnd, ChunkSize, Length, Trailers};
         matches!(self.state, Length(_) | ChunkSize | ChunkData(_) | ChunkEnd | Trailers)
     }
 
     /// Returns whether a head has been partially received, which is when the head timeout runs.
-    #[must_use]
     pub fn has_partial_head(&self, buffered: usize) -> bool {
         self.state == State::Head && buffered > 0 && (self.head.has_start_line() || buffered > self.line_start)
     }
 
     /// Returns whether input is paused until the response to a CONNECT or upgrade request.
-    #[must_use]
     pub fn is_held(&self) -> bool {
         self.state == State::Held
     }
 
     /// Returns whether the connection has switched protocols and is no longer scanned.
-    #[must_use]
     pub fn is_raw(&self) -> bool {
         self.state == State::Raw
     }
 
     /// Returns whether the gate was closed without an error and will release nothing more.
-    #[must_use]
     pub fn is_closed(&self) -> bool {
         self.state == State::Closed
     }
 
     /// Returns whether the current response is delimited by closing the connection.
-    #[must_use]
     pub fn is_close_delimited(&self) -> bool {
         self.state == State::UntilClose
     }
@@ -281,13 +269,11 @@ impl Gate {
     }
 
     /// Returns the reason for the rejection, if there was one.
-    #[must_use]
     pub fn rejection(&self) -> Option<RejectReason> {
         if let State::Rejected { reason, .. } = self.state { Some(reason) } else { None }
     }
 
     /// Returns whether the rejection occurred in a body, after its head had been released.
-    #[must_use]
     pub fn rejected_in_body(&self) -> bool {
         matches!(self.state, State::Rejected { in_body: true, .. })
     }

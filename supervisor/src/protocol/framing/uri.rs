@@ -24,7 +24,6 @@ pub(super) fn needs_escaping(target: &[u8]) -> Result<bool, RejectReason> {
 }
 
 /// Escapes `target` so that it parses as an `http::Uri`.
-#[must_use]
 pub fn escape_target(target: &str) -> Cow<'_, str> {
     if !target.contains(ESCAPED_CHARS) {
         return Cow::Borrowed(target);
@@ -47,7 +46,6 @@ pub(super) fn unescape_head(head: &[u8]) -> Vec<u8> {
 }
 
 /// Restores an escaped URI or target to its wire form.
-#[must_use]
 pub fn unescape_target(uri: &str) -> Cow<'_, str> {
     if uri.is_ascii() {
         return Cow::Borrowed(uri);

@@ -90,7 +90,6 @@ pub fn set_identity(headers: &mut HeaderMap, xfcc: &HeaderValue, xff: &HeaderVal
 
 /// Returns whether the headers request an upgrade to WebSocket, the only protocol that rules
 /// support. `Upgrade` must list nothing else, and `Connection` must list `Upgrade`.
-#[must_use]
 pub fn is_websocket_upgrade(headers: &HeaderMap) -> bool {
     let mut values = headers.get_all(header::UPGRADE).iter();
     let (Some(only), None) = (values.next(), values.next()) else { return false };
@@ -99,7 +98,6 @@ pub fn is_websocket_upgrade(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether `Upgrade` requests UDP or IP proxying (RFC 9298, RFC 9484).
-#[must_use]
 pub fn requests_datagrams(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::UPGRADE).iter().filter_map(|value| value.to_str().ok());
     let mut names = values.flat_map(|value| value.split(',').map(str::trim));
@@ -114,13 +112,11 @@ pub fn set_websocket(headers: &mut HeaderMap) {
 }
 
 /// Returns whether the sender waits for `100 Continue`. The gate rejects all other expectations.
-#[must_use]
 pub fn expects_continue(headers: &HeaderMap) -> bool {
     headers.contains_key(header::EXPECT)
 }
 
 /// Returns whether the request has `TE: trailers`.
-#[must_use]
 pub fn wants_trailers(headers: &HeaderMap) -> bool {
     headers
         .get_all(header::TE)

@@ -103,7 +103,6 @@ struct GuestConnection {
 
 impl Egress {
     /// Creates the egress service for the current thread.
-    #[must_use]
     pub fn new(worker: WorkerContext, presence_tx: PresenceSender, pod_cas: Arc<PodCaIssuer>) -> Self {
         let WorkerContext { decider, dialer, audit, policy, registry } = worker;
         Self { decider, dialer, audit, policy, registry, presence_tx, pod_cas, leaves: LeafCache::default() }

@@ -64,7 +64,6 @@ pub struct AuthnContext {
 }
 
 impl Ingress {
-    #[must_use]
     pub fn new(worker: WorkerContext, authn: AuthnContext) -> Self {
         let WorkerContext { decider, dialer, audit, policy, registry } = worker;
         let tls = tls::TlsTerminator::new(Arc::clone(&authn.verifier), Arc::clone(&authn.certificates));

@@ -29,7 +29,6 @@ impl ParsedAuthority {
     }
 
     /// Returns whether the authority was received as exactly these bytes.
-    #[must_use]
     pub fn matches_raw(&self, raw: &[u8]) -> bool {
         self.raw.as_bytes() == raw
     }

@@ -111,7 +111,6 @@ impl CallState {
     }
 
     /// Returns the tracker for the in-progress exchange.
-    #[must_use]
     pub fn in_flight(&self) -> Rc<InFlight> {
         Rc::clone(&self.in_flight)
     }

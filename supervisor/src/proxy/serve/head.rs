@@ -47,7 +47,6 @@ pub fn method_override(head: &request::Parts, record: &mut Record) -> Result<Opt
 
 /// Builds the policy input for a request by extending the connection's input with the fields that
 /// rules match on.
-#[must_use]
 pub fn request_input(
     connect: &Input,
     head: &request::Parts,
@@ -63,7 +62,6 @@ pub fn request_input(
 ///
 /// An HTTP/2 stream has no body timeout if the upstream is multiplexed, since it then ties up no
 /// connection.
-#[must_use]
 pub fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamProtocol) -> BodyRules {
     let rules = limits.request_body.clone();
     let is_multiplexed = upstream != UpstreamProtocol::Http1 && matches!(body, InboundBody::Http2(_));
@@ -74,7 +72,6 @@ pub fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamPro
 ///
 /// Other `Upgrade` values are ignored, as RFC 9110, section 7.8 permits. Some clients offer h2c on
 /// every request.
-#[must_use]
 pub fn is_websocket_upgrade(head: &request::Parts) -> bool {
     head.version == Version::HTTP_11 && head.method == Method::GET && headers::is_websocket_upgrade(&head.headers)
 }
@@ -82,7 +79,6 @@ pub fn is_websocket_upgrade(head: &request::Parts) -> bool {
 /// Returns whether an absolute target's scheme implies TLS, or `None` if the scheme is unsupported.
 ///
 /// `ws://` and `wss://` (RFC 6455, section 3) are supported only in a WebSocket handshake.
-#[must_use]
 pub fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
     let scheme = uri.scheme_str()?;
     let schemes = [("http", false), ("https", true), ("ws", false), ("wss", true)];

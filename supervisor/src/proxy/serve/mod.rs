@@ -169,14 +169,12 @@ pub struct RequestSummary {
 }
 
 impl RequestSummary {
-    #[must_use]
     pub fn from_request<B>(request: &Request<B>) -> Self {
         Self { method: request.method().clone(), uri: request.uri().clone() }
     }
 
     /// Formats the method and up to 512 characters of the target. The query is omitted because it
     /// may be sensitive.
-    #[must_use]
     pub fn format(&self) -> String {
         let target = self.uri.to_string();
         let target = unescape_target(&target);

@@ -1,8 +1,6 @@
 //! Runs generated BPF filters in an independent interpreter and compares the results with the
 //! profile.
 
-#![allow(clippy::panic, reason = "tests abort by panicking")]
-
 use super::*;
 
 /// Interprets a classic BPF program for one syscall. Panics on programs that the kernel would

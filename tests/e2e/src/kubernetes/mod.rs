@@ -104,7 +104,6 @@ impl Node {
     }
 
     /// Returns a command that runs as root on the node.
-    #[must_use]
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.init_pid, "--mount", "--pid", "--net", "--uts", "--ipc", "--"]).arg(program);
@@ -113,7 +112,6 @@ impl Node {
     }
 
     /// Translates a path on the node to one that the test can open.
-    #[must_use]
     pub fn path(&self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.init_pid))
     }

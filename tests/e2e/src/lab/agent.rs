@@ -62,7 +62,6 @@ impl NodeAgent {
     }
 
     /// Returns the last lines of the agent's log.
-    #[must_use]
     pub fn log_tail(&self) -> String {
         self.process().as_ref().map(LabProcess::log_tail).unwrap_or_default()
     }

@@ -16,7 +16,6 @@ pub enum GuestKind {
 
 impl GuestKind {
     /// Returns the name used on command lines.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Microvm => "microvm",
@@ -72,7 +71,6 @@ impl Artifacts {
     }
 
     /// Returns the path of one of this workspace's binaries.
-    #[must_use]
     pub fn binary(&self, name: &str) -> PathBuf {
         self.bins.join(name)
     }

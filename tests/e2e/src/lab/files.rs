@@ -38,13 +38,11 @@ pub const WEB: Workload = Workload { id: "web", pod: "pod-web", ip: "10.64.3.41"
 
 impl Workload {
     /// Returns the path of the workload's SPIFFE ID.
-    #[must_use]
     pub fn spiffe_path(&self) -> String {
         format!("/t/t/w/{}", self.id)
     }
 
     /// Returns the workload's DNS name.
-    #[must_use]
     pub fn host(&self) -> String {
         format!("{}.t.nova", self.id)
     }
@@ -109,7 +107,6 @@ const X_DEPENDENCIES: &str = "    dependencies:
 ";
 
 /// Returns the contents of `placements.yaml`.
-#[must_use]
 pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
     let listen = match kind {
         GuestKind::Microvm => "vsock:any:16000",
@@ -154,7 +151,6 @@ pub struct SupervisorParams<'a> {
 }
 
 /// Returns the contents of `supervisor.toml`.
-#[must_use]
 pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
     let SupervisorParams { dir, instance_dir, slot, guest_root, control, identity, run_as } = params;
     let (dir, instance_dir, guest_root, control) =
@@ -200,7 +196,6 @@ pub fn write_credential(dir: &Path, owner: Option<u32>) -> anyhow::Result<()> {
 }
 
 /// Returns the path of the api.stripe.com credential.
-#[must_use]
 pub fn credential_path(dir: &Path) -> PathBuf {
     dir.join("credentials/stripe")
 }

@@ -97,7 +97,6 @@ pub struct CurlResponse {
 
 impl CurlResponse {
     /// Returns the value of a response header.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         let has_name = |line: &&str| line.split(':').next().is_some_and(|key| key.eq_ignore_ascii_case(name));
         self.head.lines().find(has_name).and_then(|line| line.split_once(':')).map(|(_, value)| value.trim())

@@ -28,7 +28,6 @@ pub enum Identities {
 
 impl Identities {
     /// Returns the workloads' trust domain.
-    #[must_use]
     pub fn trust_domain(&self) -> &'static str {
         match self {
             Self::Dev(_) => "dev.invalid",
@@ -38,7 +37,6 @@ impl Identities {
     }
 
     /// Returns the SPIFFE ID of a workload.
-    #[must_use]
     pub fn spiffe_id(&self, workload: Workload) -> String {
         format!("spiffe://{}{}", self.trust_domain(), workload.spiffe_path())
     }

@@ -54,13 +54,11 @@ impl SupervisorInstance {
     }
 
     /// Returns the path of the configuration file.
-    #[must_use]
     pub fn config_path(&self) -> PathBuf {
         self.dir.join("supervisor.toml")
     }
 
     /// Returns the path of the admin socket.
-    #[must_use]
     pub fn admin_socket(&self) -> PathBuf {
         self.dir.join("admin.sock")
     }
@@ -129,13 +127,11 @@ impl SupervisorInstance {
     }
 
     /// Returns the PID, or `None` if the instance is not running.
-    #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(LabProcess::pid)
     }
 
     /// Returns the last lines of the instance's log.
-    #[must_use]
     pub fn log_tail(&self) -> String {
         self.process.as_ref().map(LabProcess::log_tail).unwrap_or_default()
     }

@@ -174,7 +174,6 @@ fn init_inner(run_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns the `nsenter` command that enters the namespaces of this lab.
-#[must_use]
 pub fn nsenter_command(guest: GuestKind) -> String {
     let outer = std::env::var(OUTER_PID_ENV).unwrap_or_default();
     let user = if guest == GuestKind::Process { " --user --preserve-credentials" } else { "" };

@@ -213,7 +213,6 @@ impl LabNode {
     }
 
     /// Returns a handle to a workload's guest.
-    #[must_use]
     pub fn guest(&self, workload: Workload) -> Guest {
         let uplink = match self.kind {
             GuestKind::Microvm => "vsock:2:15001",
@@ -294,13 +293,11 @@ impl LabNode {
     }
 
     /// Returns the PID of the supervisor in slot 0, or 0 if it is not running.
-    #[must_use]
     pub fn supervisor_pid(&self) -> u32 {
         self.supervisors.first().and_then(SupervisorInstance::pid).unwrap_or_default()
     }
 
     /// Returns the last log lines of all node processes, for a failure report.
-    #[must_use]
     pub fn log_tails(&self) -> String {
         let supervisors: Vec<_> = self.supervisors.iter().map(SupervisorInstance::log_tail).collect();
         let (supervisors, syscalls) = (supervisors.join("\nsupervisor:\n"), self.syscalls.log_tail());

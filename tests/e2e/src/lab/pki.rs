@@ -34,13 +34,11 @@ impl Ca {
     }
 
     /// Returns the CA certificate as PEM.
-    #[must_use]
     pub fn certificate(&self) -> &str {
         &self.pem
     }
 
     /// Returns the CA certificate and key as PEM.
-    #[must_use]
     pub fn identity(&self) -> String {
         format!("{}{}", self.pem, self.key)
     }
@@ -87,7 +85,6 @@ impl SecretPipe {
     }
 
     /// Returns the descriptor number, which is the same in the child.
-    #[must_use]
     pub fn fd(&self) -> i32 {
         self.read_end.as_raw_fd()
     }

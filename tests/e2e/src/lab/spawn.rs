@@ -138,13 +138,11 @@ impl LabProcess {
     }
 
     /// Returns the PID in the lab's PID namespace.
-    #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Returns the last lines of the process's output.
-    #[must_use]
     pub fn log_tail(&self) -> String {
         log_tail(&self.log)
     }

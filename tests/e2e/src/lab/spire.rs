@@ -73,7 +73,6 @@ impl Spire {
     }
 
     /// Returns the path of the agent's Delegated Identity API socket.
-    #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.dir.join("private/admin.sock")
     }

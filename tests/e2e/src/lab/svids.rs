@@ -49,13 +49,11 @@ impl SvidFiles {
     }
 
     /// Returns the SVID directory.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Returns the path of the trust bundle.
-    #[must_use]
     pub fn bundle_path(&self) -> PathBuf {
         self.dir.join("bundle.pem")
     }

@@ -47,7 +47,6 @@ impl SyscallSupervisor {
     }
 
     /// Returns the path of `syscalls.toml`, which the node agent also reads.
-    #[must_use]
     pub fn config_path(&self) -> PathBuf {
         self.dir.join("syscalls.toml")
     }
@@ -73,7 +72,6 @@ impl SyscallSupervisor {
     }
 
     /// Returns the last lines of the log.
-    #[must_use]
     pub fn log_tail(&self) -> String {
         self.process.as_ref().map(LabProcess::log_tail).unwrap_or_default()
     }

@@ -52,7 +52,6 @@ for module in list(sys.modules.values()):
 "#;
 
 /// Returns the server's source, listening on the given loopback port.
-#[must_use]
 pub fn app_source(port: u16) -> String {
     APP_SOURCE.replace("PORT", &port.to_string())
 }

@@ -55,7 +55,6 @@ pub struct CheckResult {
 }
 
 /// Returns the names of all checks, in execution order.
-#[must_use]
 pub fn check_names() -> Vec<String> {
     checks::CHECKS.iter().map(|(name, _)| (*name).to_owned()).collect()
 }

@@ -73,7 +73,6 @@ struct OvsFixture {
 }
 
 /// Returns the names of all checks.
-#[must_use]
 pub fn names() -> Vec<String> {
     CHECKS.iter().map(|(name, _)| (*name).to_owned()).collect()
 }

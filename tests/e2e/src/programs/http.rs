@@ -43,7 +43,6 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 
 impl Request {
     /// Returns the value of the first header named `name`, ignoring case.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }

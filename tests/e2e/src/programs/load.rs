@@ -121,7 +121,6 @@ impl LoadOutcome {
     }
 
     /// Returns the number of requests that did not succeed.
-    #[must_use]
     pub fn lost(&self) -> u64 {
         self.resets + self.failed
     }

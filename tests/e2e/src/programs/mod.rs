@@ -19,7 +19,6 @@ use std::future::Future;
 use std::time::SystemTime;
 
 /// Returns the Unix time in milliseconds, the clock shared by all lab processes.
-#[must_use]
 pub fn now_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)

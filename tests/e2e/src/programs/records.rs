@@ -40,7 +40,6 @@ impl Records {
     }
 
     /// Returns all events recorded so far.
-    #[must_use]
     pub fn all(&self) -> Vec<Value> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).events.clone()
     }

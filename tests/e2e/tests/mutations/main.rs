@@ -6,6 +6,8 @@
 //! switch selected by an environment variable. The copy is built once, so each mutation only costs
 //! a test run.
 
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
+
 mod binaries;
 mod copy;
 

@@ -16,7 +16,6 @@ pub struct ProcessMarkers(PathBuf);
 
 impl ProcessMarkers {
     /// Returns the markers in `run_dir`.
-    #[must_use]
     pub fn new(run_dir: &Path) -> Self {
         Self(run_dir.join("state/processes"))
     }

@@ -77,7 +77,6 @@ pub enum IngressMode {
 
 impl IngressMode {
     /// Returns the history event for entering this mode.
-    #[must_use]
     pub fn step(self) -> Step {
         match self {
             Self::Replies => Step::FlowsAdded,

@@ -29,13 +29,11 @@ pub struct DedicatedNetwork(pub Ipv4Addr);
 
 impl DedicatedNetwork {
     /// Returns the network of supervisor `number`, where number 0 has the address `first`.
-    #[must_use]
     pub fn from_index(first: Ipv4Addr, number: u32) -> Self {
         Self(u32::from(first).saturating_add(number).into())
     }
 
     /// Returns the path of the network namespace.
-    #[must_use]
     pub fn namespace(self) -> PathBuf {
         Path::new(NETNS_DIR).join(self.name())
     }

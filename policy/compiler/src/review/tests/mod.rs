@@ -1,7 +1,5 @@
 //! Fixtures for reviewing two bundles that differ in one respect.
 
-#![allow(clippy::panic, reason = "tests abort by panicking")]
-
 use std::collections::BTreeMap;
 
 use nova_bundle::{Claims, KeyPair, SigningKey, VerifyKeys, build};

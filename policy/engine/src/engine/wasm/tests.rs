@@ -1,7 +1,5 @@
 //! Tests for Wasm engine budgets and for rejection of invalid modules.
 
-#![allow(clippy::panic, reason = "tests abort by panicking")]
-
 use nova_bundle::{KeyPair, SigningKey, WasmModule};
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_engine};

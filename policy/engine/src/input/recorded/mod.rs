@@ -108,7 +108,6 @@ pub enum AuditInputError {
 
 impl Input {
     /// Returns the patch that turns the input implied by `fields` into this one.
-    #[must_use]
     pub fn patch_against<'a>(&'a self, fields: &AuditFields<'a>) -> InputPatch<'a> {
         let src_ip = self.src_ip().filter(|text| fields.src.is_some() && text.parse().ok() == fields.src);
         let (direction, phase) = (self.direction(), self.phase());
@@ -122,7 +121,6 @@ impl Input {
     }
 
     /// Returns the truncated SHA-256 digest of this input's JSON form.
-    #[must_use]
     pub fn audit_hash(&self) -> InputHash {
         *self.0.hash.0.get_or_init(|| self.compute_hash())
     }
@@ -160,7 +158,6 @@ impl Input {
 
 impl InputPatch<'_> {
     /// Returns whether the record's fields imply the whole input.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changed_strings().next().is_none()
             && self.input.dest_port() == self.port

@@ -1,5 +1,3 @@
-#![allow(clippy::panic, reason = "tests panic on unexpected values")]
-
 mod epochs;
 mod random;
 

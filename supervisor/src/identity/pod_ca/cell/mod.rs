@@ -67,7 +67,6 @@ pub struct TrustSnapshot {
 
 impl TrustSnapshot {
     /// Returns the trust anchors as PEM, or an empty string if nothing is intercepted.
-    #[must_use]
     pub fn pem(&self) -> &str {
         &self.pem
     }
@@ -76,7 +75,6 @@ impl TrustSnapshot {
 impl PodCaCell {
     /// Returns the oldest installed CA that covers `host`, preferring one that is not about to
     /// expire.
-    #[must_use]
     pub fn signer(&self, host: &str, now: SystemTime) -> Option<Arc<PodCa>> {
         let entries = self.entries.load();
         let is_eligible = |entry: &&CaEntry| entry.installed && entry.ca.covers(host) && !entry.ca.is_invalid_at(now);
@@ -85,13 +83,11 @@ impl PodCaCell {
     }
 
     /// Returns whether any valid CA covers `host`, including unconfirmed ones.
-    #[must_use]
     pub fn may_cover(&self, host: &str, now: SystemTime) -> bool {
         self.entries.load().iter().any(|entry| entry.ca.covers(host) && !entry.ca.is_invalid_at(now))
     }
 
     /// Returns whether the newest CA was signed by the current intermediate.
-    #[must_use]
     pub fn uses_current_intermediate(&self, issuer: &PodCaIssuer) -> bool {
         newest(&self.entries.load()).is_some_and(|entry| entry.ca.version == issuer.version())
     }
@@ -129,7 +125,6 @@ impl PodCaCell {
     }
 
     /// Returns the CAs that the guest should trust at `now`.
-    #[must_use]
     pub fn snapshot(&self, now: SystemTime) -> TrustSnapshot {
         let cas: Vec<_> =
             self.entries.load().iter().map(|entry| Arc::clone(&entry.ca)).filter(|ca| !ca.is_invalid_at(now)).collect();
@@ -156,7 +151,6 @@ impl PodCaCell {
     }
 
     /// Returns the next time at which a CA is due for renewal or expires.
-    #[must_use]
     pub fn next_change(&self) -> Option<SystemTime> {
         let entries = self.entries.load();
         let renew_at = newest(&entries).map(|entry| entry.ca.renew_after());
@@ -164,7 +158,6 @@ impl PodCaCell {
     }
 
     /// Reports whether the oldest installed CA expires soon or all have expired.
-    #[must_use]
     pub fn expiry(&self, now: SystemTime) -> Option<CaExpiry> {
         let entries = self.entries.load();
         let mut installed =

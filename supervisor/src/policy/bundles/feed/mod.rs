@@ -152,14 +152,12 @@ impl BundleFeed {
     }
 
     /// Returns the active bundle, its activation time and the last errors.
-    #[must_use]
     pub fn status(&self, now: SystemTime) -> FeedStatus {
         lock(&self.state).status(now)
     }
 
     /// Loads the policy of an earlier revision, if its bundle is still stored and still verifies.
     /// The policy may have expired, so use it only for replay.
-    #[must_use]
     pub fn by_revision(&self, revision: &str, now: SystemTime) -> Option<Arc<Policy>> {
         let is_active = lock(&self.state).active.as_ref().is_some_and(|is_active| is_active.revision == revision);
         if let Some(policy) = is_active.then(|| self.cell.load()).flatten() {

@@ -86,7 +86,6 @@ enum State {
 
 impl<'a> SniTracker<'a> {
     /// Creates a tracker for a tunnel in which nothing has been sent.
-    #[must_use]
     pub fn new(expected: ExpectedTls<'a>) -> Self {
         let state = if expected == ExpectedTls::Any { State::Done } else { State::Start };
         let (client, server) = Default::default();
@@ -163,7 +162,6 @@ impl<'a> SniTracker<'a> {
     }
 
     /// Returns whether [`Self::take_checked`] would yield what is probably the first part of a ClientHello.
-    #[must_use]
     pub fn has_likely_hello_prefix(&self) -> bool {
         matches!(self.state, State::Start | State::Undecided)
             && matches!(self.pending[..], [HANDSHAKE] | [HANDSHAKE, 3, ..])
@@ -171,7 +169,6 @@ impl<'a> SniTracker<'a> {
     }
 
     /// Returns whether the rest of the tunnel needs no checks.
-    #[must_use]
     pub fn is_done(&self) -> bool {
         self.state == State::Done
     }

@@ -24,7 +24,6 @@ pub enum FloodKind {
 
 impl FloodKind {
     /// Returns the label used in audit records.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Settings => "settings_flood",
@@ -113,7 +112,6 @@ pub struct FrameTracker {
 
 impl FrameTracker {
     /// Creates a tracker for a new connection.
-    #[must_use]
     pub fn new(peer: PeerRole, now: Instant) -> Self {
         let preface =
             |from| FrameScanner { remaining: if from == peer { PREFACE_LEN } else { 0 }, ..FrameScanner::default() };
@@ -207,14 +205,12 @@ impl FrameTracker {
     }
 
     /// Returns the highest stream ID opened so far, or 0.
-    #[must_use]
     pub fn highest_stream_id(&self) -> u32 {
         self.highest_stream_id
     }
 
     /// Returns whether the server has sent END_STREAM on `stream`. h2 loses this information if a
     /// reset follows.
-    #[must_use]
     pub fn has_ended(&self, stream: u32) -> bool {
         self.ended.contains(&stream)
     }
