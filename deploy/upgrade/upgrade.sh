@@ -22,7 +22,7 @@ installed=/opt/nova/%/nova-supervisor
 stop='systemctl stop nova-supervisor@%'
 start='systemctl start nova-supervisor@%'
 within='ip netns exec nova setpriv --reuid=nova --regid=nova --init-groups'
-patience=120
+timeout_s=120
 # The relay of a guest looks for an instance that was away every two seconds at the latest.
 settle=5
 
@@ -39,7 +39,7 @@ while [ $# -gt 1 ]; do
     --stop) stop=$2 ;;
     --start) start=$2 ;;
     --within) within=$2 ;;
-    --timeout) patience=$2 ;;
+    --timeout) timeout_s=$2 ;;
     --settle) settle=$2 ;;
     *) usage ;;
     esac
@@ -103,7 +103,7 @@ able() {
 # takes_over <instance> <other>: waits until it is able to
 takes_over() {
     present=$(healthy "$2") && served=$present
-    left=$patience
+    left=$timeout_s
     until able "$1" "$2"; do
         [ "$left" -gt 0 ] || return 1
         left=$((left - 1))

@@ -41,7 +41,7 @@ pub enum Rule {
     /// Removal waits for DRAINED or for the drain timeout.
     RemovedWhenDrained,
     /// An address belongs to one pod at a time and has a cooldown between pods.
-    AddressRests,
+    IpCooldown,
 }
 
 /// A rule's title, the remedy for a violation, and the action that exercises it.
@@ -74,7 +74,7 @@ impl Rule {
         Self::UntouchedByReconnect,
         Self::DrainingFirst,
         Self::RemovedWhenDrained,
-        Self::AddressRests,
+        Self::IpCooldown,
     ];
 
     fn text(self) -> RuleText {
@@ -164,7 +164,7 @@ impl Rule {
                 "remove the endpoint once every connected supervisor reports DRAINED or the drain timeout expires",
                 REMOVE_POD,
             ),
-            Self::AddressRests => rule_text(
+            Self::IpCooldown => rule_text(
                 "an address has a cooldown before reuse",
                 "delay reuse of the address after removal, since callers of the old pod may still dial it",
                 "remove a pod, then place another one on its address",

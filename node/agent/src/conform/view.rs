@@ -213,7 +213,7 @@ impl SlotView {
             let mut others = self.endpoints().filter(|other| other.pod_uid != endpoint.pod_uid);
             if let Some(owner) = others.find(|other| ips(other).any(|taken| taken == ip)) {
                 let violation = format!("{} uses {ip}, which still belongs to {}", label(endpoint), label(owner));
-                cx.results.record(Rule::AddressRests, Some(violation));
+                cx.results.record(Rule::IpCooldown, Some(violation));
             }
             let Some((last, since)) = self.released_ips.get(ip).filter(|(last, _)| *last != endpoint.pod_uid) else {
                 continue;
@@ -221,7 +221,7 @@ impl SlotView {
             let idle_time = cx.at.saturating_sub(*since);
             let violation = (idle_time < cx.expected.cooldown)
                 .then(|| format!("{} reused {ip} only {} ms after {last}", label(endpoint), idle_time.as_millis()));
-            cx.results.record(Rule::AddressRests, violation);
+            cx.results.record(Rule::IpCooldown, violation);
         }
         self.released_ips.retain(|ip, _| !ips(endpoint).any(|taken| taken == ip));
     }

@@ -143,11 +143,11 @@ fn detects_ip_reuse_during_cooldown() {
     agent.remove(&pod("a", 1));
     agent.at += COOLDOWN / 2;
     agent.upsert(&pod("b", 1));
-    assert_eq!(agent.violations(), [Rule::AddressRests]);
+    assert_eq!(agent.violations(), [Rule::IpCooldown]);
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));
     agent.upsert(&pod("b", 1));
-    assert_eq!(agent.violations(), [Rule::AddressRests], "two pods hold the address at once");
+    assert_eq!(agent.violations(), [Rule::IpCooldown], "two pods hold the address at once");
 }
 
 #[test]
