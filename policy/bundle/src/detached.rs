@@ -52,8 +52,11 @@ struct Header {
 
 /// A parsed, not yet verified signature and the trusted key that it names.
 pub struct DetachedSignature<'a> {
+    /// Key ID from the signature header.
     pub key_id: String,
+    /// Signature algorithm of the key.
     pub algorithm: Algorithm,
+    /// Public key.
     pub key: DecodingKey,
     header: &'a str,
     signature: &'a str,

@@ -39,10 +39,10 @@ pub struct VerifyOptions<'a> {
 /// A bundle that has passed verification.
 #[derive(Debug, Clone)]
 pub struct VerifiedBundle {
-    pub manifest: Manifest,
-    pub data: Json,
-    pub modules: Vec<(String, String)>,
-    pub files: BTreeMap<String, Vec<u8>>,
+    pub(super) manifest: Manifest,
+    pub(super) data: Json,
+    pub(super) modules: Vec<(String, String)>,
+    pub(super) files: BTreeMap<String, Vec<u8>>,
     pub(super) key_id: String,
     pub(super) expires: Option<u64>,
     pub(super) sha256: String,
@@ -52,6 +52,21 @@ impl VerifiedBundle {
     /// Returns the bundle's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
+    }
+
+    /// Returns the merged data documents.
+    pub fn data(&self) -> &Json {
+        &self.data
+    }
+
+    /// Returns the Rego modules as `(file name, source)`.
+    pub fn modules(&self) -> &[(String, String)] {
+        &self.modules
+    }
+
+    /// Returns the files that are neither data nor Rego, by name.
+    pub fn files(&self) -> &BTreeMap<String, Vec<u8>> {
+        &self.files
     }
 
     /// Returns the ID of the key that signed the bundle.

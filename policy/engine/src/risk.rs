@@ -127,6 +127,7 @@ pub struct Risk {
 pub struct RiskSet(BTreeSet<Risk>);
 
 impl RiskSet {
+    /// Records a risk.
     pub fn add(
         &mut self,
         kind: Kind,
@@ -154,6 +155,7 @@ impl RiskSet {
         }
     }
 
+    /// Returns the recorded risks.
     pub fn into_risks(self) -> Vec<Risk> {
         self.0.into_iter().collect()
     }

@@ -88,7 +88,7 @@ impl Command {
             Self::Policy(client) => client.show(&Request::Policy, tables::policy),
             Self::Ready(client) => client.check(&Request::Ready, tables::ready, |response| response["ready"] == true),
             Self::Metrics(client) => client.metrics(&Request::Metrics),
-            Self::Explain { client: client, call } => {
+            Self::Explain { client, call } => {
                 if let Some(pod) = call.socket_pod()? {
                     return client.show(&Request::ExplainSocket { pod }, tables::socket);
                 }
@@ -99,9 +99,7 @@ impl Command {
                 let input = call.input()?;
                 client.show(&Request::Explain { input }, tables::explanation)
             }
-            Self::Replay { client: client, decision_id } => {
-                client.find(&Request::Replay { decision_id }, tables::replay)
-            }
+            Self::Replay { client, decision_id } => client.find(&Request::Replay { decision_id }, tables::replay),
             Self::Audit(command) => command.execute(),
         }
     }

@@ -120,6 +120,7 @@ impl Host {
         &self.text
     }
 
+    /// Returns the text as a shared string, for callers that store it without copying.
     pub fn as_arc_str(&self) -> &Arc<str> {
         &self.text
     }

@@ -36,7 +36,9 @@ impl From<Span> for Position {
 /// A node with its position.
 #[derive(Debug)]
 pub struct Node {
+    /// Location of the node in the file.
     pub position: Position,
+    /// Contents of the node.
     pub value: Value,
 }
 
@@ -48,13 +50,17 @@ impl Node {
     }
 }
 
+/// Contents of a YAML node.
 #[derive(Debug)]
 pub enum Value {
     /// A scalar. `plain` is true if it was not quoted.
     Scalar {
+        /// Text after unescaping.
         text: String,
+        /// Whether the scalar was unquoted, and so may be a number or a boolean.
         plain: bool,
     },
+    /// A sequence.
     List(Vec<Node>),
     /// Members in file order.
     Map(Vec<(String, Position, Node)>),

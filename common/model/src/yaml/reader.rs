@@ -9,13 +9,17 @@ use super::{Node, Position, Value};
 
 /// A reader for one file that collects its diagnostics.
 pub struct Reader<'a> {
+    /// File name used in diagnostics.
     pub file: &'a str,
+    /// Subject of the next diagnostics, such as `rule x-to-a`.
     pub subject: String,
+    /// Destination of the diagnostics.
     pub report: &'a mut Report,
 }
 
 /// A view of a YAML map.
 pub struct Map<'n> {
+    /// Location of the mapping in the file.
     pub position: Position,
     members: &'n [(String, Position, Node)],
 }
@@ -34,6 +38,7 @@ impl<'n> Map<'n> {
 }
 
 impl Reader<'_> {
+    /// Records a diagnostic about the current subject.
     pub fn fail(&mut self, position: Position, message: impl Into<String>, remedy: impl Into<String>) {
         self.report.push(Diagnostic {
             file: self.file.to_owned(),
@@ -160,6 +165,7 @@ impl Reader<'_> {
         })
     }
 
+    /// Reads a TCP port from 1 to 65535.
     pub fn port(&mut self, node: &Node, field: &str) -> Option<u16> {
         self.number(node, field, 1..=65535).and_then(|value| u16::try_from(value).ok())
     }
@@ -180,6 +186,7 @@ impl Reader<'_> {
         })
     }
 
+    /// Reads `true` or `false`.
     pub fn flag(&mut self, node: &Node, field: &str) -> Option<bool> {
         match &node.value {
             Value::Scalar { text, plain: true } if text == "true" => Some(true),

@@ -109,7 +109,7 @@ impl AssignmentState {
             let node_problem = || capabilities.missing.first().filter(|_| !previous.contains_key(&pod_uid)).cloned();
             match capabilities.missing_for(&placement).or_else(node_problem) {
                 None => drop(self.placed.insert(pod_uid, placement)),
-                Some(MissingCapability { failure, message: message }) => {
+                Some(MissingCapability { failure, message }) => {
                     self.placed.extend(previous.remove_entry(&pod_uid));
                     rejected.push(RejectedPod { pod_uid, failure, message });
                 }

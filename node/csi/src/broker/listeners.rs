@@ -12,8 +12,8 @@ use nova_proto::broker::BrokerError;
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 
-use super::pod_socket;
-use super::pod_socket::Inode;
+use super::socket_file;
+use super::socket_file::Inode;
 
 /// Maximum number of listeners per pod. The volume's remaining inodes are left to the app.
 const MAX_LISTENERS_PER_POD: usize = 24;
@@ -49,7 +49,7 @@ impl Listeners {
         let mut listeners = self.lock();
         let key = (pod.clone(), file.clone());
         if let Some(listener) =
-            listeners.get_mut(&key).filter(|existing| pod_socket::inode_at(dir, file) == Some(existing.inode))
+            listeners.get_mut(&key).filter(|existing| socket_file::inode_at(dir, file) == Some(existing.inode))
         {
             listener.last_requested = Instant::now();
             self.issued().insert(listener.inode, (pod.clone(), listener.last_requested));
@@ -60,7 +60,7 @@ impl Listeners {
         {
             return Err(BrokerError::Forbidden);
         }
-        let (socket, inode) = pod_socket::listen(dir, file)?;
+        let (socket, inode) = socket_file::listen(dir, file)?;
         let fd = socket.try_clone().map_err(|_| BrokerError::Failed);
         let last_requested = Instant::now();
         self.issued().insert(inode, (pod.clone(), last_requested));
@@ -71,8 +71,8 @@ impl Listeners {
     /// Returns whether `socket` is one of the broker's listeners for `pod`, under any name.
     pub(super) fn is_broker_socket(&self, pod: &PodUid, socket: BorrowedFd<'_>) -> bool {
         // Compare the pod too, since device numbers of unmounted file systems are reused.
-        pod_socket::is_marked(socket)
-            || pod_socket::inode_of(socket)
+        socket_file::is_marked(socket)
+            || socket_file::inode_of(socket)
                 .is_some_and(|inode| self.issued().get(&inode).is_some_and(|(owner, _)| owner == pod))
     }
 
@@ -92,9 +92,9 @@ impl Listeners {
             };
             let is_fresh = listener.last_requested.elapsed() < LISTENER_TTL;
             if !is_fresh {
-                pod_socket::remove(dir.as_fd(), file, listener.inode);
+                socket_file::remove(dir.as_fd(), file, listener.inode);
             }
-            is_fresh && pod_socket::inode_at(dir.as_fd(), file) == Some(listener.inode)
+            is_fresh && socket_file::inode_at(dir.as_fd(), file) == Some(listener.inode)
         });
     }
 

@@ -21,9 +21,9 @@
 mod client_ids;
 mod listeners;
 mod options;
-mod pod_socket;
 mod serve;
 mod socket;
+mod socket_file;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;

@@ -128,7 +128,7 @@ pub fn compare(
     if summaries.1.serial <= summaries.0.serial {
         return Err(ReviewError::OlderSerial { live: summaries.0.serial, next: summaries.1.serial });
     }
-    let (before, after) = (flat::flatten(&live.data), flat::flatten(&next.data));
+    let (before, after) = (flat::flatten(live.data()), flat::flatten(next.data()));
     if before.node != after.node {
         return Err(ReviewError::NodeMismatch { live: before.node, next: after.node });
     }
@@ -167,8 +167,8 @@ fn summarize(bundle: &VerifiedBundle, label: &'static str) -> Result<BundleSumma
 /// grant nothing.
 fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut nova_engine::risk::RiskSet) {
     let file_hashes = |bundle: &VerifiedBundle| {
-        let modules = bundle.modules.iter().map(|(name, text)| (name.clone(), hash(text.as_bytes())));
-        let files = bundle.files.iter().filter(|(name, _)| *name != VECTORS_FILE);
+        let modules = bundle.modules().iter().map(|(name, text)| (name.clone(), hash(text.as_bytes())));
+        let files = bundle.files().iter().filter(|(name, _)| *name != VECTORS_FILE);
         let files = files.map(|(name, content)| (name.clone(), hash(content)));
         modules.chain(files).collect::<std::collections::BTreeMap<_, _>>()
     };

@@ -157,7 +157,7 @@ fn detects_bit_flips_and_truncation() {
                 (original.data_json(), original.manifest()),
                 "byte {index}"
             );
-            assert_eq!(reverified.modules, original.modules, "byte {index}");
+            assert_eq!(reverified.modules(), original.modules(), "byte {index}");
         }
         assert!(verify(&bundle[..index], &base).is_err(), "truncated at {index}");
     }

@@ -192,12 +192,15 @@ pub trait Condition: Sync {
 pub enum Block {
     /// The top level of the rule.
     Rule,
+    /// The rule's `from` block.
     From,
+    /// The rule's `http` block.
     Http,
 }
 
 /// A key in the rules file.
 pub struct Key {
+    /// Key as written in a rules file.
     pub name: &'static str,
     /// Returns the JSON Schema of the value.
     pub schema: fn() -> Json,
@@ -206,8 +209,11 @@ pub struct Key {
 /// The kinds of destination that conditions distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DestinationKind {
+    /// Another workload.
     Workload,
+    /// An external host.
     External,
+    /// ICMP to an address range.
     Icmp,
 }
 
@@ -225,7 +231,9 @@ pub enum ConditionScope {
 
 /// Review metadata for a field of [`RuleEntry`].
 pub struct ReviewField {
+    /// Field name in the compiled rule.
     pub name: &'static str,
+    /// Effect of the field on the rule's scope.
     pub effect: FieldEffect,
     /// The risk reported when a change to this field widens the rule.
     pub risk: Kind,
@@ -254,6 +262,7 @@ pub struct Check {
 }
 
 impl Check {
+    /// Records the expected and actual value of one test, and whether it passed.
     pub fn new(test: &'static str, wanted: impl Into<String>, got: Option<&str>, ok: bool) -> Self {
         Self { test, wanted: wanted.into(), got: got.unwrap_or("(none)").to_owned(), ok }
     }

@@ -176,6 +176,7 @@ impl Condition for Paths {
 }
 
 impl RuleEntry {
+    /// Adds a path pattern to the rule.
     pub fn add_path(&mut self, pattern: PathPattern) {
         match pattern {
             PathPattern::Exact(path) => _ = self.exact.insert(path, true),

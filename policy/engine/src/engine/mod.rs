@@ -175,7 +175,7 @@ impl Policy {
     /// Also returns [`LoadError::TrustDomain`] if the bundle was compiled for a different trust
     /// domain.
     pub fn load_for_trust_domain(bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
-        let serial = bundle.manifest.serial().ok_or(LoadError::Metadata("serial"))?;
+        let serial = bundle.manifest().serial().ok_or(LoadError::Metadata("serial"))?;
         let expires = bundle.expires().ok_or(LoadError::Metadata("expires"))?;
         let text = substitute_trust_domain(bundle.data_json(), trust_domain);
         let data = read_data(&text)?;
@@ -184,18 +184,18 @@ impl Policy {
         }
         let external_cas = decode_cas(&data)?;
         let vectors = read_vectors(&bundle, trust_domain)?;
-        let engine: Box<dyn Engine> = match bundle.files.get(WASM_FILE) {
+        let engine: Box<dyn Engine> = match bundle.files().get(WASM_FILE) {
             #[cfg(feature = "wasm")]
-            Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, &bundle.manifest, text)?),
+            Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, bundle.manifest(), text)?),
             #[cfg(not(feature = "wasm"))]
-            Some(_) if bundle.modules.is_empty() => {
+            Some(_) if bundle.modules().is_empty() => {
                 let why = "bundle contains only policy.wasm, which this build cannot run; rebuild with --features wasm";
                 return Err(LoadError::Compile(why.into()));
             }
-            _ => Box::new(rego::RegoEngine::new(&bundle.modules, &text)?),
+            _ => Box::new(rego::RegoEngine::new(bundle.modules(), &text)?),
         };
         let sha256 = bundle.sha256().to_owned();
-        let manifest = bundle.manifest;
+        let manifest = bundle.manifest().clone();
         let loaded = LoadedBundle { manifest, serial, expires, sha256, data, external_cas, vectors };
         let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)) };
         // Detect an engine that cannot start now, rather than on the first request.
@@ -404,7 +404,7 @@ fn substitute_trust_domain(json: String, trust_domain: &str) -> String {
 }
 
 fn read_vectors(bundle: &VerifiedBundle, trust_domain: &str) -> Result<Vec<TestVector>, LoadError> {
-    let Some(content) = bundle.files.get(VECTORS_FILE) else { return Ok(Vec::new()) };
+    let Some(content) = bundle.files().get(VECTORS_FILE) else { return Ok(Vec::new()) };
     let to_error = |error: String| LoadError::Vectors(error);
     let text = String::from_utf8(content.to_vec()).map_err(|error| to_error(error.to_string()))?;
     let vectors: Vec<TestVector> = serde_json::from_str(&substitute_trust_domain(text, trust_domain))

@@ -31,6 +31,7 @@ pub struct RegoEngine {
 }
 
 impl RegoEngine {
+    /// Compiles `modules`, given as `(file name, source)`, against the JSON document `data`.
     pub fn new(modules: &[(String, String)], data: &str) -> Result<Self, LoadError> {
         let data = Value::from_json_str(data).map_err(|error| LoadError::Data(error.to_string()))?;
         Ok(Self { program: compile(modules)?, data })

@@ -301,6 +301,7 @@ impl Input {
         self.modify(|fields| fields.method = Some(method.into()))
     }
 
+    /// Sets the canonical request path.
     pub fn with_path(self, path: &CanonicalPath) -> Self {
         self.modify(|fields| {
             fields.path = Some(path.path().into());

@@ -249,7 +249,7 @@ fn parse_roots(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>
         let certificate = CertificateDer::from(der[..der.len() - rest.len()].to_vec());
         match RootSet::from_der(domain, vec![certificate.clone()]) {
             Ok(_) => usable.push(certificate),
-            Err(IdentityError::Root { reason: reason, .. }) => drop(first_error.get_or_insert(reason)),
+            Err(IdentityError::Root { reason, .. }) => drop(first_error.get_or_insert(reason)),
             Err(error) => drop(first_error.get_or_insert(error_chain::format_error_chain(&error))),
         }
         der = rest;
