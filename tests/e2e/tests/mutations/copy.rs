@@ -89,7 +89,7 @@ fn copy_manifest() -> anyhow::Result<String> {
 
 fn workspace() -> PathBuf {
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
-    manifest_dir.parent().unwrap_or(manifest_dir).to_owned()
+    manifest_dir.ancestors().nth(2).unwrap().to_owned()
 }
 
 /// A source file, with a whitespace-free version that guards are matched against.
