@@ -20,7 +20,6 @@
 //! Start reading at [`relay`], then [`init`] and [`shim`].
 
 pub mod config;
-pub mod handover;
 pub mod init;
 pub mod log;
 pub mod relay;

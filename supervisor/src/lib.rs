@@ -1,7 +1,7 @@
 //! The trusted per-node supervisor, through which all workload traffic passes.
 //!
-//! Suggested reading order: [`app`] (startup), [`ingress`] and [`egress`] (connection handling),
-//! [`decide`] (the single decision point), [`dial`] (upstream connections) and [`audit`] (the audit
+//! Suggested reading order: [`app`] (startup), [`proxy`] (connection handling), [`authz`]
+//! (the single decision point), [`dial`] (upstream connections) and [`audit`] (the audit
 //! log).
 
 pub mod admin;

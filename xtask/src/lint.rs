@@ -13,8 +13,13 @@ pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm"
 
 type Check = fn() -> anyhow::Result<()>;
 
-pub(crate) const CHECKS: [(&str, Check); 4] =
-    [("rustfmt", rustfmt), ("clippy", clippy), ("cargo-deny", deny), ("CSI driver dependencies", csi_dependencies)];
+pub(crate) const CHECKS: [(&str, Check); 5] = [
+    ("rustfmt", rustfmt),
+    ("clippy", clippy),
+    ("rustdoc", rustdoc),
+    ("cargo-deny", deny),
+    ("CSI driver dependencies", csi_dependencies),
+];
 
 /// Crates that may be linked into `nova-uds-csi`, which runs as root on every node.
 const CSI_DEPENDENCIES: [&str; 7] = [
@@ -54,6 +59,11 @@ fn clippy() -> anyhow::Result<()> {
     execute(paths::cargo().args(args))?;
     // The default build has no wasm engine. Only nova-policy has code that depends on the feature.
     execute(paths::cargo().args(["clippy", "--workspace", "--bin=nova-policy", "--", "-D", "warnings"]))
+}
+
+fn rustdoc() -> anyhow::Result<()> {
+    let args = ["doc", "--workspace", "--no-deps", "--lib", "--document-private-items", WASM];
+    execute(paths::cargo().args(args).env("RUSTDOCFLAGS", "-D warnings"))
 }
 
 fn deny() -> anyhow::Result<()> {

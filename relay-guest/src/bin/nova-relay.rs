@@ -6,9 +6,9 @@ use std::os::fd::AsFd;
 use std::process::ExitCode;
 
 use clap::Parser;
-use nova_relay::handover::{self, RelayFds};
 use nova_relay::log;
 use nova_relay::relay::config::RelayConfig;
+use nova_relay::relay::handover::{self, RelayFds};
 use nova_relay::relay::{self, Relay};
 use tokio::signal::unix::{SignalKind, signal};
 

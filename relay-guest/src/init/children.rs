@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::config::GuestConfig;
 use super::environment::environment;
 use super::trust::TrustFiles;
-use crate::handover::RelayFds;
+use crate::relay::handover::RelayFds;
 use crate::shim::config::ForwardConfig;
 
 /// Added to the signal number to form the exit code of a killed process, as shells do.

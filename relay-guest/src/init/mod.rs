@@ -55,7 +55,7 @@ use self::push::ConfigListener;
 use self::sockets::SocketError;
 use self::source::{ConfigSource, PushAddress};
 use self::stop::ShutdownRequests;
-use crate::handover::RelayFds;
+use crate::relay::handover::RelayFds;
 
 /// Exit code when the relay or the forwarder exits first (`EX_SOFTWARE` in sysexits.h).
 const EXIT_SERVICE_DIED: i32 = 70;

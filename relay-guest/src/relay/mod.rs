@@ -3,7 +3,8 @@
 pub mod budget;
 pub mod config;
 pub mod copy;
-pub mod inbound;
+pub pub mod handover;
+mod inbound;
 pub mod link;
 pub mod outbound;
 pub mod ping;
@@ -26,7 +27,7 @@ use self::inbound::IngressTargets;
 use self::outbound::{Listener, Outbound, Purpose};
 use self::slots::SupervisorSlots;
 use crate::config::{Dependency, EgressSocket};
-use crate::handover::RelayFds;
+use self::handover::RelayFds;
 
 /// Descriptors reserved for listeners, presence connections and the Tokio runtime.
 const SPARE_DESCRIPTORS: usize = 64;

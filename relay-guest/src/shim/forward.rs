@@ -25,7 +25,7 @@ use super::pinned::PinnedFiles;
 use super::quota::{Closer, FailureLog, PendingStart, StartQuotas};
 use super::socket::{ACK, abstract_address, read_message};
 use super::sys::notify::ARCH;
-use crate::handover::recv_with_fds;
+use crate::relay::handover::recv_with_fds;
 use crate::relay::slots::SupervisorSlots;
 use crate::sys::{disable_fd_passing, enable_fd_passing, set_realtime_priority};
 

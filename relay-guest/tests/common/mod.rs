@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind, parse_header};
 use nova_proto::ids::BootToken;
 use nova_relay::config::{Dependency, HostLink, IngressTarget};
-use nova_relay::handover::RelayFds;
 use nova_relay::relay::config::RelayConfig;
+use nova_relay::relay::handover::RelayFds;
 use tempfile::TempDir;
 
 pub(crate) use free_port::free_port;

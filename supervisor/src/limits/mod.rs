@@ -1,5 +1,4 @@
-//! Shared node state: endpoints, their limits and the active policy. Written by the control service
-//! and read by every worker.
+//! Limiters for the resources that endpoints and their clients consume.
 
 pub(crate) mod arrival;
 pub mod budget;

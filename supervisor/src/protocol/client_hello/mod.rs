@@ -5,10 +5,9 @@ mod tracker;
 
 use rustls::AlertDescription;
 use rustls::server::Acceptor;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 pub use self::tracker::{ExpectedTls, SniTracker, SniViolation};
-use crate::net::stream::Stream;
 
 /// Content type of a handshake record. No HTTP request starts with this byte.
 pub(crate) const HANDSHAKE: u8 = 0x16;
@@ -33,7 +32,7 @@ pub(crate) enum HelloOutcome {
 }
 
 /// Reads a ClientHello, appending to the bytes already in `first`. Applies no timeout.
-pub(crate) async fn read_client_hello(stream: &mut Stream, first: &mut Vec<u8>) -> HelloOutcome {
+pub(crate) async fn read_client_hello(stream: &mut (impl AsyncRead + Unpin), first: &mut Vec<u8>) -> HelloOutcome {
     let mut buffer = vec![0; 4096];
     loop {
         match parse(first) {

@@ -32,6 +32,23 @@ pub(crate) fn import_graph(sources: &[Source]) -> ImportGraph {
     graph
 }
 
+/// Returns the import graph between sibling modules at every depth, keyed by module path. An import
+/// in a submodule counts for each of its ancestors.
+pub(crate) fn sibling_graph(sources: &[Source]) -> ImportGraph {
+    let modules: BTreeMap<_, _> = sources.iter().map(|source| (&source.path, source.module_path())).collect();
+    let mut graph = ImportGraph::new();
+    for (file, imports) in import_graph(sources) {
+        for (target, item) in imports {
+            let (from, to) = (modules[&file], modules[&target]);
+            if let Some(depth) = from.iter().zip(to).position(|(from, to)| from != to) {
+                let edges = graph.entry(from[..=depth].join("::")).or_default();
+                edges.entry(to[..=depth].join("::")).or_insert_with(|| format!("{item} in {file}"));
+            }
+        }
+    }
+    graph
+}
+
 /// Files keyed by module path, such as `["net", "stream"]`.
 type Files<'a> = BTreeMap<&'a [String], File<'a>>;
 

@@ -41,50 +41,6 @@ impl Source {
         let is_type = path[0].starts_with(|first: char| first.is_uppercase());
         (is_own || is_type) && path[common_len..].iter().all(|name| contains_token(&self.code, name))
     }
-
-    /// Returns the top-level modules of the same crate that this file refers to.
-    pub(crate) fn uses(&self) -> BTreeSet<String> {
-        let to_root = "super::".repeat(self.module_path.len());
-        let mut found = BTreeSet::new();
-        for start in ["crate::", &to_root].into_iter().filter(|start| !start.is_empty()) {
-            for (offset, _) in self.code.match_indices(start) {
-                if !self.code[..offset]
-                    .ends_with(|before: char| before.is_alphanumeric() || before == '_' || before == ':')
-                {
-                    found.extend(first_segments(&self.code[offset + start.len()..]));
-                }
-            }
-        }
-        found
-    }
-}
-
-/// Returns the module name at the start of `rest`, or the first segment of each path in a
-/// `{a::b, c}` group.
-fn first_segments(rest: &str) -> Vec<String> {
-    let Some(group) = rest.strip_prefix('{') else { return leading_module_name(rest).into_iter().collect() };
-    let (mut names, mut depth, mut at_path_start) = (Vec::new(), 0, true);
-    for (offset, c) in group.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth == 0 => break,
-            '}' => depth -= 1,
-            ',' if depth == 0 => at_path_start = true,
-            c if at_path_start && c.is_alphabetic() => {
-                names.extend(leading_module_name(&group[offset..]));
-                at_path_start = false;
-            }
-            _ => {}
-        }
-    }
-    names
-}
-
-/// Returns the module name at the start of `text`. Capitalized names are types or constants of the
-/// crate root and are skipped.
-fn leading_module_name(text: &str) -> Option<String> {
-    let name: String = text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-    name.starts_with(|first: char| first.is_ascii_lowercase()).then_some(name).filter(|name| name != "super")
 }
 
 /// Returns whether `token` occurs in `code` other than as the suffix of a longer identifier.
@@ -96,7 +52,8 @@ pub(crate) fn contains_token(code: &str, token: &str) -> bool {
 fn strip_comments_and_tests(text: &str) -> String {
     // An out-of-line test module may be declared anywhere. An inline one is the last item in its
     // file.
-    let (mut rest, mut code) = (text, String::new());
+    let text = text.replace("#[cfg(test)]\npub(crate) mod ", "#[cfg(test)]\nmod ");
+    let (mut rest, mut code) = (text.as_str(), String::new());
     while let Some((before, tests)) = rest.split_once("#[cfg(test)]\nmod ") {
         code.push_str(before);
         rest = tests.split_once('\n').filter(|(name, _)| name.ends_with(';')).map_or("", |(_, after)| after);
@@ -118,12 +75,12 @@ fn collect(dir: &Path, sources: &mut Vec<Source>) {
     paths.sort();
     for path in paths {
         let relative = path.strip_prefix(root()).unwrap().display().to_string();
+        if path.ends_with("tests") || relative.ends_with("tests.rs") {
+            continue;
+        }
         if path.is_dir() {
             collect(&path, sources);
-        } else if relative.ends_with(".rs")
-            && !relative.ends_with("/tests.rs")
-            && !relative.contains("/tests/src/tests/")
-        {
+        } else if relative.ends_with(".rs") {
             sources.push(Source::new(&relative, &std::fs::read_to_string(&path).unwrap()));
         }
     }
@@ -134,18 +91,32 @@ pub(crate) fn document(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap()
 }
 
-/// Returns the names in the `[dependencies]` table of the crate in `dir`.
-pub(crate) fn dependencies(dir: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(root().join(dir).join("Cargo.toml")).unwrap();
-    let manifest: toml::Table = text.parse().unwrap();
-    manifest["dependencies"].as_table().unwrap().keys().cloned().collect()
+fn manifest(dir: &str) -> toml::Table {
+    std::fs::read_to_string(root().join(dir).join("Cargo.toml")).unwrap().parse().unwrap()
+}
+
+/// Returns the directories of the workspace members.
+pub(crate) fn members() -> Vec<String> {
+    manifest(".")["workspace"]["members"].clone().try_into().unwrap()
+}
+
+/// Returns the normal dependencies of the crate in `dir` and of the workspace crates that it uses.
+pub(crate) fn dependencies(dir: &str) -> BTreeSet<String> {
+    let (workspace, mut names, mut pending) = (manifest("."), BTreeSet::new(), vec![dir]);
+    while let Some(dir) = pending.pop() {
+        for name in manifest(dir)["dependencies"].as_table().unwrap().keys() {
+            if names.insert(name.clone()) {
+                let entry = workspace["workspace"]["dependencies"].get(name);
+                pending.extend(entry.and_then(|entry| entry.get("path")?.as_str()));
+            }
+        }
+    }
+    names
 }
 
 /// Returns the text of every Rust file of the workspace members, including tests, by relative path.
 pub(crate) fn rust_files() -> BTreeMap<String, String> {
-    let manifest: toml::Table = document("Cargo.toml").parse().unwrap();
-    let members = manifest["workspace"]["members"].as_array().unwrap();
-    let mut pending: Vec<PathBuf> = members.iter().map(|member| root().join(member.as_str().unwrap())).collect();
+    let mut pending: Vec<PathBuf> = members().iter().map(|member| root().join(member)).collect();
     let mut files = BTreeMap::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
