@@ -3,8 +3,8 @@
 pub mod budget;
 pub mod config;
 pub mod copy;
-pub pub mod handover;
-mod inbound;
+pub mod handover;
+pub mod inbound;
 pub mod link;
 pub mod outbound;
 pub mod ping;
@@ -23,11 +23,11 @@ use tokio::task::JoinSet;
 
 use self::budget::ConnectionBudget;
 use self::config::RelayConfig;
+use self::handover::RelayFds;
 use self::inbound::IngressTargets;
 use self::outbound::{Listener, Outbound, Purpose};
 use self::slots::SupervisorSlots;
 use crate::config::{Dependency, EgressSocket};
-use self::handover::RelayFds;
 
 /// Descriptors reserved for listeners, presence connections and the Tokio runtime.
 const SPARE_DESCRIPTORS: usize = 64;
