@@ -1,6 +1,7 @@
 //! Daemon startup. Privileges are dropped before any thread starts or any untrusted input is read.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -8,12 +9,12 @@ use nova_daemon::admin;
 use nova_daemon::admin::AdminSocket;
 use nova_daemon::audit::{self, AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::{Component, ComponentRegistry};
-use nova_daemon::error_chain::format_error_chain;
+use nova_daemon::error_chain::BoxError;
 use nova_daemon::guest::VsockListener;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::pressure::AcceptPressure;
 use nova_daemon::privileges::{self, CapabilitySet};
-use nova_daemon::process::{self, ShutdownSignal};
+use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{self, Confinement, Sandbox};
 use serde::Serialize;
 
@@ -24,14 +25,36 @@ use crate::endpoints;
 use crate::guests::GuestRegistry;
 use crate::profiles::ProfileStore;
 
+/// A fatal error during startup or shutdown.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AppError {
+    #[error("failed to raise the open file limit")]
+    FileLimit(#[source] io::Error),
+    #[error(transparent)]
+    Privileges(#[from] privileges::PrivilegeError),
+    #[error(transparent)]
+    Sandbox(#[from] sandbox::SandboxError),
+    #[error("failed to start the async runtime")]
+    Runtime(#[source] io::Error),
+    #[error("{}: {error}; make it writable by the daemon's user", path.display())]
+    Audit { path: PathBuf, error: io::Error },
+    #[error("AF_VSOCK port {port}: {error}; is vhost_vsock loaded?")]
+    Vsock { port: u32, error: io::Error },
+    #[error(transparent)]
+    AdminSocket(#[from] admin::AdminSocketError),
+    #[error(transparent)]
+    Io(io::Error),
+    #[error("the last audit records may be missing")]
+    AuditRecordsLost,
+}
+
 /// Runs the daemon until it receives a shutdown signal.
-pub(crate) fn run(config: &Config) -> Result<(), String> {
-    privileges::raise_file_limit().map_err(|error| format!("failed to raise the open file limit: {error}"))?;
-    privileges::drop(CapabilitySet::empty(), config.run_as).map_err(|error| error.to_string())?;
-    process::log_to_stderr().map_err(|error| error.to_string())?;
-    let confinement = build_sandbox(config).enter().map_err(|error| format_error_chain(&error))?;
+pub(crate) fn run(config: &Config) -> Result<(), AppError> {
+    privileges::raise_file_limit().map_err(AppError::FileLimit)?;
+    privileges::drop(CapabilitySet::empty(), config.run_as)?;
+    let confinement = build_sandbox(config).enter()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.map_err(|error| format!("failed to start the async runtime: {error}"))?.block_on(serve(config, confinement))
+    runtime.map_err(AppError::Runtime)?.block_on(serve(config, confinement))
 }
 
 /// Lists everything that this daemon opens after startup.
@@ -53,13 +76,13 @@ fn build_sandbox(config: &Config) -> Sandbox {
 /// Validates the files and directories that the configuration refers to.
 pub(crate) fn check_files(config: &Config) -> Vec<String> {
     let profiles = ProfileStore::new(&config.profiles, &config.node);
-    let mut diagnostics = profiles.refresh();
+    let mut diagnostics: Vec<_> = profiles.refresh().iter().map(ToString::to_string).collect();
     diagnostics.extend(profiles.ignored());
     let sandbox_check = sandbox::check(&config.sandbox, privileges::final_uid(config.run_as));
     diagnostics.extend(sandbox_check.err().map(|error| error.to_string()));
     match endpoints::read(&config.endpoints, &config.node) {
-        Ok((_, row_errors)) => diagnostics.extend(row_errors),
-        Err(diagnostic) => diagnostics.push(diagnostic),
+        Ok((_, row_errors)) => diagnostics.extend(row_errors.iter().map(ToString::to_string)),
+        Err(error) => diagnostics.push(error.to_string()),
     }
     for (key, path) in
         [("[guests] root", config.guests.root.as_path()), ("[audit] file", parent_dir(&config.audit.file))]
@@ -82,8 +105,8 @@ fn parent_dir(file: &Path) -> &Path {
     file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
-async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> {
-    let mut shutdown = ShutdownSignal::install().map_err(|error| error.to_string())?;
+async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError> {
+    let mut shutdown = ShutdownSignal::install().map_err(AppError::Io)?;
     let impact = if config.audit.required {
         "all supervised syscalls are denied until it is writable"
     } else {
@@ -91,7 +114,7 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> 
     };
     let description = LogDescription { name: "the audit log", impact };
     let log = AuditLog::open_chained(&config.audit.file, description)
-        .map_err(|error| format!("{}: {error}; make it writable by the daemon's user", config.audit.file.display()))?;
+        .map_err(|error| AppError::Audit { path: config.audit.file.clone(), error })?;
     // Write a record now to find out whether the log is writable before the first syscall arrives.
     log.record(&StartedRecord {
         time: humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
@@ -111,7 +134,7 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> 
     }
     if config.guests.vsock {
         let listener = VsockListener::bind(config.guests.port)
-            .map_err(|error| format!("AF_VSOCK port {}: {error}; is vhost_vsock loaded?", config.guests.port))?;
+            .map_err(|error| AppError::Vsock { port: config.guests.port, error })?;
         tokio::spawn(Arc::clone(&guests).accept_vsock(listener));
     }
     let audit_component = AuditComponent { log: log.clone(), required: config.audit.required };
@@ -120,7 +143,7 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> 
     let registry = ComponentRegistry::new(components.into());
     tokio::spawn(Arc::clone(&registry).watch());
     tokio::spawn(Arc::clone(&guests).flush_journals());
-    let socket = AdminSocket::bind(&config.socket).map_err(|error| error.to_string())?;
+    let socket = AdminSocket::bind(&config.socket)?;
     let admin = AdminState {
         node: config.node.clone(),
         components: registry,
@@ -129,11 +152,11 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> 
         log_path: config.audit.file.clone(),
     };
     let handler = move |request| admin.handle(request);
-    admin::serve(&socket, handler, shutdown.wait()).await.map_err(|error| error.to_string())?;
+    admin::serve(&socket, handler, shutdown.wait()).await.map_err(AppError::Io)?;
     guests.close();
     match log.flush(&mut RecordBuffer::default()) {
         Some(0) => Ok(()),
-        _ => Err("the last audit records may be missing".to_owned()),
+        _ => Err(AppError::AuditRecordsLost),
     }
 }
 

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use nova_daemon::admin::AdminClient;
+use nova_daemon::error_chain::format_error_chain;
+use nova_daemon::logging;
 use nova_daemon::terminal::{self, CliError, EXIT_CODES};
 
 use crate::admin::AdminRequest;
@@ -73,9 +75,7 @@ enum Command {
 pub fn run() -> ExitCode {
     let success = |()| ExitCode::SUCCESS;
     let outcome = match parse_command() {
-        Command::Run { config } => {
-            load(&config).and_then(|config| app::run(&config).map_err(CliError::Failure)).map(success)
-        }
+        Command::Run { config } => run_daemon(&config).map(success),
         Command::Check { config } => check(&config).map(success),
         Command::Ready(client) => {
             client.check(&AdminRequest::Ready, tables::ready, |response| response["ready"] == true)
@@ -100,6 +100,11 @@ fn parse_command() -> Command {
         |arg: clap::Arg| if arg.get_id() == "socket" { arg.default_value(DEFAULT_ADMIN_SOCKET) } else { arg };
     let matches = Cli::command().mut_subcommands(|command| command.mut_args(with_default_socket)).get_matches();
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command
+}
+
+fn run_daemon(config: &Path) -> Result<(), CliError> {
+    logging::init().map_err(|error| CliError::BadInput(error.to_string()))?;
+    app::run(&load(config)?).map_err(|error| CliError::Failure(format_error_chain(&error)))
 }
 
 fn load(path: &Path) -> Result<Config, CliError> {

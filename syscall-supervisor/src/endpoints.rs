@@ -10,6 +10,17 @@ use serde::{Deserialize, Serialize};
 /// Maximum file size, enough for more than 20,000 endpoints.
 const MAX_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
+/// An error in the endpoints file, or in one of its entries.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EndpointsError {
+    #[error(transparent)]
+    Read(#[from] file_watch::ReadError),
+    #[error(transparent)]
+    Invalid(#[from] report::Report),
+    #[error("{file}: endpoint {workload}: missing the guest's backend or boot_token; set both")]
+    IncompleteGuest { file: String, workload: WorkloadId },
+}
+
 /// The app that a profile applies to, as identified in audit records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppIdentity {
@@ -33,35 +44,36 @@ pub(crate) struct Endpoint {
     pub(crate) guest: Guest,
 }
 
-/// Returns the endpoints of `node`, along with a diagnostic for each entry that cannot be served.
+/// Returns the endpoints of `node`, along with an error for each entry that cannot be served.
 ///
 /// # Errors
 /// Fails if the file as a whole cannot be read or parsed.
-pub(crate) fn read(path: &Path, node: &str) -> Result<(Vec<Endpoint>, Vec<String>), String> {
-    let bytes = file_watch::read(path, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
+pub(crate) fn read(path: &Path, node: &str) -> Result<(Vec<Endpoint>, Vec<EndpointsError>), EndpointsError> {
+    let bytes = file_watch::read(path, MAX_FILE_BYTES)?;
     let name = path.display().to_string();
     let table = report::decode_utf8(&name, &bytes).and_then(|text| nova_model::parse(&name, text));
-    let placements = table.map_err(|report| report.to_string())?.endpoints.into_iter();
-    let (mut endpoints, mut diagnostics) = (Vec::new(), Vec::new());
+    let placements = table?.endpoints.into_iter();
+    let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
     // An app without a guest has no shim to forward its syscalls.
     let has_guest = |placement: &Placement| !matches!(placement.backend, Some(Backend::Uds { .. }));
     for placement in placements
         .filter(|placement| placement.node.as_deref().is_none_or(|other| other == node) && has_guest(placement))
     {
-        match to_endpoint(placement) {
+        match to_endpoint(&name, placement) {
             Ok(endpoint) => endpoints.push(endpoint),
-            Err(diagnostic) => diagnostics.push(format!("{name}: {diagnostic}")),
+            Err(error) => errors.push(error),
         }
     }
-    Ok((endpoints, diagnostics))
+    Ok((endpoints, errors))
 }
 
-fn to_endpoint(placement: Placement) -> Result<Endpoint, String> {
+fn to_endpoint(file: &str, placement: Placement) -> Result<Endpoint, EndpointsError> {
     let Placement { endpoint, backend, boot_token, .. } = placement;
     let (workload, pod_uid) = (endpoint.workload, endpoint.pod_uid);
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
-    let guest = guest
-        .ok_or_else(|| format!("endpoint {}: missing the guest's backend or boot_token; set both", workload.id))?;
+    let Some(guest) = guest else {
+        return Err(EndpointsError::IncompleteGuest { file: file.to_owned(), workload: workload.id });
+    };
     let app = AppIdentity { tenant: workload.tenant, workload: workload.id, image: endpoint.image };
     Ok(Endpoint { app, pod_uid, generation: endpoint.generation, guest })
 }

@@ -28,4 +28,4 @@ mod tables;
 pub use cli::run;
 pub use config::{Config, ProfileConfig};
 pub use endpoints::AppIdentity;
-pub use profiles::ProfileStore;
+pub use profiles::{ProfileStore, ProfileStoreError};

@@ -19,9 +19,11 @@ use nova_daemon::admin::{AdminClient, AdminError, AdminSocket, ErrorCode};
 use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::{Component, ComponentRegistry};
 use nova_daemon::config::{self, Document};
+use nova_daemon::error_chain::{BoxError, format_error_chain};
 use nova_daemon::file_watch::FileVersions;
+use nova_daemon::logging;
 use nova_daemon::privileges::{self, CapabilitySet};
-use nova_daemon::process::{self, ShutdownSignal};
+use nova_daemon::process::ShutdownSignal;
 use nova_daemon::report::Report;
 use nova_daemon::terminal::{CliError, table};
 use nova_daemon::{admin, file_watch};
@@ -111,10 +113,9 @@ impl Component for Allowlist {
         file_watch::versions([self.file.clone()])
     }
 
-    fn reload(&self) -> Result<(), String> {
-        let bytes = file_watch::read(&self.file, 1 << 20).map_err(|error| error.to_string())?;
-        let text = String::from_utf8(bytes)
-            .map_err(|_| "file is not valid UTF-8; keeping the previous allowlist".to_owned())?;
+    fn reload(&self) -> Result<(), BoxError> {
+        let bytes = file_watch::read(&self.file, 1 << 20)?;
+        let text = String::from_utf8(bytes).map_err(|_| "file is not valid UTF-8; keeping the previous allowlist")?;
         *self.allowed.lock().unwrap_or_else(PoisonError::into_inner) = text.lines().map(str::to_owned).collect();
         Ok(())
     }
@@ -122,7 +123,8 @@ impl Component for Allowlist {
 
 fn main() -> ExitCode {
     let outcome = match Command::parse() {
-        Command::Run { config } => load(&config).and_then(|config| run(&config).map_err(CliError::Failure)),
+        Command::Run { config } => load(&config)
+            .and_then(|config| run(&config).map_err(|error| CliError::Failure(format_error_chain(&*error)))),
         Command::Check { config } => load(&config).map(|_| println!("configuration is valid")),
         Command::Ready(client) => client.show(&AdminRequest::Ready, render).map(drop),
         Command::Ask { client, word } => client.show(&AdminRequest::Ask { word }, render).map(drop),
@@ -145,22 +147,22 @@ fn render(response: &Value) -> Result<String, serde_json::Error> {
     Ok(table(["field", "value"], rows.collect(), "no data"))
 }
 
-fn run(config: &Config) -> Result<(), String> {
-    privileges::drop(CapabilitySet::empty(), config.run_as).map_err(|error| error.to_string())?;
-    process::log_to_stderr().map_err(|error| error.to_string())?;
-    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
+fn run(config: &Config) -> Result<(), BoxError> {
+    privileges::drop(CapabilitySet::empty(), config.run_as)?;
+    logging::init()?;
+    let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(serve(config))
 }
 
-async fn serve(config: &Config) -> Result<(), String> {
-    let mut shutdown = ShutdownSignal::install().map_err(|error| error.to_string())?;
+async fn serve(config: &Config) -> Result<(), BoxError> {
+    let mut shutdown = ShutdownSignal::install()?;
     let description = LogDescription { name: "the query log", impact: "all words are denied until it is writable" };
     let log =
         AuditLog::open(&config.audit, description).map_err(|error| format!("{}: {error}", config.audit.display()))?;
     let words = Arc::new(Allowlist { file: config.words.clone(), allowed: Mutex::default() });
     let components = ComponentRegistry::new(vec![Arc::clone(&words) as _]);
     tokio::spawn(Arc::clone(&components).watch());
-    let socket = AdminSocket::bind(&config.socket).map_err(|error| error.to_string())?;
+    let socket = AdminSocket::bind(&config.socket)?;
     let audit_log = log.clone();
     let handler = move |request| match request {
         AdminRequest::Ready => {
@@ -182,9 +184,9 @@ async fn serve(config: &Config) -> Result<(), String> {
             ))
         }
     };
-    admin::serve(&socket, handler, shutdown.wait()).await.map_err(|error| error.to_string())?;
+    admin::serve(&socket, handler, shutdown.wait()).await?;
     match log.flush(&mut RecordBuffer::default()) {
         Some(0) => Ok(()),
-        _ => Err("the last audit records may have been lost".to_owned()),
+        _ => Err("the last audit records may have been lost".into()),
     }
 }

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use arc_swap::ArcSwapOption;
 use tokio::task::JoinSet;
 
+use crate::error_chain::{BoxError, format_error_chain};
 use crate::file_watch::{FileVersions, FileWatcher};
 use crate::metrics::MetricsSnapshot;
 
@@ -42,8 +43,23 @@ pub trait Component: Send + Sync + 'static {
     /// # Errors
     /// Describes the failure and the state that remains in effect. It is shown as a warning until a
     /// reload succeeds.
-    fn reload(&self) -> Result<(), String> {
+    fn reload(&self) -> Result<(), BoxError> {
         Ok(())
+    }
+}
+
+/// A failed reload that left the previous state in effect.
+#[derive(Debug, thiserror::Error)]
+#[error("keeping the previous {kept}")]
+pub struct ReloadError {
+    kept: &'static str,
+    source: BoxError,
+}
+
+impl ReloadError {
+    /// Creates an error. `kept` names the state that remains in effect, such as `keys`.
+    pub fn keeping(kept: &'static str, source: impl Into<BoxError>) -> Self {
+        Self { kept, source: source.into() }
     }
 }
 
@@ -105,7 +121,7 @@ impl Entry {
         let (mut watcher, component) = (FileWatcher::default(), &self.component);
         loop {
             watcher.next(|| component.watched_files()).await;
-            let reload_error = component.reload().err().map(Arc::new);
+            let reload_error = component.reload().err().map(|error| Arc::new(format_error_chain(&*error)));
             if reload_error.is_some() {
                 watcher.schedule_retry();
             }
@@ -140,9 +156,13 @@ mod tests {
             versions([self.0.clone()])
         }
 
-        fn reload(&self) -> Result<(), String> {
-            let word = std::fs::read_to_string(&self.0).map_err(|error| error.to_string())?;
-            if word == "good" { Ok(()) } else { Err(format!("{word:?} is invalid, keeping the old word")) }
+        fn reload(&self) -> Result<(), BoxError> {
+            let word = std::fs::read_to_string(&self.0)?;
+            if word == "good" {
+                Ok(())
+            } else {
+                Err(ReloadError::keeping("word", format!("{word:?} is invalid")).into())
+            }
         }
     }
 
@@ -159,7 +179,7 @@ mod tests {
             }
         };
         let limit = Duration::from_secs(60);
-        let reload_error = ["word: \"bad\" is invalid, keeping the old word"];
+        let reload_error = ["word: keeping the previous word: \"bad\" is invalid"];
         tokio::time::timeout(limit, wait_for_warnings(&reload_error)).await.unwrap();
         std::fs::write(&path, "good").unwrap();
         tokio::time::timeout(limit, wait_for_warnings(&[])).await.unwrap();

@@ -1,11 +1,11 @@
 //! Driver startup and shutdown. The CSI socket is opened before the registration socket and closed
 //! after it.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nova_daemon::component::ComponentRegistry;
-use nova_daemon::error_chain;
 use nova_daemon::process::ShutdownSignal;
 
 use crate::broker::{Broker, BrokerOptions, ClientIds};
@@ -13,11 +13,30 @@ use crate::metrics::DriverMetrics;
 use crate::mounts::MountTable;
 use crate::plugin::CsiPlugin;
 use crate::pod_locks::PodLocks;
-use crate::provisioner::VolumeProvisioner;
+use crate::provisioner::{ProvisionError, VolumeProvisioner};
 use crate::publish::Publisher;
 use crate::registration::Registrar;
-use crate::servers::Servers;
+use crate::servers::{ServerError, Servers};
 use crate::socket;
+
+/// A fatal error of the driver.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AppError {
+    #[error("cannot watch for signals")]
+    Signals(#[source] io::Error),
+    #[error("apps would see every client as root\nset --client-uid and --client-gid to unused ids")]
+    RootClient,
+    #[error(
+        "failed to switch to {uid}:{gid}: {error}\n\
+         grant CAP_SETUID and CAP_SETGID, and choose --client-uid and --client-gid\n\
+         from the ids that this user namespace maps"
+    )]
+    SwitchIds { uid: u32, gid: u32, error: rustix::io::Errno },
+    #[error(transparent)]
+    Provision(#[from] ProvisionError),
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
 
 /// The driver's startup configuration.
 pub(crate) struct Config {
@@ -51,8 +70,8 @@ impl SocketPaths {
 }
 
 /// Runs the driver until it receives a shutdown signal.
-pub(crate) async fn run(config: Config) -> Result<(), String> {
-    let mut shutdown = ShutdownSignal::install().map_err(|error| format!("cannot watch for signals: {error}"))?;
+pub(crate) async fn run(config: Config) -> Result<(), AppError> {
+    let mut shutdown = ShutdownSignal::install().map_err(AppError::Signals)?;
     let Config { paths, node, provisioner, broker: broker_options } = config;
     let (metrics, mut servers) = (Arc::new(DriverMetrics::default()), Servers::new());
     // Bind the admin socket first. If another instance is running, this fails before its other
@@ -62,9 +81,7 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
     let client = ClientIds { uid: broker_options.client_uid, gid: broker_options.client_gid };
     if broker_options.broker_socket.is_some() {
         check_client(client)?;
-        provisioner
-            .restrict_root(broker_options.supervisor_gid)
-            .map_err(|error| error_chain::format_error_chain(&error))?;
+        provisioner.restrict_root(broker_options.supervisor_gid)?;
     }
     let broker = Arc::new(Broker::new(provisioner.root.clone(), broker_options.supervisor_uid, client));
     let plugin = CsiPlugin {
@@ -83,12 +100,12 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
     // Register last, since the kubelet calls the driver as soon as it finds this socket.
     let registrar = Registrar::new(&paths.driver, paths.csi().display().to_string(), metrics);
     let registration = paths.registration();
-    let listener = socket::listen(&registration).map_err(|error| error_chain::format_error_chain(&error))?;
+    let listener = socket::listen(&registration).map_err(ServerError::Socket)?;
     tracing::info!(driver = %paths.driver, socket = %paths.csi().display(), "waiting for the kubelet");
 
     let outcome = tokio::select! {
         () = shutdown.wait() => Ok(()),
-        error = servers.wait_for_failure() => Err(error),
+        error = servers.wait_for_failure() => Err(error.into()),
         never = registrar.serve(&registration, listener) => match never {},
     };
     // The driver is now unregistered, so the kubelet sends no more requests and the other sockets
@@ -99,18 +116,12 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
 }
 
 /// Fails at startup if the broker could not connect under these ids.
-fn check_client(client: ClientIds) -> Result<(), String> {
+fn check_client(client: ClientIds) -> Result<(), AppError> {
     let ClientIds { uid, gid } = client;
     if uid == 0 || gid == 0 {
-        return Err("apps would see every client as root\nset --client-uid and --client-gid to unused ids".to_owned());
+        return Err(AppError::RootClient);
     }
-    client.run(|| ()).map_err(|error| {
-        format!(
-            "failed to switch to {uid}:{gid}: {error}\n\
-             grant CAP_SETUID and CAP_SETGID, and choose --client-uid and --client-gid\n\
-             from the ids that this user namespace maps"
-        )
-    })
+    client.run(|| ()).map_err(|error| AppError::SwitchIds { uid, gid, error })
 }
 
 /// Warns if mounts do not propagate out of the container. Volumes would appear to work but be

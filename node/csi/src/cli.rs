@@ -5,8 +5,9 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use nova_daemon::admin::AdminClient;
+use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::terminal::{CliError, EXIT_CODES};
-use nova_daemon::{privileges, process};
+use nova_daemon::{logging, privileges};
 use nova_proto::uds;
 use serde_json::Value;
 
@@ -78,7 +79,7 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     let missing = || CliError::BadInput("--node-id is missing: set it to the Kubernetes name of this node".to_owned());
     let node = options.node_id.ok_or_else(missing)?;
     let provisioner = VolumeProvisioner { root: options.root, size: options.size, inodes: options.inodes };
-    process::log_to_stderr().map_err(|error| CliError::Failure(error.to_string()))?;
+    logging::init().map_err(|error| CliError::BadInput(error.to_string()))?;
     // Each pod with egress sockets needs several descriptors, and containers start with a limit of
     // 1024.
     let raised = privileges::raise_file_limit();
@@ -86,7 +87,7 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CliError::Failure(format!("failed to start the Tokio runtime: {error}")))?;
     let result = runtime.block_on(app::run(Config { paths, node, provisioner, broker: options.broker }));
-    result.map(|()| ExitCode::SUCCESS).map_err(CliError::Failure)
+    result.map(|()| ExitCode::SUCCESS).map_err(|error| CliError::Failure(format_error_chain(&error)))
 }
 
 /// Parses a node ID. The CSI specification limits it to 256 bytes.

@@ -41,13 +41,13 @@ pub(crate) struct CsiPlugin {
 
 impl CsiPlugin {
     async fn publish(&self, request: &NodePublishVolumeRequest) -> Result<(), Status> {
-        let volume = Volume::parse(&self.kubelet, request).map_err(Status::invalid_argument)?;
+        let volume = Volume::parse(&self.kubelet, request)?;
         self.run_locked(volume.target.pod.clone(), move |publisher| publisher.publish(&volume)).await
     }
 
     async fn unpublish(&self, request: &NodeUnpublishVolumeRequest) -> Result<(), Status> {
         let target = Target::parse(&self.kubelet, &request.volume_id, &request.target_path);
-        let target = target.map_err(Status::invalid_argument)?;
+        let target = target?;
         self.run_locked(target.pod.clone(), move |publisher| publisher.unpublish(&target)).await
     }
 

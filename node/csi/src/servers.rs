@@ -1,18 +1,18 @@
 //! Runs the driver's socket servers as tasks with a shared shutdown signal.
 
-use std::error::Error;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_daemon::admin;
 use nova_daemon::admin::AdminSocket;
 use nova_daemon::component::ComponentRegistry;
-use nova_daemon::{admin, error_chain};
+use nova_daemon::error_chain::BoxError;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tonic::transport::Server;
 
 use crate::broker::{self, Broker, BrokerSocket};
@@ -31,9 +31,24 @@ pub(crate) enum AdminRequest {
     Ready,
 }
 
+/// An error starting or running a server.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ServerError {
+    #[error(transparent)]
+    Socket(#[from] socket::SocketError),
+    #[error(transparent)]
+    AdminSocket(#[from] admin::AdminSocketError),
+    #[error(transparent)]
+    BrokerSocket(std::io::Error),
+    #[error(transparent)]
+    Serve(BoxError),
+    #[error("a server exited unexpectedly: {0:?}")]
+    Exited(Option<Result<Result<(), BoxError>, JoinError>>),
+}
+
 /// The set of running servers.
 pub(crate) struct Servers {
-    tasks: JoinSet<Result<(), String>>,
+    tasks: JoinSet<Result<(), BoxError>>,
     stop: watch::Sender<bool>,
 }
 
@@ -43,8 +58,8 @@ impl Servers {
     }
 
     /// Starts the CSI server.
-    pub(crate) fn serve_csi(&mut self, path: &Path, plugin: CsiPlugin) -> Result<SocketGuard, String> {
-        let (listener, guard) = socket::listen(path).map_err(|error| error_chain(&error))?;
+    pub(crate) fn serve_csi(&mut self, path: &Path, plugin: CsiPlugin) -> Result<SocketGuard, ServerError> {
+        let (listener, guard) = socket::listen(path)?;
         let (services, incoming) = (CsiServices::new(plugin), KubeletStream::incoming(listener));
         let shutdown = stopped(self.stop.subscribe());
         self.spawn(Server::builder().serve_with_incoming_shutdown(services, incoming, shutdown));
@@ -52,10 +67,10 @@ impl Servers {
     }
 
     /// Starts the admin server. Fails if another driver instance is serving it.
-    pub(crate) fn serve_admin(&mut self, path: &Path, components: Arc<ComponentRegistry>) -> Result<(), String> {
+    pub(crate) fn serve_admin(&mut self, path: &Path, components: Arc<ComponentRegistry>) -> Result<(), ServerError> {
         // A failure here is reported by `bind`.
         let _ = path.parent().map(fs::create_dir_all);
-        let socket = AdminSocket::bind(path).map_err(|error| error_chain(&error))?;
+        let socket = AdminSocket::bind(path)?;
         let shutdown = stopped(self.stop.subscribe());
         let handler = move |request| match request {
             AdminRequest::Metrics => Ok(json!(components.collect_metrics())),
@@ -66,8 +81,8 @@ impl Servers {
     }
 
     /// Starts the broker for supervisors in `group`.
-    pub(crate) fn broker(&mut self, path: &Path, group: Option<u32>, broker: Arc<Broker>) -> Result<(), String> {
-        let socket = BrokerSocket::bind(path, group).map_err(|error| error_chain(&error))?;
+    pub(crate) fn broker(&mut self, path: &Path, group: Option<u32>, broker: Arc<Broker>) -> Result<(), ServerError> {
+        let socket = BrokerSocket::bind(path, group).map_err(ServerError::BrokerSocket)?;
         let shutdown = stopped(self.stop.subscribe());
         self.spawn(async move {
             tokio::select! {
@@ -79,10 +94,10 @@ impl Servers {
     }
 
     /// Waits until a server exits unexpectedly and returns the cause.
-    pub(crate) async fn wait_for_failure(&mut self) -> String {
+    pub(crate) async fn wait_for_failure(&mut self) -> ServerError {
         match self.tasks.join_next().await {
-            Some(Ok(Err(error))) => error,
-            result => format!("a server exited unexpectedly: {result:?}"),
+            Some(Ok(Err(error))) => ServerError::Serve(error),
+            result => ServerError::Exited(result),
         }
     }
 
@@ -95,15 +110,11 @@ impl Servers {
         }
     }
 
-    fn spawn<E: Error + 'static>(&mut self, server: impl Future<Output = Result<(), E>> + Send + 'static) {
-        self.tasks.spawn(async move { server.await.map_err(|error| error_chain(&error)) });
+    fn spawn<E: Into<BoxError>>(&mut self, server: impl Future<Output = Result<(), E>> + Send + 'static) {
+        self.tasks.spawn(async move { server.await.map_err(Into::into) });
     }
 }
 
 async fn stopped(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
-}
-
-fn error_chain(error: &(dyn Error + 'static)) -> String {
-    error_chain::format_error_chain(error)
 }

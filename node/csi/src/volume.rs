@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use nova_proto::ids::PodUid;
+use tonic::Status;
 
 use crate::wire::csi::volume_capability::AccessType;
 use crate::wire::csi::volume_capability::access_mode::Mode;
@@ -21,6 +22,51 @@ const KUBELET_KEYS: [&str; 5] = [
     "csi.storage.k8s.io/pod.namespace",
     "csi.storage.k8s.io/serviceAccount.name",
 ];
+
+/// An invalid request from the kubelet.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error("a request needs both volume_id and target_path")]
+    MissingTarget,
+    #[error(
+        "{path:?} is not a pod volume path under {}; --kubelet-root must be this kubelet's root directory",
+        pods.display()
+    )]
+    InvalidTarget { path: String, pods: PathBuf },
+    #[error("remove {0:?} from the volume's `volumeAttributes`: this driver takes none")]
+    UnknownAttribute(String),
+    #[error(
+        "this driver supports inline volumes only (`csi:` in the pod spec), and its CSIDriver object needs \
+         `podInfoOnMount: true`"
+    )]
+    NotInline,
+    #[error("the request is for the pod {requested:?}, but its target_path belongs to {owner}")]
+    WrongPod { requested: String, owner: PodUid },
+    #[error("remove `readOnly: true` from the volume: the app creates its socket there")]
+    ReadOnly,
+    #[error("remove `nodePublishSecretRef` from the volume: this driver takes no secrets")]
+    Secrets,
+    #[error("a request needs a volume_capability")]
+    MissingCapability,
+    #[error("this driver does not support block volumes")]
+    Block,
+    #[error("remove `fsType` from the volume: this driver chooses the file system and mount options")]
+    MountOptions,
+    #[error("this driver supports only writable single-node volumes")]
+    AccessMode,
+    #[error(
+        "the pod has no group for its socket: set `securityContext.fsGroup` in its spec, for example to the app's group"
+    )]
+    MissingGroup,
+    #[error("`securityContext.fsGroup` is {0:?}, which is not a valid GID")]
+    InvalidGroup(String),
+}
+
+impl From<RequestError> for Status {
+    fn from(error: RequestError) -> Self {
+        Self::invalid_argument(error.to_string())
+    }
+}
 
 /// A validated publish request.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,14 +85,14 @@ pub(crate) struct Target {
 
 impl Volume {
     /// Validates a request from the kubelet whose root directory is `kubelet`.
-    pub(crate) fn parse(kubelet: &Path, request: &NodePublishVolumeRequest) -> Result<Self, String> {
+    pub(crate) fn parse(kubelet: &Path, request: &NodePublishVolumeRequest) -> Result<Self, RequestError> {
         let target = Target::parse(kubelet, &request.volume_id, &request.target_path)?;
         check_context(&request.volume_context, &target.pod)?;
         if request.readonly {
-            return Err("remove `readOnly: true` from the volume: the app creates its socket there".to_owned());
+            return Err(RequestError::ReadOnly);
         }
         if !request.secrets.is_empty() {
-            return Err("remove `nodePublishSecretRef` from the volume: this driver takes no secrets".to_owned());
+            return Err(RequestError::Secrets);
         }
         let gid = mount_gid(request.volume_capability.as_ref())?;
         Ok(Self { target, gid })
@@ -54,9 +100,9 @@ impl Volume {
 }
 
 impl Target {
-    pub(crate) fn parse(kubelet: &Path, volume_id: &str, path: &str) -> Result<Self, String> {
+    pub(crate) fn parse(kubelet: &Path, volume_id: &str, path: &str) -> Result<Self, RequestError> {
         if volume_id.is_empty() || path.is_empty() {
-            return Err("a request needs both volume_id and target_path".to_owned());
+            return Err(RequestError::MissingTarget);
         }
         let pods = kubelet.join("pods");
         let relative = Path::new(path).strip_prefix(&pods).ok().and_then(Path::to_str).unwrap_or_default();
@@ -65,13 +111,7 @@ impl Target {
             [pod, "volumes", "kubernetes.io~csi", volume, "mount"] if is_volume_name(volume) => PodUid::new(*pod).ok(),
             _ => None,
         };
-        let pod = pod.ok_or_else(|| {
-            let pods = pods.display();
-            format!(
-                "{path:?} is not a pod volume path under {pods}; --kubelet-root must be this kubelet's root \
-                 directory"
-            )
-        })?;
+        let pod = pod.ok_or_else(|| RequestError::InvalidTarget { path: path.to_owned(), pods })?;
         Ok(Self { pod, path: path.into() })
     }
 
@@ -91,45 +131,38 @@ fn is_volume_name(name: &str) -> bool {
     (1..=63).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-fn check_context(context: &HashMap<String, String>, pod: &PodUid) -> Result<(), String> {
+fn check_context(context: &HashMap<String, String>, pod: &PodUid) -> Result<(), RequestError> {
     if let Some(other) = context.keys().find(|key| !KUBELET_KEYS.contains(&key.as_str())) {
-        return Err(format!("remove {other:?} from the volume's `volumeAttributes`: this driver takes none"));
+        return Err(RequestError::UnknownAttribute(other.clone()));
     }
     if context.get(EPHEMERAL).map(String::as_str) != Some("true") {
-        return Err("this driver supports inline volumes only (`csi:` in the pod spec), and its CSIDriver object \
-             needs `podInfoOnMount: true`"
-            .to_owned());
+        return Err(RequestError::NotInline);
     }
     match context.get(POD_UID) {
         Some(uid) if uid == pod.as_str() => Ok(()),
-        uid => Err(format!(
-            "the request is for the pod {:?}, but its target_path belongs to {pod}",
-            uid.map_or("", String::as_str)
-        )),
+        uid => Err(RequestError::WrongPod { requested: uid.cloned().unwrap_or_default(), owner: pod.clone() }),
     }
 }
 
 /// Validates the volume capability and returns the volume's GID.
-fn mount_gid(capability: Option<&VolumeCapability>) -> Result<u32, String> {
-    let capability = capability.ok_or("a request needs a volume_capability")?;
+fn mount_gid(capability: Option<&VolumeCapability>) -> Result<u32, RequestError> {
+    let capability = capability.ok_or(RequestError::MissingCapability)?;
     let Some(AccessType::Mount(mount)) = &capability.access_type else {
-        return Err("this driver does not support block volumes".to_owned());
+        return Err(RequestError::Block);
     };
     if !mount.fs_type.is_empty() || !mount.mount_flags.is_empty() {
-        return Err("remove `fsType` from the volume: this driver chooses the file system and mount options".to_owned());
+        return Err(RequestError::MountOptions);
     }
     let mode = capability.access_mode.as_ref().map(|access| access.mode());
     if !matches!(mode, Some(Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter | Mode::SingleNodeMultiWriter)) {
-        return Err("this driver supports only writable single-node volumes".to_owned());
+        return Err(RequestError::AccessMode);
     }
     if mount.volume_mount_group.is_empty() {
-        return Err("the pod has no group for its socket: set `securityContext.fsGroup` in its spec, for example to \
-             the app's group"
-            .to_owned());
+        return Err(RequestError::MissingGroup);
     }
     // `u32::MAX` is the invalid GID, -1.
     let gid = mount.volume_mount_group.parse::<u32>().ok().filter(|gid| *gid != u32::MAX);
-    gid.ok_or_else(|| format!("`securityContext.fsGroup` is {:?}, which is not a valid GID", mount.volume_mount_group))
+    gid.ok_or_else(|| RequestError::InvalidGroup(mount.volume_mount_group.clone()))
 }
 
 #[cfg(test)]
@@ -162,7 +195,7 @@ mod tests {
         }
     }
 
-    fn parse_with(change: impl FnOnce(&mut NodePublishVolumeRequest)) -> Result<Volume, String> {
+    fn parse_with(change: impl FnOnce(&mut NodePublishVolumeRequest)) -> Result<Volume, RequestError> {
         let mut request = request();
         change(&mut request);
         Volume::parse(Path::new("/k"), &request)
@@ -222,7 +255,7 @@ mod tests {
             ("not a valid GID", |request| set_mount(request, mount("4294967295"))),
         ];
         for (index, (expected, change)) in cases.into_iter().enumerate() {
-            let error = parse_with(change).expect_err(expected);
+            let error = parse_with(change).expect_err(expected).to_string();
             assert!(error.contains(expected) && !error.contains("hidden"), "{index}: {expected}: {error}");
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use nova_daemon::component::Component;
+use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::{FileVersions, ReadError};
 use rustls::crypto::aws_lc_rs;
@@ -35,6 +36,10 @@ pub enum CertificateError {
         problem: rustls::Error,
     },
 }
+
+#[derive(Debug, Error)]
+#[error("{0}; keeping the previous certificate")]
+struct CertificateReloadError(CertificateError);
 
 /// A rustls certificate resolver backed by watched files.
 #[derive(Debug)]
@@ -86,8 +91,8 @@ impl Component for CertificateResolver {
         file_watch::versions([self.chain.clone(), self.key.clone()])
     }
 
-    fn reload(&self) -> Result<(), String> {
-        let certified_key = self.load().map_err(|error| format!("{error}; keeping the previous certificate"))?;
+    fn reload(&self) -> Result<(), BoxError> {
+        let certified_key = self.load().map_err(CertificateReloadError)?;
         self.current.store(Some(Arc::new(certified_key)));
         Ok(())
     }

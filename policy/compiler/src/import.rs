@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use nova_proto::ids::{PortName, RuleId, SpiffeId, TenantId, WorkloadId};
+use nova_proto::ids::{InvalidIdError, PortName, RuleId, SpiffeId, TenantId, WorkloadId};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -20,6 +20,20 @@ pub struct AllowedCallers(BTreeMap<String, Vec<String>>);
 #[derive(Debug, Error)]
 #[error("invalid caller map: expected {{\"callee\": [\"caller\"]}}")]
 pub struct ParseCallersError(#[from] serde_json::Error);
+
+/// An error converting an `allowed_callers` map to rules.
+#[derive(Debug, Error)]
+pub enum ImportError {
+    /// A name is not a valid ID.
+    #[error(transparent)]
+    InvalidId(#[from] InvalidIdError),
+    /// A caller's SPIFFE ID (first field) does not name a workload of the tenant (second field).
+    #[error("{0:?} is not a workload of tenant {1}")]
+    ForeignCaller(String, String),
+    /// The map has more pairs than a rules file may have rules.
+    #[error("{0} pairs exceed the limit of {MAX_RULES} rules per file")]
+    TooManyPairs(usize),
+}
 
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -44,8 +58,8 @@ impl AllowedCallers {
 /// Generates a rules file with one rule per pair, sorted by callee and caller.
 ///
 /// # Errors
-/// Returns a message for each invalid name, and one if there are too many pairs.
-pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Result<String, Vec<String>> {
+/// Returns an error for each invalid name, and one if there are too many pairs.
+pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Result<String, Vec<ImportError>> {
     let mut diagnostics = Vec::new();
     record_error(&mut diagnostics, TenantId::new(tenant));
     record_error(&mut diagnostics, PortName::new(port));
@@ -58,7 +72,7 @@ pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Res
         }
     }
     if pairs.len() > MAX_RULES {
-        diagnostics.push(format!("{} pairs exceed the limit of {MAX_RULES} rules per file", pairs.len()));
+        diagnostics.push(ImportError::TooManyPairs(pairs.len()));
     }
     if !diagnostics.is_empty() {
         return Err(diagnostics);
@@ -68,19 +82,19 @@ pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Res
 
 /// Parses a caller given as a workload ID, or as a SPIFFE ID with the path
 /// `/t/<tenant>/w/<workload>`.
-fn parse_caller(caller: &str, tenant: &str) -> Result<WorkloadId, String> {
+fn parse_caller(caller: &str, tenant: &str) -> Result<WorkloadId, ImportError> {
     let Some(rest) = caller.strip_prefix("spiffe://") else {
-        return WorkloadId::new(caller).map_err(|error| error.to_string());
+        return Ok(WorkloadId::new(caller)?);
     };
-    let id = SpiffeId::new(caller).map_err(|error| error.to_string())?;
+    let id = SpiffeId::new(caller)?;
     let path = rest.strip_prefix(id.trust_domain()).unwrap_or_default();
     let name = path.strip_prefix(&format!("/t/{tenant}/w/"));
-    let name = name.ok_or_else(|| format!("{caller:?} is not a workload of tenant {tenant}"))?;
-    WorkloadId::new(name).map_err(|error| error.to_string())
+    let name = name.ok_or_else(|| ImportError::ForeignCaller(caller.to_owned(), tenant.to_owned()))?;
+    Ok(WorkloadId::new(name)?)
 }
 
-fn record_error<T, E: std::fmt::Display>(diagnostics: &mut Vec<String>, value: Result<T, E>) -> Option<T> {
-    value.map_err(|error| diagnostics.push(error.to_string())).ok()
+fn record_error<T>(diagnostics: &mut Vec<ImportError>, value: Result<T, impl Into<ImportError>>) -> Option<T> {
+    value.map_err(|error| diagnostics.push(error.into())).ok()
 }
 
 fn format_rules(pairs: &BTreeSet<(String, String)>, tenant: &str, port: &str) -> String {

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::sync::Arc;
 
 use nova_daemon::component::Component;
-use nova_daemon::error_chain;
+use nova_daemon::error_chain::{self, BoxError};
 
 use super::trust::TrustManager;
 use crate::config::{Config, InterceptionConfig, Mode};
@@ -29,30 +29,37 @@ pub(super) struct Inputs {
     pub(super) parents: Arc<ParentProxies>,
 }
 
-/// Collected errors, each prefixed with its configuration section.
+/// An error in the input that a configuration section names.
+#[derive(Debug, thiserror::Error)]
+#[error("{section}: {}", error_chain::format_error_chain(&**error))]
+pub struct SectionError {
+    pub(super) section: &'static str,
+    pub(super) error: BoxError,
+}
+
 #[derive(Default)]
-struct Diagnostics(Vec<String>);
+struct Diagnostics(Vec<SectionError>);
 
 impl Inputs {
     /// Opens every input that the configuration names. `dev_ca` provides the CA of the dev identity
     /// source.
     ///
     /// Returns all errors at once, each with its configuration section and a remedy.
-    pub(super) fn open(config: &Config, dev_ca: impl FnOnce() -> Result<DevCa, String>) -> Result<Self, Vec<String>> {
+    pub(super) fn open(
+        config: &Config,
+        dev_ca: impl FnOnce() -> Result<DevCa, IdentityError>,
+    ) -> Result<Self, Vec<SectionError>> {
         let mut diagnostics = Diagnostics::default();
         let identity = config.identity.open(config.node.mode == Mode::Dev, dev_ca);
         let identity = diagnostics.record("[identity]", identity);
-        let trust =
-            identity.clone().map(|source| TrustManager::open(source, config.trust.clone()).map_err(error_chain));
+        let trust = identity.clone().map(|source| TrustManager::open(source, config.trust.clone()));
         let trust = trust.and_then(|result| diagnostics.record("[identity]", result));
-        let certificates =
-            diagnostics.record("[[certificates]]", Certificates::open(&config.certificates).map_err(error_chain));
-        let tokens = open_issuers(config, identity.as_deref()).map_err(error_chain);
+        let certificates = diagnostics.record("[[certificates]]", Certificates::open(&config.certificates));
+        let tokens = open_issuers(config, identity.as_deref());
         let tokens = diagnostics.record("[[tokens]]", tokens);
-        let pod_cas = diagnostics.record("[interception]", open_pod_cas(&config.interception).map_err(error_chain));
-        let credentials =
-            diagnostics.record("[credentials]", Credentials::open(config.credentials.as_ref()).map_err(error_chain));
-        let parents = diagnostics.record("[[proxies]]", ParentProxies::open(&config.egress).map_err(error_chain));
+        let pod_cas = diagnostics.record("[interception]", open_pod_cas(&config.interception));
+        let credentials = diagnostics.record("[credentials]", Credentials::open(config.credentials.as_ref()));
+        let parents = diagnostics.record("[[proxies]]", ParentProxies::open(&config.egress));
         let assemble = || {
             Some(Self {
                 identity: identity?,
@@ -87,8 +94,8 @@ impl Inputs {
 }
 
 impl Diagnostics {
-    fn record<T>(&mut self, section: &str, result: Result<T, String>) -> Option<T> {
-        result.map_err(|message| self.0.push(format!("{section}: {message}"))).ok()
+    fn record<T>(&mut self, section: &'static str, result: Result<T, impl Into<BoxError>>) -> Option<T> {
+        result.map_err(|error| self.0.push(SectionError { section, error: error.into() })).ok()
     }
 }
 

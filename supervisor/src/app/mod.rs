@@ -42,14 +42,14 @@ use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
 
 use self::components::ShutdownFlag;
-use self::inputs::{Inputs, error_chain};
+use self::inputs::Inputs;
 use self::worker::{SharedState, WorkerService};
 use crate::admin::{self, AdminState};
 use crate::audit::{self, AuditSink, LostStreamScan};
 use crate::config::{Config, EndpointSource, RouteConfig};
 use crate::control::client::{AgentClient, InstanceInfo};
 use crate::control::{ControlHandle, PolicyView, Services, Timing};
-use crate::identity::{DevCa, IdentityConfig};
+use crate::identity::{DevCa, IdentityConfig, IdentityError};
 use crate::limits::budget::ConnectionBudget;
 use crate::limits::memory;
 use crate::net::pair::InstancePair;
@@ -130,7 +130,8 @@ pub fn run(config: Config) -> Result<(), AppError> {
     }
     let mut certificate = None;
     let dev_ca = || load_dev_ca(&config.identity).inspect(|ca| certificate = Some(ca.certificate_pem()));
-    let inputs = Inputs::open(&config, dev_ca).map_err(AppError::Diagnostics)?;
+    let inputs = Inputs::open(&config, dev_ca)
+        .map_err(|errors| AppError::Diagnostics(errors.iter().map(ToString::to_string).collect()))?;
     let pair = InstancePair { slot: config.node.slot, run_dir: RunDir::open(&config.run_dir, None)? };
     let confinement = confine(&config)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -239,11 +240,9 @@ fn setup_routes(config: &Config) -> Result<Routes, AppError> {
 }
 
 /// Returns the CA of the dev identity source: the inherited one if `ca_fd` is set, or a new one.
-fn load_dev_ca(config: &IdentityConfig) -> Result<DevCa, String> {
-    let IdentityConfig::Dev { ca_fd: Some(fd), .. } = config else { return DevCa::generate().map_err(error_chain) };
-    let fd =
-        sys::take_inherited_fd(*fd).map_err(|error| format!("ca_fd is not an inherited file descriptor: {error}"))?;
-    DevCa::from_fd(fd).map_err(error_chain)
+fn load_dev_ca(config: &IdentityConfig) -> Result<DevCa, IdentityError> {
+    let IdentityConfig::Dev { ca_fd: Some(fd), .. } = config else { return DevCa::generate() };
+    DevCa::from_fd(sys::take_inherited_fd(*fd).map_err(IdentityError::DevCaFd)?)
 }
 
 /// Flushes the audit log, and fails if any record did not reach the file.

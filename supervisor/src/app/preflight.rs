@@ -10,7 +10,7 @@ use nova_daemon::{files, privileges, sandbox};
 use nova_model::{Backend, Endpoint, Placement, PortTarget, Table};
 
 use super::inputs::Inputs;
-pub use super::inputs::error_chain;
+pub use super::inputs::{SectionError, error_chain};
 use crate::config::{BundleSource, Config, EndpointSource, KeySource, Mode, RouteConfig};
 use crate::control::delivery;
 use crate::control::file::{EndpointsFileError, FileSource};
@@ -25,8 +25,8 @@ use crate::policy::bundles::BundleStore;
 pub fn diagnostics(config: &Config) -> Vec<String> {
     // An inherited descriptor can be read only once, so substitute a new CA for the one that it
     // holds.
-    let inputs = Inputs::open(config, || DevCa::generate().map_err(error_chain));
-    [check_files(config), inputs.err().unwrap_or_default()].concat()
+    let inputs = Inputs::open(config, DevCa::generate);
+    check_files(config).into_iter().chain(inputs.err().iter().flatten().map(ToString::to_string)).collect()
 }
 
 /// Checks the files that the supervisor writes, and the files that are not part of [`Inputs`].
@@ -63,15 +63,15 @@ pub fn check_confinement(config: &Config) -> Vec<String> {
     [sandbox, is_root_to_apps.then(|| sockets.to_owned()), run_dir].into_iter().flatten().collect()
 }
 
-/// Returns the reason why startup would reject this process's network namespace. Call this with the
+/// Checks that startup would accept this process's network namespace. Call this with the
 /// privileges that startup would have.
-pub fn check_network_namespace(config: &Config) -> Option<String> {
+pub fn check_network_namespace(config: &Config) -> Result<(), SectionError> {
     let result = match &config.routes {
         RouteConfig::Managed { .. } => ensure_isolated_namespace().and_then(|()| ensure_forwarding_disabled()),
         RouteConfig::External => ensure_forwarding_disabled(),
         RouteConfig::None => Ok(()),
     };
-    result.err().map(|error| format!("[routes]: {}", error_chain(error)))
+    result.map_err(|error| SectionError { section: "[routes]", error: error.into() })
 }
 
 /// Lists the entries of the endpoints file that would not be served, each with the reason. These
@@ -80,7 +80,7 @@ pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     let EndpointSource::File { path } = &config.endpoints else { return Vec::new() };
     // An unusable file or identity source is an error, which `diagnostics` reports.
     let Ok(Update::Snapshot { rows, .. }) = load_endpoints(config, path) else { return Vec::new() };
-    let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(error_chain)) else { return Vec::new() };
+    let Ok(inputs) = Inputs::open(config, DevCa::generate) else { return Vec::new() };
     let sockets = AppSockets::new(config.sockets.clone());
     let unserved_reason = |row: EndpointResult| match delivery::check(row, &sockets) {
         Err(rejection) => Some(rejection.to_string()),
@@ -91,7 +91,7 @@ pub fn unserved_endpoints(config: &Config) -> Vec<String> {
 
 /// Like [`unserved_endpoints`], for placements that a node agent will turn into endpoints.
 pub fn unserved_placements(config: &Config, file: &Path, table: &Table) -> Vec<String> {
-    let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(error_chain)) else { return Vec::new() };
+    let Ok(inputs) = Inputs::open(config, DevCa::generate) else { return Vec::new() };
     let unserved_reasons = |placement: &Placement| {
         let no_socket = config.sockets.is_none() && uses_node_socket(placement);
         let no_socket =

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use nova_daemon::component::Component;
-use nova_daemon::error_chain;
+use nova_daemon::component::{Component, ReloadError};
+use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{FileVersions, versions};
 use nova_engine::data::ExternalPeers;
 use nova_engine::engine::Policy;
@@ -113,11 +113,9 @@ impl Component for TrustManager {
         versions(self.config.federated.iter().filter_map(|domain| domain.bundle.clone()).chain(crl_paths))
     }
 
-    fn reload(&self) -> Result<(), String> {
+    fn reload(&self) -> Result<(), BoxError> {
         let errors = self.update(|extra| extra.load(&self.config));
-        let problems: Vec<_> = errors.iter().map(|error| error_chain::format_error_chain(error)).collect();
-        let message = || format!("keeping the previous contents: {}", problems.join("; "));
-        if problems.is_empty() { Ok(()) } else { Err(message()) }
+        Ok(MultiError::check(errors).map_err(|errors| ReloadError::keeping("contents", errors))?)
     }
 }
 

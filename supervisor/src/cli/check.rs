@@ -44,7 +44,7 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
     }
     if let Ok(config) = &loaded {
         diagnostics.extend(preflight::check_confinement(config));
-        diagnostics.extend(preflight::check_network_namespace(config));
+        diagnostics.extend(preflight::check_network_namespace(config).err().map(|error| error.to_string()));
         diagnostics.extend(preflight_unprivileged(config)?);
         diagnostics.extend(preflight::unserved_endpoints(config));
         let unserved =

@@ -33,11 +33,34 @@ pub enum ServiceTransport {
     },
 }
 
-/// Parses a URL. The error is a predicate that completes a sentence about the URL.
-pub(super) fn parse(text: &str) -> Result<ServiceUrl, &'static str> {
+/// An invalid URL. Each message completes a sentence whose subject is the URL.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UrlError {
+    #[error("is not a URL of at most 2048 visible ASCII characters without a fragment")]
+    Syntax,
+    #[error("is neither https:// nor http:// nor unix://")]
+    Scheme,
+    #[error("has no path")]
+    MissingPath,
+    #[error("contains user information: passwords do not belong in this file")]
+    UserInfo,
+    #[error("has no host")]
+    MissingHost,
+    #[error("uses plaintext to a remote host")]
+    Plaintext,
+    #[error("has a path")]
+    UnexpectedPath,
+    #[error("has no request path, as in unix:///run/x.sock:/bundles/node-1")]
+    MissingRequestPath,
+    #[error("has no absolute socket path of at most 107 bytes")]
+    SocketPath,
+}
+
+/// Parses a URL with a path.
+pub(super) fn parse(text: &str) -> Result<ServiceUrl, UrlError> {
     let visible = |byte: u8| (0x21..0x7f).contains(&byte);
     if text.len() > MAX_URL_LEN || !text.bytes().all(visible) || text.contains('#') {
-        return Err("is not a URL of at most 2048 visible ASCII characters without a fragment");
+        return Err(UrlError::Syntax);
     }
     if let Some(rest) = text.strip_prefix("unix://") {
         return parse_unix(rest);
@@ -45,37 +68,36 @@ pub(super) fn parse(text: &str) -> Result<ServiceUrl, &'static str> {
     let (tls, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
         (Some(rest), _) => (true, rest),
         (None, Some(rest)) => (false, rest),
-        (None, None) => return Err("is neither https:// nor http:// nor unix://"),
+        (None, None) => return Err(UrlError::Scheme),
     };
     let (authority, path) = match rest.find('/') {
         Some(index) => rest.split_at(index),
-        None => return Err("has no path"),
+        None => return Err(UrlError::MissingPath),
     };
     if authority.contains('@') {
-        return Err("contains user information: passwords do not belong in this file");
+        return Err(UrlError::UserInfo);
     }
-    let parsed = nova_model::host::Authority::parse(authority).map_err(|_| "has no host")?;
+    let parsed = nova_model::host::Authority::parse(authority).map_err(|_| UrlError::MissingHost)?;
     let host = parsed.host().as_str().to_owned();
     let port = parsed.port_or(if tls { 443 } else { 80 });
     let transport = if tls { ServiceTransport::Tls { host, port } } else { ServiceTransport::Plain { host, port } };
     match &transport {
-        ServiceTransport::Plain { host, .. } if !is_loopback(host) => Err("uses plaintext to a remote host"),
+        ServiceTransport::Plain { host, .. } if !is_loopback(host) => Err(UrlError::Plaintext),
         _ => Ok(ServiceUrl { transport, authority: authority.to_owned(), path: path.to_owned() }),
     }
 }
 
 /// Parses a base URL without a path. The request path is appended later.
-pub(super) fn parse_server(text: &str) -> Result<ServiceUrl, &'static str> {
+pub(super) fn parse_server(text: &str) -> Result<ServiceUrl, UrlError> {
     let root_path = if text.starts_with("unix://") { ":/" } else { "/" };
     let url = parse(&format!("{}{root_path}", text.trim_end_matches('/')))?;
-    if url.path == "/" { Ok(url) } else { Err("has a path") }
+    if url.path == "/" { Ok(url) } else { Err(UrlError::UnexpectedPath) }
 }
 
-fn parse_unix(rest: &str) -> Result<ServiceUrl, &'static str> {
-    let (socket, path) =
-        rest.split_once(":/").ok_or("has no request path, as in unix:///run/x.sock:/bundles/node-1")?;
+fn parse_unix(rest: &str) -> Result<ServiceUrl, UrlError> {
+    let (socket, path) = rest.split_once(":/").ok_or(UrlError::MissingRequestPath)?;
     if !socket.starts_with('/') || socket.len() > MAX_SOCKET_PATH_LEN {
-        return Err("has no absolute socket path of at most 107 bytes");
+        return Err(UrlError::SocketPath);
     }
     let transport = ServiceTransport::Unix(PathBuf::from(socket));
     Ok(ServiceUrl { transport, authority: "localhost".to_owned(), path: format!("/{path}") })

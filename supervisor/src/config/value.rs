@@ -71,19 +71,19 @@ pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConf
 pub(super) fn resource_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
     let remedy = "use https://host/path, http://127.0.0.1:port/path or unix:///run/x.sock:/path";
     let text = text(value)?;
-    super::url::parse(text).map_err(|message| InvalidValueError::new(format_url_error(text, message), remedy))
+    super::url::parse(text).map_err(|error| InvalidValueError::new(format_url_error(text, &error), remedy))
 }
 
 /// Parses a base URL without a path.
 pub(super) fn server_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
     let remedy = "use https://host:port or unix:///run/x.sock, without a path";
     let text = text(value)?;
-    super::url::parse_server(text).map_err(|message| InvalidValueError::new(format_url_error(text, message), remedy))
+    super::url::parse_server(text).map_err(|error| InvalidValueError::new(format_url_error(text, &error), remedy))
 }
 
 /// Formats a URL error. Omits a URL with user information, which may include a password.
-fn format_url_error(url: &str, message: &str) -> String {
-    if url.contains('@') { format!("the URL {message}") } else { format!("{url:?} {message}") }
+fn format_url_error(url: &str, error: &super::url::UrlError) -> String {
+    if url.contains('@') { format!("the URL {error}") } else { format!("{url:?} {error}") }
 }
 
 pub(super) fn mode(value: &DeValue<'_>) -> ParseResult<Mode> {

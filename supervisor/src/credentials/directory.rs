@@ -13,6 +13,7 @@ use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use nova_daemon::component::Component;
+use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{FileVersions, Fingerprint, fingerprint, versions_in};
 use nova_model::{Workload, is_plain_name};
 
@@ -34,6 +35,16 @@ pub enum CredentialDirError {
     },
     #[error("directory {} has more than {MAX_FILES} files", .0.display())]
     TooManyFiles(PathBuf),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum CredentialReloadError {
+    #[error("{0}; keeping the previous credentials")]
+    List(CredentialDirError),
+    #[error("credential {0}: keeping the previous value: {1}")]
+    InvalidUpdate(String, InvalidCredentialError),
+    #[error("credential {0}: unusable: {1}")]
+    Unusable(String, InvalidCredentialError),
 }
 
 pub(super) struct DirectorySource {
@@ -76,7 +87,7 @@ impl DirectorySource {
 
     /// Reads new and changed files and returns any errors. An invalid file keeps its previous
     /// value.
-    fn reread(&self, files: &BTreeMap<String, Fingerprint>) -> Vec<String> {
+    fn reread(&self, files: &BTreeMap<String, Fingerprint>) -> Vec<CredentialReloadError> {
         let (old, mut next, mut errors) = (self.entries.load_full(), BTreeMap::new(), Vec::new());
         for (name, file_version) in files {
             let cached = old.get(name);
@@ -94,11 +105,11 @@ impl DirectorySource {
                         CachedFile { file_version: *file_version, credential: Arc::new(credential) },
                     );
                 }
-                (Err(error), cached) => {
-                    let outcome = if cached.is_some() { "keeping the previous value" } else { "unusable" };
-                    errors.push(format!("credential {name}: {outcome}: {error}"));
-                    next.extend(cached.map(|cached| (name.clone(), cached.clone())));
+                (Err(error), Some(cached)) => {
+                    errors.push(CredentialReloadError::InvalidUpdate(name.clone(), error));
+                    next.insert(name.clone(), cached.clone());
                 }
+                (Err(error), None) => errors.push(CredentialReloadError::Unusable(name.clone(), error)),
             }
         }
         self.entries.store(Arc::new(next));
@@ -138,9 +149,8 @@ impl Component for DirectorySource {
         versions_in(&self.dir)
     }
 
-    fn reload(&self) -> Result<(), String> {
-        let listed = self.list().map_err(|error| format!("{error}; keeping the previous credentials"))?;
-        let errors = self.reread(&listed);
-        if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
+    fn reload(&self) -> Result<(), BoxError> {
+        let listed = self.list().map_err(CredentialReloadError::List)?;
+        Ok(MultiError::check(self.reread(&listed))?)
     }
 }

@@ -29,6 +29,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 use nova_daemon::component::Component;
+use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::FileVersions;
 use nova_model::Workload;
 
@@ -184,7 +185,7 @@ impl Component for Credentials {
         self.0.as_ref().map(|source| source.watched_files()).unwrap_or_default()
     }
 
-    fn reload(&self) -> Result<(), String> {
+    fn reload(&self) -> Result<(), BoxError> {
         self.0.as_ref().map_or(Ok(()), |source| source.reload())
     }
 }

@@ -20,7 +20,7 @@ fn open(dir: &Path) -> Credentials {
 
 /// Reloads and returns the error message, if any.
 fn reload(credentials: &Credentials) -> String {
-    credentials.reload().err().unwrap_or_default()
+    credentials.reload().err().map(|error| error.to_string()).unwrap_or_default()
 }
 
 fn get(credentials: &Credentials, name: &str) -> Option<Arc<Credential>> {

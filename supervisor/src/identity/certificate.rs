@@ -36,7 +36,10 @@ impl ServerCertificate {
         let (not_before, not_after) = check_leaf(&display_path(chain), &certificates)?;
         let secret = pem::any_private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
         let mismatch = |reason: String| IdentityError::KeyMismatch { origin: display_path(chain), reason };
-        let certified_key = CertifiedKey::new(certificates, Arc::new(LockedKey::new(&secret.0).map_err(mismatch)?));
+        let certified_key = CertifiedKey::new(
+            certificates,
+            Arc::new(LockedKey::new(&secret.0).map_err(|error| mismatch(error.to_string()))?),
+        );
         certified_key.keys_match().map_err(|error| mismatch(error.to_string()))?;
         Ok(Self { certified_key: Arc::new(certified_key), not_before, not_after })
     }

@@ -191,6 +191,6 @@ fn leaf_params(
     Ok(params)
 }
 
-fn dev_ca_error(reason: String) -> IdentityError {
-    IdentityError::DevCa { reason }
+fn dev_ca_error(reason: impl ToString) -> IdentityError {
+    IdentityError::DevCa { reason: reason.to_string() }
 }

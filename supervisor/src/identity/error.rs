@@ -50,6 +50,9 @@ pub enum IdentityError {
         /// The defect in the CA.
         reason: String,
     },
+    /// The descriptor that should hold the dev CA is not open.
+    #[error("ca_fd is not an inherited file descriptor")]
+    DevCaFd(#[source] io::Error),
     /// The intermediate that signs pod CAs is unusable.
     #[error(
         "{origin} cannot sign pod CAs: {reason}; list the intermediate (P-256, pathlen 1 or unset) first and \

@@ -4,7 +4,7 @@
 //! The key is parsed into a rustls signing key for one handshake at a time, and aws-lc wipes that
 //! copy afterwards.
 
-use std::fmt;
+use std::{fmt, io};
 
 use nova_daemon::sys::SecretBytes;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
@@ -13,6 +13,17 @@ use rustls::pki_types::{
 };
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
+
+/// An error copying a key into locked memory.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LockedKeyError {
+    #[error("unsupported key type")]
+    UnsupportedType,
+    #[error("unsupported key encoding")]
+    UnsupportedEncoding,
+    #[error("failed to allocate memory for the key: {0}")]
+    Allocate(io::Error),
+}
 
 /// A rustls signing key backed by locked memory.
 pub(super) struct LockedKey {
@@ -33,16 +44,15 @@ impl LockedKey {
     /// Copies `key` into locked memory. The caller is responsible for zeroizing the original.
     ///
     /// Fails if the key type is unsupported or the allocation fails.
-    pub(super) fn new(key: &PrivateKeyDer<'_>) -> Result<Self, String> {
-        let signing_key = any_supported_type(key).map_err(|_| "unsupported key type".to_owned())?;
+    pub(super) fn new(key: &PrivateKeyDer<'_>) -> Result<Self, LockedKeyError> {
+        let signing_key = any_supported_type(key).map_err(|_| LockedKeyError::UnsupportedType)?;
         let encoding = match key {
             PrivateKeyDer::Pkcs8(_) => KeyEncoding::Pkcs8,
             PrivateKeyDer::Pkcs1(_) => KeyEncoding::Pkcs1,
             PrivateKeyDer::Sec1(_) => KeyEncoding::Sec1,
-            _ => return Err("unsupported key encoding".to_owned()),
+            _ => return Err(LockedKeyError::UnsupportedEncoding),
         };
-        let bytes = SecretBytes::new(key.secret_der())
-            .map_err(|error| format!("failed to allocate memory for the key: {error}"))?;
+        let bytes = SecretBytes::new(key.secret_der()).map_err(LockedKeyError::Allocate)?;
         let public_key = signing_key.public_key().map(SubjectPublicKeyInfoDer::into_owned);
         Ok(Self { bytes, encoding, algorithm: signing_key.algorithm(), public_key })
     }

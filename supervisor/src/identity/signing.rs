@@ -15,7 +15,20 @@ use x509_parser::prelude::{ParsedExtension, X509Certificate};
 use zeroize::Zeroizing;
 
 use super::IdentityError;
-use super::leaf::{parse_certificate, system_time};
+use super::leaf::{LeafError, parse_certificate, system_time};
+
+/// A CA certificate or key that cannot be used for signing.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum IssuerError {
+    #[error("the key is not a P-256 key in PKCS#8 form")]
+    UnsupportedKey,
+    #[error("the key does not match the certificate")]
+    KeyMismatch,
+    #[error("its subject has attributes that are not UTF8String or PrintableString")]
+    UnsupportedSubject,
+    #[error(transparent)]
+    Certificate(#[from] LeafError),
+}
 
 /// An aws-lc P-256 key, which is wiped when freed. rcgen's own key type keeps a copy that is not.
 pub(super) struct EcKey(EcdsaKeyPair);
@@ -27,10 +40,10 @@ impl EcKey {
             .map_err(|_| IdentityError::Crypto { operation: "generate a key" })
     }
 
-    pub(super) fn from_pkcs8(der: &[u8]) -> Result<Self, String> {
+    pub(super) fn from_pkcs8(der: &[u8]) -> Result<Self, IssuerError> {
         EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, der)
             .map(Self)
-            .map_err(|_| "the key is not a P-256 key in PKCS#8 form".to_owned())
+            .map_err(|_| IssuerError::UnsupportedKey)
     }
 
     pub(super) fn to_pkcs8(&self) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
@@ -61,10 +74,10 @@ impl SigningKey for EcKey {
 pub(super) fn load_issuer(
     certificate: &CertificateDer<'_>,
     key: EcKey,
-) -> Result<(Issuer<'static, EcKey>, SystemTime), String> {
-    let parsed = parse_certificate(certificate).map_err(|error| error.to_string())?;
+) -> Result<(Issuer<'static, EcKey>, SystemTime), IssuerError> {
+    let parsed = parse_certificate(certificate)?;
     if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
-        return Err("the key does not match the certificate".to_owned());
+        return Err(IssuerError::KeyMismatch);
     }
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(&parsed)?;
@@ -82,16 +95,17 @@ pub(super) fn set_validity(params: &mut CertificateParams, not_before: SystemTim
 
 /// Converts the subject to rcgen's representation. Issuer names are compared bytewise, so a lossy
 /// conversion fails the CA's self-test.
-fn subject(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, String> {
-    let unsupported = || "its subject has attributes that are not UTF8String or PrintableString".to_owned();
+fn subject(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, IssuerError> {
     let mut name = DistinguishedName::new();
     for attribute in certificate.subject().iter_attributes() {
-        let oid: Vec<u64> = attribute.attr_type().iter().ok_or_else(unsupported)?.collect();
-        let text = attribute.as_str().map_err(|_| unsupported())?;
+        let oid: Vec<u64> = attribute.attr_type().iter().ok_or(IssuerError::UnsupportedSubject)?.collect();
+        let text = attribute.as_str().map_err(|_| IssuerError::UnsupportedSubject)?;
         let value = match attribute.attr_value().tag() {
             Tag::Utf8String => DnValue::Utf8String(text.to_owned()),
-            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| unsupported())?),
-            _ => return Err(unsupported()),
+            Tag::PrintableString => {
+                DnValue::PrintableString(text.try_into().map_err(|_| IssuerError::UnsupportedSubject)?)
+            }
+            _ => return Err(IssuerError::UnsupportedSubject),
         };
         name.push(DnType::CustomDnType(oid), value);
     }

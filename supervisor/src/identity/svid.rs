@@ -50,7 +50,7 @@ impl Svid {
     ) -> Result<Self, IdentityError> {
         let (spiffe_id, leaf) = check_chain(origin, &chain, expected, roots)?;
         let mismatch = |reason: String| IdentityError::KeyMismatch { origin: origin.to_owned(), reason };
-        let key = LockedKey::new(&PrivatePkcs8KeyDer::from(key).into()).map_err(mismatch)?;
+        let key = LockedKey::new(&PrivatePkcs8KeyDer::from(key).into()).map_err(|error| mismatch(error.to_string()))?;
         let is_locked = key.is_locked();
         let certified_key = CertifiedKey::new(chain, Arc::new(key));
         certified_key.keys_match().map_err(|error| mismatch(error.to_string()))?;

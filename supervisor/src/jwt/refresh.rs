@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, StatusCode};
-use nova_daemon::component::Component;
+use nova_daemon::component::{Component, ReloadError};
+use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use tokio::sync::watch;
 
@@ -113,13 +114,13 @@ impl Component for TokenIssuer {
         }
     }
 
-    fn reload(&self) -> Result<(), String> {
+    fn reload(&self) -> Result<(), BoxError> {
         let JwksSource::File { path, key_use: purpose } = &self.source else { return Ok(()) };
         // JWT keys are optional for a trust domain.
         if !path.exists() && !self.has_loaded_keys() {
             return Ok(());
         }
-        self.set_keys(read_jwks(path, *purpose).map_err(|error| format!("keeping the previous keys: {error}"))?);
+        self.set_keys(read_jwks(path, *purpose).map_err(|error| ReloadError::keeping("keys", error))?);
         Ok(())
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
-use nova_daemon::component::Component;
-use nova_daemon::error_chain;
+use nova_daemon::component::{Component, ReloadError};
+use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -53,11 +53,8 @@ impl Component for CertificateCell {
         versions([self.config.chain.clone(), self.config.key.clone()])
     }
 
-    fn reload(&self) -> Result<(), String> {
-        let result = self.read(SystemTime::now());
-        let new = result.map_err(|error| {
-            format!("keeping the previous certificate and key: {}", error_chain::format_error_chain(&error))
-        })?;
+    fn reload(&self) -> Result<(), BoxError> {
+        let new = self.read(SystemTime::now()).map_err(|error| ReloadError::keeping("certificate and key", error))?;
         self.current.store(Arc::new(new));
         Ok(())
     }

@@ -13,13 +13,14 @@ use std::time::{Duration, SystemTime};
 
 use nova_daemon::audit::AuditLog;
 use nova_daemon::component::Component;
+use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::FileVersions;
 use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGuests, VsockListener};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use nova_model::Backend;
-use nova_proto::ids::PodUid;
+use nova_proto::ids::{PodUid, WorkloadId};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
@@ -37,6 +38,20 @@ use crate::journal::Journal;
 const ACCEPT_QUEUE_LEN: usize = 8;
 /// Delay before accepting again after a connection from a process other than the VMM.
 const WRONG_PEER_DELAY: Duration = Duration::from_millis(100);
+
+/// An error opening the listener for one guest.
+#[derive(Debug, thiserror::Error)]
+enum ListenError {
+    #[error("endpoint {0}: the guest uses AF_VSOCK; set [guests] vsock = true")]
+    VsockDisabled(WorkloadId),
+    #[error(
+        "endpoint {workload}: {}_{port}: {error}; create its directory and make it writable by the daemon's user",
+        path.display()
+    )]
+    Bind { workload: WorkloadId, path: PathBuf, port: u32, error: io::Error },
+    #[error("endpoint {0}: has no guest")]
+    NoGuest(WorkloadId),
+}
 
 /// The node's guests, kept in sync with the endpoints file.
 pub(crate) struct GuestRegistry {
@@ -137,7 +152,7 @@ impl GuestRegistry {
 
     /// Reconciles the listeners with `endpoints`, returning an error for each one that could not be
     /// opened.
-    fn reconcile(&self, endpoints: Vec<Endpoint>) -> Vec<String> {
+    fn reconcile(&self, endpoints: Vec<Endpoint>) -> Vec<ListenError> {
         let desired: HashMap<PodUid, Endpoint> =
             endpoints.into_iter().map(|endpoint| (endpoint.pod_uid.clone(), endpoint)).collect();
         let mut listeners = self.listeners();
@@ -155,7 +170,7 @@ impl GuestRegistry {
         errors
     }
 
-    fn open(&self, endpoint: Endpoint) -> Result<GuestListener, String> {
+    fn open(&self, endpoint: Endpoint) -> Result<GuestListener, ListenError> {
         let listener = self.bind_listener(&endpoint)?;
         let journal = Journal::new(&self.log, &self.config.node, &endpoint, self.config.audit.bytes_per_hour);
         let guest = Arc::new(GuestHandler::new(endpoint, journal, &self.decider, &self.counters));
@@ -172,25 +187,20 @@ impl GuestRegistry {
 
     /// Binds the socket of a hybrid vsock guest. Returns `None` for `AF_VSOCK` guests, which share
     /// one listener.
-    fn bind_listener(&self, endpoint: &Endpoint) -> Result<Option<HybridListener>, String> {
+    fn bind_listener(&self, endpoint: &Endpoint) -> Result<Option<HybridListener>, ListenError> {
         let guests = &self.config.guests;
-        let (workload, pod) = (&endpoint.app.workload, endpoint.pod_uid.as_str());
+        let (workload, pod) = (endpoint.app.workload.clone(), endpoint.pod_uid.as_str());
         match &endpoint.guest.backend {
             Backend::Vsock { .. } if guests.vsock => Ok(None),
-            Backend::Vsock { .. } => {
-                Err(format!("endpoint {workload}: the guest uses AF_VSOCK; set [guests] vsock = true"))
-            }
+            Backend::Vsock { .. } => Err(ListenError::VsockDisabled(workload)),
             Backend::Hybrid { file, vmm_uid, .. } => {
                 // By default, assume that the VMM runs as this daemon's user.
                 let vmm_uid = vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw());
                 let path = guests.root.join(pod).join(file);
-                let describe = |error: io::Error| {
-                    let remedy = "create its directory and make it writable by the daemon's user";
-                    format!("endpoint {workload}: {}_{}: {error}; {remedy}", path.display(), guests.port)
-                };
-                HybridListener::bind(&path, guests.port, vmm_uid).map(Some).map_err(describe)
+                let listener = HybridListener::bind(&path, guests.port, vmm_uid);
+                listener.map(Some).map_err(|error| ListenError::Bind { workload, path, port: guests.port, error })
             }
-            Backend::Uds { .. } => Err(format!("endpoint {workload}: has no guest")),
+            Backend::Uds { .. } => Err(ListenError::NoGuest(workload)),
         }
     }
 
@@ -267,9 +277,9 @@ impl Component for GuestRegistry {
         file_watch::versions([self.config.endpoints.clone()])
     }
 
-    fn reload(&self) -> Result<(), String> {
-        let (endpoints, mut diagnostics) = endpoints::read(&self.config.endpoints, &self.config.node)?;
-        diagnostics.extend(self.reconcile(endpoints));
-        if diagnostics.is_empty() { Ok(()) } else { Err(diagnostics.join("; ")) }
+    fn reload(&self) -> Result<(), BoxError> {
+        let (endpoints, invalid) = endpoints::read(&self.config.endpoints, &self.config.node)?;
+        let unbound = self.reconcile(endpoints).into_iter().map(BoxError::from);
+        Ok(MultiError::check(invalid.into_iter().map(BoxError::from).chain(unbound))?)
     }
 }

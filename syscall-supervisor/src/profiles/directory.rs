@@ -10,6 +10,7 @@ use nova_daemon::file_watch;
 use nova_daemon::file_watch::Fingerprint;
 use nova_profile::VerifiedProfile;
 
+use super::error::ProfileStoreError;
 use super::revoked::RevocationList;
 use super::serials::SerialStore;
 use super::{ActiveProfiles, ApprovedProfile, subject};
@@ -37,18 +38,24 @@ impl ProfileDirectory {
         Self { keys: String::new(), files: BTreeMap::new(), revoked, serials: SerialStore::load(serials) }
     }
 
-    /// Loads new and changed files, returning a diagnostic for each invalid one.
+    /// Loads new and changed files, returning an error for each invalid one.
     ///
     /// # Errors
     /// Fails without changing any state if the directory cannot be listed.
-    pub(super) fn refresh(&mut self, dir: &Path, keys_text: String, keys: &VerifyKeys) -> Result<Vec<String>, String> {
+    pub(super) fn refresh(
+        &mut self,
+        dir: &Path,
+        keys_text: String,
+        keys: &VerifyKeys,
+    ) -> Result<Vec<ProfileStoreError>, ProfileStoreError> {
         let paths = list_profiles(dir)?;
         if self.keys != keys_text {
             // The keys have changed, so every profile must be verified again.
             self.files.clear();
             self.keys = keys_text;
         }
-        let mut diagnostics: Vec<String> = self.revoked.refresh(keys, &mut self.serials).into_iter().collect();
+        let mut errors =
+            Vec::from_iter(self.revoked.refresh(keys, &mut self.serials).err().map(ProfileStoreError::Revocations));
         self.files.retain(|path, _| paths.contains(path));
         for path in paths {
             let version = file_watch::fingerprint(&path);
@@ -57,10 +64,10 @@ impl ProfileDirectory {
             }
             match load_profile(&path, keys) {
                 Ok(approved) => drop(self.files.insert(path, LoadedFile { version, approved: Arc::new(approved) })),
-                Err(error) => diagnostics.push(error),
+                Err(error) => errors.push(error),
             }
         }
-        Ok(diagnostics)
+        Ok(errors)
     }
 
     /// Returns an error if rolled-back or revoked profiles cannot be detected, in which case no
@@ -121,8 +128,8 @@ impl ProfileDirectory {
         (newest.map(|approved| approved.path.clone()), self.serials.next_serial(key))
     }
 
-    /// Persists the highest serials, returning an error message on failure.
-    pub(super) fn save(&mut self) -> Option<String> {
+    /// Persists the highest serials.
+    pub(super) fn save(&mut self) -> Result<(), ProfileStoreError> {
         self.serials.save()
     }
 }
@@ -143,25 +150,25 @@ fn rollback_warning(ApprovedProfile { path, profile, .. }: &ApprovedProfile, hig
 }
 
 /// Lists the `*.json` files in `dir`.
-fn list_profiles(dir: &Path) -> Result<BTreeSet<PathBuf>, String> {
-    let describe =
-        |error| format!("{}: {error}; create the directory and make it readable by the daemon's user", dir.display());
+fn list_profiles(dir: &Path) -> Result<BTreeSet<PathBuf>, ProfileStoreError> {
+    let list_error = |error| ProfileStoreError::List(dir.to_owned(), error);
     let mut paths = BTreeSet::new();
-    for entry in std::fs::read_dir(dir).map_err(describe)? {
-        let path = entry.map_err(describe)?.path();
+    for entry in std::fs::read_dir(dir).map_err(list_error)? {
+        let path = entry.map_err(list_error)?.path();
         if path.extension().is_some_and(|extension| extension == "json") {
             paths.insert(path);
         }
     }
     if paths.len() > MAX_PROFILES {
-        return Err(format!("{} has more than {MAX_PROFILES} profiles; remove those that no pod needs", dir.display()));
+        return Err(ProfileStoreError::TooMany(dir.to_owned(), MAX_PROFILES));
     }
     Ok(paths)
 }
 
-fn load_profile(path: &Path, keys: &VerifyKeys) -> Result<ApprovedProfile, String> {
-    let bytes = file_watch::read(path, MAX_PROFILE_BYTES).map_err(|error| error.to_string())?;
-    let verified = nova_profile::verify(&bytes, keys).map_err(|error| format!("{}: {error}", path.display()))?;
+fn load_profile(path: &Path, keys: &VerifyKeys) -> Result<ApprovedProfile, ProfileStoreError> {
+    let bytes = file_watch::read(path, MAX_PROFILE_BYTES)?;
+    let verified =
+        nova_profile::verify(&bytes, keys).map_err(|error| ProfileStoreError::Invalid(path.to_owned(), error))?;
     let VerifiedProfile { profile, sha256, approvals, ancestors } = verified;
     Ok(ApprovedProfile {
         profile,

@@ -8,6 +8,7 @@
 //! is deactivated and no older one replaces it.
 
 mod directory;
+mod error;
 mod revoked;
 mod serials;
 
@@ -19,6 +20,7 @@ use std::time::SystemTime;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use nova_bundle::VerifyKeys;
 use nova_daemon::component::Component;
+use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::FileVersions;
 use nova_daemon::metrics::MetricsSnapshot;
@@ -26,6 +28,8 @@ use nova_profile::Profile;
 use nova_proto::ids::ImageDigest;
 
 use self::directory::ProfileDirectory;
+use self::error::KeysError;
+pub use self::error::ProfileStoreError;
 use self::revoked::RevocationList;
 use crate::config::ProfileConfig;
 use crate::endpoints::AppIdentity;
@@ -95,23 +99,23 @@ impl ProfileStore {
 
     /// Like [`ProfileStore::refresh`], but also persists the serials. Only the daemon may call
     /// this.
-    pub(crate) fn refresh_and_persist(&self) -> Vec<String> {
+    pub(crate) fn refresh_and_persist(&self) -> Vec<ProfileStoreError> {
         let mut diagnostics = self.refresh();
-        diagnostics.extend(self.dir().save());
+        diagnostics.extend(self.dir().save().err());
         diagnostics
     }
 
-    /// Reloads changed files without writing anything, and returns a diagnostic for each invalid
-    /// one.
-    pub fn refresh(&self) -> Vec<String> {
+    /// Reloads changed files without writing anything, and returns an error for each invalid one.
+    pub fn refresh(&self) -> Vec<ProfileStoreError> {
         let mut dir = self.dir();
-        let diagnostics = match self.read_keys().and_then(|(text, keys)| dir.refresh(&self.config.dir, text, &keys)) {
+        let keys = self.read_keys().map_err(ProfileStoreError::Keys);
+        let diagnostics = match keys.and_then(|(text, keys)| dir.refresh(&self.config.dir, text, &keys)) {
             Ok(diagnostics) => {
                 self.problem.store(dir.problem().map(Arc::new));
                 diagnostics
             }
             Err(problem) => {
-                self.problem.store(Some(Arc::new(problem.clone())));
+                self.problem.store(Some(Arc::new(problem.to_string())));
                 return vec![problem];
             }
         };
@@ -131,16 +135,18 @@ impl ProfileStore {
         self.dir.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn read_keys(&self) -> Result<(String, VerifyKeys), String> {
-        let with_context = |error: String| format!("{error} (set in [profiles] keys)");
-        let bytes =
-            file_watch::read(&self.config.keys, MAX_KEYS_BYTES).map_err(|error| with_context(error.to_string()))?;
-        let path = self.config.keys.display();
-        let text = String::from_utf8(bytes).map_err(|_| with_context(format!("{path} is not UTF-8")))?;
-        let keys = VerifyKeys::from_json(&text).map_err(|error| with_context(format!("{path}: {error}")))?;
+    fn read_keys(&self) -> Result<(String, VerifyKeys), KeysError> {
+        let path = &self.config.keys;
+        let text =
+            String::from_utf8(file_watch::read(path, MAX_KEYS_BYTES)?).map_err(|_| KeysError::NotUtf8(path.clone()))?;
+        let keys = VerifyKeys::from_json(&text).map_err(|error| KeysError::Invalid(path.clone(), error))?;
         Ok((text, keys))
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; keeping the active profiles")]
+struct ProfileReloadError(MultiError);
 
 impl Component for ProfileStore {
     fn name(&self) -> String {
@@ -170,13 +176,8 @@ impl Component for ProfileStore {
         versions
     }
 
-    fn reload(&self) -> Result<(), String> {
-        let diagnostics = self.refresh_and_persist();
-        if diagnostics.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("{}; keeping the active profiles", diagnostics.join("; ")))
-        }
+    fn reload(&self) -> Result<(), BoxError> {
+        Ok(MultiError::check(self.refresh_and_persist()).map_err(ProfileReloadError)?)
     }
 }
 

@@ -10,6 +10,7 @@ use nova_daemon::file_watch::Fingerprint;
 use serde_json::Value;
 
 use super::ApprovedProfile;
+use super::error::RevocationError;
 use super::serials::SerialStore;
 
 /// The hashes of revoked profiles.
@@ -37,26 +38,17 @@ impl RevocationList {
         self.hashes.contains(&*approved.sha256) || approved.ancestors.iter().any(|hash| self.hashes.contains(hash))
     }
 
-    /// Reloads the bundle if it has changed, returning an error message on failure.
-    pub(super) fn refresh(&mut self, keys: &VerifyKeys, serials: &mut SerialStore) -> Option<String> {
-        let configured = self.bundle.clone()?;
-        let path = if configured.is_dir() { newest_bundle(&configured) } else { Ok(configured) };
-        let error = path.and_then(|path| self.load_bundle(&path, keys, serials)).err()?;
-        Some(format!("{error} (set in [profiles] bundle)"))
-    }
+    /// Reloads the bundle if it has changed.
+    pub(super) fn refresh(&mut self, keys: &VerifyKeys, serials: &mut SerialStore) -> Result<(), RevocationError> {
+        let Some(configured) = self.bundle.clone() else { return Ok(()) };
+        let path = if configured.is_dir() { newest_bundle(&configured)? } else { configured };
 
-    fn load_bundle(&mut self, path: &Path, keys: &VerifyKeys, serials: &mut SerialStore) -> Result<(), String> {
-        let version = file_watch::fingerprint(path);
+        let version = file_watch::fingerprint(&path);
         if version.is_none() || version != self.loaded_version {
-            let (serial, hashes) = read_revocations(path, keys, &self.node)?;
+            let (serial, hashes) = read_revocations(&path, keys, &self.node)?;
             // An older bundle's revocations still apply, but it does not count as a complete list.
             self.hashes.extend(hashes);
-            serials.observe_bundle(serial).map_err(|highest| {
-                format!(
-                    "{}: its serial is {serial}, but this node has seen {highest}; publish a newer bundle",
-                    path.display()
-                )
-            })?;
+            serials.observe_bundle(serial).map_err(|highest| RevocationError::Rollback { path, serial, highest })?;
             self.loaded_version = version;
         }
         Ok(())
@@ -65,29 +57,27 @@ impl RevocationList {
 
 /// Returns the newest bundle in the network supervisor's `[policy] store`, which has one file per
 /// serial.
-fn newest_bundle(store: &Path) -> Result<PathBuf, String> {
-    let dir = store.display();
-    let entries = std::fs::read_dir(store)
-        .map_err(|error| format!("{dir} cannot be read: {error}; make it readable by the daemon's group"))?;
+fn newest_bundle(store: &Path) -> Result<PathBuf, RevocationError> {
+    let entries = std::fs::read_dir(store).map_err(|error| RevocationError::List(store.to_owned(), error))?;
     let paths = entries.flatten().map(|entry| entry.path());
     let newest = paths.filter_map(|path| Some((parse_serial(&path)?, path))).max();
-    newest.map(|(_, path)| path).ok_or_else(|| format!("{dir} has no bundle yet"))
+    newest.map(|(_, path)| path).ok_or_else(|| RevocationError::NoBundle(store.to_owned()))
 }
 
 fn parse_serial(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.strip_prefix("bundle-")?.strip_suffix(".tar.gz")?.parse().ok()
 }
 
-fn read_revocations(path: &Path, keys: &VerifyKeys, node: &str) -> Result<(u64, Vec<String>), String> {
-    let bytes = file_watch::read(path, MAX_COMPRESSED as u64).map_err(|error| error.to_string())?;
+fn read_revocations(path: &Path, keys: &VerifyKeys, node: &str) -> Result<(u64, Vec<String>), RevocationError> {
+    let bytes = file_watch::read(path, MAX_COMPRESSED as u64)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     // Revocations remain valid after the bundle expires.
     let options = VerifyOptions { keys, key_id: None, scope: node, now, stale_grace: u64::MAX, newer_than: None };
-    let with_path = |error: String| format!("{}: {error}", path.display());
     // Only the data is used here, so the Rego modules are not parsed.
-    let bundle =
-        nova_bundle::verify_with(&bytes, &options, |_, _| Ok(())).map_err(|error| with_path(error.to_string()))?;
-    let data: Value = serde_json::from_str(&bundle.data_json()).map_err(|error| with_path(error.to_string()))?;
+    let bundle = nova_bundle::verify_with(&bytes, &options, |_, _| Ok(()))
+        .map_err(|error| RevocationError::Bundle(path.to_owned(), error))?;
+    let data: Value =
+        serde_json::from_str(&bundle.data_json()).map_err(|error| RevocationError::Data(path.to_owned(), error))?;
     let revoked = data["nova"]["revoked_profiles"].as_array();
     let hashes = revoked.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
     Ok((bundle.manifest().serial().unwrap_or(0), hashes))

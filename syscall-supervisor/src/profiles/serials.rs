@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use nova_daemon::files;
 
+use super::error::ProfileStoreError;
+
 /// Maximum size of the serials file, in bytes.
 const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
 /// Key for the policy bundle. It cannot collide with a subject, since those contain slashes.
@@ -84,15 +86,15 @@ impl SerialStore {
         self.entries.get(subject).is_some_and(|(_, known_hash)| known_hash == sha256)
     }
 
-    /// Writes the file if there are unsaved changes, returning an error message on failure.
-    pub(super) fn save(&mut self) -> Option<String> {
-        let file = self.file.as_deref().filter(|_| self.is_dirty && self.problem.is_none())?;
-        let result = write_atomically(file, &self.entries);
-        self.is_dirty = result.is_err();
-        let describe = |error| {
-            format!("{} cannot be written: {error}; make its directory writable by the daemon's user", file.display())
+    /// Writes the file if there are unsaved changes.
+    pub(super) fn save(&mut self) -> Result<(), ProfileStoreError> {
+        let Some(file) = self.file.as_deref().filter(|_| self.is_dirty && self.problem.is_none()) else {
+            return Ok(());
         };
-        result.err().map(describe)
+        write_atomically(file, &self.entries)
+            .map_err(|error| ProfileStoreError::SaveSerials(file.to_owned(), error))?;
+        self.is_dirty = false;
+        Ok(())
     }
 }
 

@@ -63,14 +63,12 @@ impl LogHealth {
         self.is_failing.store(true, Ordering::Relaxed);
     }
 
-    /// Records the outcome of a write. Returns the error message if it differs from the previous
-    /// one.
-    pub(super) fn record_write(&self, outcome: std::io::Result<()>) -> Option<String> {
-        let problem = outcome.err().map(|error| error.to_string());
-        let is_new = problem.is_some() && *self.last_error.load() != problem.clone().map(Into::into);
-        self.last_error.store(problem.clone().map(Into::into));
+    /// Records the outcome of a write. Returns the error if it differs from the previous one.
+    pub(super) fn record_write(&self, outcome: std::io::Result<()>) -> Option<std::io::Error> {
+        let problem = outcome.as_ref().err().map(|error| error.to_string().into());
+        let is_new = self.last_error.swap(problem.clone()) != problem;
         self.is_failing.store(problem.is_some(), Ordering::Relaxed);
-        problem.filter(|_| is_new)
+        outcome.err().filter(|_| is_new)
     }
 
     /// Marks the start of a syscall that may stall. Drop the guard when the syscall returns.

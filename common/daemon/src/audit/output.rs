@@ -88,8 +88,8 @@ impl LogFile {
     /// Writes pending lines to the file currently at `path`. Lines that cannot be written stay
     /// pending for the next call.
     ///
-    /// Returns the error message if it differs from the previous one.
-    pub(super) fn write(&mut self) -> Option<String> {
+    /// Returns the error if it differs from the previous one.
+    pub(super) fn write(&mut self) -> Option<io::Error> {
         if self.pending.is_empty() && self.path_checked_at.elapsed() < CHECK_INTERVAL {
             return None;
         }
@@ -224,7 +224,7 @@ mod tests {
     fn append_and_read(path: &Path, lines: &[u8]) -> Vec<u8> {
         let mut output = LogFile::open(path, &Arc::default()).unwrap();
         output.enqueue(lines);
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         fs::read(path).unwrap()
     }
 
@@ -255,19 +255,19 @@ mod tests {
         let (path, moved) = (dir.path().join("audit.jsonl"), dir.path().join("audit.1"));
         let mut output = LogFile::open(&path, &Arc::default()).unwrap();
         output.enqueue(b"{1}\n");
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         fs::rename(&path, &moved).unwrap();
         output.enqueue(b"{2}\n");
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         assert_eq!((fs::read(&moved).unwrap(), fs::read(&path).unwrap()), (b"{1}\n".into(), b"{2}\n".into()));
         fs::remove_file(&path).unwrap();
         output.enqueue(b"{3}\n");
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         assert_eq!(fs::read(&path).unwrap(), b"{3}\n");
         fs::rename(&path, &moved).unwrap();
         fs::write(&path, b"{external writer").unwrap();
         output.enqueue(b"{4}\n");
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         assert_eq!(fs::read(&path).unwrap(), b"{external writer\n{4}\n");
     }
 
@@ -280,14 +280,14 @@ mod tests {
         let mut output = LogFile::open(&path, &Arc::default()).unwrap();
         fs::remove_dir_all(&dir).unwrap();
         output.enqueue(b"{1}\n");
-        assert!(output.write().is_some_and(|problem| problem.contains("No such file")));
+        assert!(output.write().is_some_and(|error| error.to_string().contains("No such file")));
         assert!(!output.health().is_healthy() && output.pending_lines() == 1);
-        assert_eq!(output.write(), None, "a repeated error is reported once");
+        assert!(output.write().is_none(), "a repeated error is reported once");
         fs::create_dir(&dir).unwrap();
         nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
-        assert!(output.write().is_some_and(|problem| problem.contains("a pipe, not a regular file")));
+        assert!(output.write().is_some_and(|error| error.to_string().contains("a pipe, not a regular file")));
         fs::remove_file(&path).unwrap();
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         assert!(output.health().is_healthy());
         assert_eq!(fs::read(&path).unwrap(), b"{1}\n");
     }
@@ -302,12 +302,12 @@ mod tests {
         output.advance(6);
         assert_eq!((output.partial_len, output.pending_lines()), (2, 1));
         fs::remove_file(&path).unwrap();
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         assert_eq!(fs::read(&path).unwrap(), b"{22}\n");
         output.enqueue(b"{3}\n{4}\n");
         output.advance(3);
         fs::remove_file(&path).unwrap();
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         assert_eq!(fs::read(&path).unwrap(), b"{4}\n", "the first line is in the old file");
     }
 
@@ -325,7 +325,7 @@ mod tests {
             fs::rename(&files[3], rotated).unwrap();
             output.reopen_if_rotated().unwrap();
         }
-        assert_eq!(output.write(), None);
+        assert!(output.write().is_none());
         let report = crate::audit::verify(&files, None).unwrap();
         assert!(report.faults.is_empty() && (report.torn.len(), report.lines) == (3, 5), "{report:?}");
     }
@@ -350,7 +350,7 @@ mod tests {
             }
         };
         wait_for_health(false);
-        assert!(health.problem().is_some_and(|problem| problem.contains("has stalled")));
+        assert!(health.problem().is_some_and(|error| error.to_string().contains("has stalled")));
         assert!(health.is_newly_stalled() && !health.is_newly_stalled(), "a stall is reported once");
         let mut content = vec![0; data.len()];
         reader.read_exact(&mut content).unwrap();

@@ -24,7 +24,7 @@ impl ProfileCache {
         let current = cached.take().filter(|(cached_versions, _)| *cached_versions == versions);
         let profiles =
             current.map_or_else(|| Arc::new(ProfileStore::new(&config.profiles, &config.node)), |(_, current)| current);
-        let diagnostics = profiles.refresh();
+        let diagnostics = profiles.refresh().iter().map(ToString::to_string).collect();
         *cached = Some((versions, Arc::clone(&profiles)));
         (profiles, diagnostics)
     }

@@ -27,16 +27,16 @@ pub(super) struct SourceArgs {
     lab: bool,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("expected the supervisor's node.id: 1 to 253 characters of a-z 0-9 - .")]
+pub(super) struct InvalidNodeIdError;
+
 /// Validates a node ID with the same syntax as the supervisor's `node.id`. No supervisor would
 /// request a bundle for any other name.
-pub(super) fn parse_node_id(text: &str) -> Result<String, String> {
+pub(super) fn parse_node_id(text: &str) -> Result<String, InvalidNodeIdError> {
     let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
     let is_valid = (1..=253).contains(&text.len()) && text.bytes().all(is_valid_byte);
-    if is_valid {
-        Ok(text.to_owned())
-    } else {
-        Err("expected the supervisor's node.id: 1 to 253 characters of a-z 0-9 - .".to_owned())
-    }
+    if is_valid { Ok(text.to_owned()) } else { Err(InvalidNodeIdError) }
 }
 
 impl SourceArgs {

@@ -2,6 +2,14 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ParseTimeError {
+    #[error("invalid duration {0:?}: use 90s, 15m, 24h or 7d")]
+    Duration(String),
+    #[error("invalid time {0:?}: use Unix seconds or 2026-11-30T12:00:00Z")]
+    Timestamp(String),
+}
+
 /// Returns the current Unix time in milliseconds.
 pub(super) fn now_ms() -> u64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -14,8 +22,8 @@ pub(super) fn now() -> u64 {
 }
 
 /// Parses a duration such as `90s`, `15m`, `24h` or `7d` into seconds.
-pub(super) fn parse_duration(text: &str) -> Result<u64, String> {
-    let invalid = || format!("invalid duration {text:?}: use 90s, 15m, 24h or 7d");
+pub(super) fn parse_duration(text: &str) -> Result<u64, ParseTimeError> {
+    let invalid = || ParseTimeError::Duration(text.to_owned());
     let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(invalid)?;
     let factor = match unit {
         "s" => 1,
@@ -29,8 +37,8 @@ pub(super) fn parse_duration(text: &str) -> Result<u64, String> {
 }
 
 /// Parses Unix seconds or a UTC timestamp such as `2026-11-30T12:00:00Z`.
-pub(super) fn parse_timestamp(text: &str) -> Result<u64, String> {
-    let invalid = || format!("invalid time {text:?}: use Unix seconds or 2026-11-30T12:00:00Z");
+pub(super) fn parse_timestamp(text: &str) -> Result<u64, ParseTimeError> {
+    let invalid = || ParseTimeError::Timestamp(text.to_owned());
     if let Ok(seconds) = text.parse() {
         return Ok(seconds);
     }

@@ -7,7 +7,7 @@ use nova_engine::data::{BodyKind, CredentialEntry, CredentialForm, InjectionPoin
 use nova_model::yaml::{Map, Node, Reader};
 
 use super::HostPattern;
-use super::names::{parse_host_pattern, read_name};
+use super::names::{HostPatternError, parse_host_pattern, read_name};
 
 /// Valid keys of a credential.
 pub(super) const KEYS: [&str; 9] =
@@ -119,7 +119,7 @@ fn read_hosts(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Vec<String>> {
     for node in reader.list(list, "hosts", MAX_HOSTS) {
         let exact = |text: &str| match parse_host_pattern(text)? {
             HostPattern::Exact(host) => Ok(host.to_string()),
-            HostPattern::Suffix(_) => Err("a wildcard would expose the credential to unlisted hosts".to_owned()),
+            HostPattern::Suffix(_) => Err(HostPatternError::CredentialWildcard),
         };
         hosts.insert(reader.parse_with(
             node,

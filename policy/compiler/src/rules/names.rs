@@ -1,10 +1,10 @@
 //! Parses names, host patterns and CA certificates.
 
-use nova_model::host::Host;
+use nova_model::host::{Host, HostError};
 use nova_model::is_plain_name;
 use nova_model::yaml::{Node, Reader};
 use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::pem::{self, PemObject};
 
 use super::HostPattern;
 
@@ -12,6 +12,38 @@ use super::HostPattern;
 const RESERVED_CA_NAMES: [&str; 2] = ["spiffe", "nova"];
 /// Maximum number of certificates per external CA.
 const MAX_CERTIFICATES: usize = 16;
+
+/// Invalid certificates of an external CA.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CaCertificateError {
+    #[error("not PEM: {0:?}")]
+    NotPem(pem::Error),
+    #[error("not an X.509 certificate")]
+    NotX509,
+    #[error("it contains a certificate that is not a CA certificate and not self-signed")]
+    NotCa,
+    #[error("no certificate found")]
+    Empty,
+    #[error("more than {MAX_CERTIFICATES} certificates")]
+    TooMany,
+}
+
+/// An invalid host pattern.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HostPatternError {
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error("expected a DNS name, not an IP address")]
+    IpAddress,
+    #[error("it refers to the local machine or a metadata service")]
+    SpecialName,
+    #[error("names under .nova are workloads: use `workload`")]
+    WorkloadName,
+    #[error("a single-label name is a workload's short name")]
+    SingleLabel,
+    #[error("a wildcard would expose the credential to unlisted hosts")]
+    CredentialWildcard,
+}
 
 /// Reads the name of a credential, owner or proxy.
 pub(super) fn read_name(reader: &mut Reader<'_>, node: &Node, field: &str) -> Option<String> {
@@ -29,21 +61,20 @@ pub(super) fn read_ca_name(reader: &mut Reader<'_>, node: &Node) -> Option<Strin
 }
 
 /// Decodes the PEM certificates of a CA, or of a self-signed server, to DER.
-pub(super) fn parse_certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+pub(super) fn parse_certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, CaCertificateError> {
     let mut certificates = Vec::new();
     for item in CertificateDer::pem_slice_iter(pem) {
-        let der = item.map_err(|error| format!("not PEM: {error:?}"))?;
-        let (rest, certificate) =
-            x509_parser::parse_x509_certificate(&der).map_err(|_| "not an X.509 certificate".to_owned())?;
+        let der = item.map_err(CaCertificateError::NotPem)?;
+        let (rest, certificate) = x509_parser::parse_x509_certificate(&der).map_err(|_| CaCertificateError::NotX509)?;
         if !rest.is_empty() || !(certificate.is_ca() || certificate.subject() == certificate.issuer()) {
-            return Err("it contains a certificate that is not a CA certificate and not self-signed".to_owned());
+            return Err(CaCertificateError::NotCa);
         }
         certificates.push(der.to_vec());
     }
     match certificates.len() {
-        0 => Err("no certificate found".to_owned()),
+        0 => Err(CaCertificateError::Empty),
         1..=MAX_CERTIFICATES => Ok(certificates),
-        _ => Err(format!("more than {MAX_CERTIFICATES} certificates")),
+        _ => Err(CaCertificateError::TooMany),
     }
 }
 
@@ -55,24 +86,23 @@ fn plain_name(text: &str) -> Option<String> {
 
 /// Parses an exact host name or a `*.` wildcard. Rejects names of the node, metadata services and
 /// workloads.
-pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, String> {
-    let to_message = |error: nova_model::host::HostError| error.to_string();
+pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, HostPatternError> {
     let (name, wildcard) = match text.strip_prefix("*.") {
         Some(name) => (name, true),
         None => (text, false),
     };
-    let host = Host::parse(name).map_err(to_message)?;
+    let host = Host::parse(name)?;
     if host.address().is_some() {
-        return Err("expected a DNS name, not an IP address".to_owned());
+        return Err(HostPatternError::IpAddress);
     }
     if host.is_special_name() || (wildcard && host.is_parent_of_special_name()) {
-        return Err("it refers to the local machine or a metadata service".to_owned());
+        return Err(HostPatternError::SpecialName);
     }
     if host.as_str() == "nova" || host.as_str().ends_with(".nova") {
-        return Err("names under .nova are workloads: use `workload`".to_owned());
+        return Err(HostPatternError::WorkloadName);
     }
     if !host.as_str().contains('.') {
-        return Err("a single-label name is a workload's short name".to_owned());
+        return Err(HostPatternError::SingleLabel);
     }
     Ok(if wildcard { HostPattern::Suffix(format!(".{host}")) } else { HostPattern::Exact(host) })
 }

@@ -148,8 +148,8 @@ fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -
     };
     match names::parse_certificates(&pem) {
         Ok(certificates) => Some(ExternalCa { name: name?, certificates, position: map.position }),
-        Err(message) => {
-            reader.fail(position, message, "provide the CA's own certificate in PEM format");
+        Err(error) => {
+            reader.fail(position, error.to_string(), "provide the CA's own certificate in PEM format");
             None
         }
     }

@@ -314,12 +314,12 @@ pub fn find_field(name: &str) -> Option<(&'static dyn Condition, &'static Review
 pub const UNMATCHED_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// Parses a non-empty list of strings. Returns `None` if it is empty or any item is invalid.
-pub fn parse_string_set(
+pub fn parse_string_set<E: Display>(
     reader: &mut Reader<'_>,
     node: &Node,
     (label, max): (&str, usize),
     remedy: &str,
-    parse: fn(&str) -> Result<(), &'static str>,
+    parse: fn(&str) -> Result<(), E>,
 ) -> Option<StringSet> {
     let mut set = StringSet::new();
     let mut valid = true;

@@ -20,6 +20,19 @@ const MAX_SIGNS: usize = 8;
 /// Keywords that act as infix operators.
 const INFIX_KEYWORDS: [&str; 6] = ["in", "or", "and", "with", "as", "else"];
 
+/// The limit that a module exceeds.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ComplexityError {
+    #[error("the bundle contains more than 1 MiB of Rego")]
+    Size,
+    #[error("brackets are nested too deeply, or there are too many tokens")]
+    ParseCost,
+    #[error("an expression has too many operators")]
+    Operators,
+    #[error("too many consecutive minus signs")]
+    MinusSigns,
+}
+
 /// The remaining size and parse cost allowed for the modules of one bundle.
 pub(super) struct ComplexityBudget {
     bytes: usize,
@@ -34,14 +47,13 @@ impl Default for ComplexityBudget {
 
 impl ComplexityBudget {
     /// Deducts the cost of one module, failing if any limit is exceeded.
-    pub(super) fn charge(&mut self, text: &str) -> Result<(), &'static str> {
-        self.bytes = self.bytes.checked_sub(text.len()).ok_or("the bundle contains more than 1 MiB of Rego")?;
+    pub(super) fn charge(&mut self, text: &str) -> Result<(), ComplexityError> {
+        self.bytes = self.bytes.checked_sub(text.len()).ok_or(ComplexityError::Size)?;
         let mut expression = ExpressionState::default();
         for (token, starts_line) in Tokens(text) {
             expression.add(&token, starts_line)?;
             let reads = 1 << expression.enclosing.len().min(MAX_COUNTED_DEPTH);
-            self.reads =
-                self.reads.checked_sub(reads).ok_or("brackets are nested too deeply, or there are too many tokens")?;
+            self.reads = self.reads.checked_sub(reads).ok_or(ComplexityError::ParseCost)?;
         }
         Ok(())
     }
@@ -62,7 +74,7 @@ struct ExpressionState {
 }
 
 impl ExpressionState {
-    fn add(&mut self, token: &Token<'_>, starts_line: bool) -> Result<(), &'static str> {
+    fn add(&mut self, token: &Token<'_>, starts_line: bool) -> Result<(), ComplexityError> {
         let is_operator = token.is_operator();
         // A newline ends the expression unless it is next to an operator.
         if starts_line && !is_operator && !self.after_operator {
@@ -84,8 +96,8 @@ impl ExpressionState {
         self.signs = if matches!(token, Token::Punct(b'-')) { self.signs + 1 } else { 0 };
         self.after_operator = is_operator;
         match (self.chain > MAX_CHAIN, self.signs > MAX_SIGNS) {
-            (true, _) => Err("an expression has too many operators"),
-            (_, true) => Err("too many consecutive minus signs"),
+            (true, _) => Err(ComplexityError::Operators),
+            (_, true) => Err(ComplexityError::MinusSigns),
             _ => Ok(()),
         }
     }
@@ -176,7 +188,7 @@ fn skip_string(text: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn check(text: &str) -> Result<(), &'static str> {
+    fn check(text: &str) -> Result<(), ComplexityError> {
         ComplexityBudget::default().charge(text)
     }
 

@@ -10,7 +10,7 @@ use crate::modules::complexity::ComplexityBudget;
 pub(super) fn check(modules: &[(String, String)], manifest: &Manifest) -> Result<(), BundleError> {
     let (mut engine, mut budget) = (regorus::Engine::new(), ComplexityBudget::default());
     for (name, text) in modules {
-        budget.charge(text).map_err(|reason| BundleError::Module(name.clone(), reason.to_owned()))?;
+        budget.charge(text).map_err(|error| BundleError::Module(name.clone(), error.to_string()))?;
         let package = engine
             .add_policy(name.clone(), text.clone())
             .map_err(|error| BundleError::Module(name.clone(), first_line(&error)))?;

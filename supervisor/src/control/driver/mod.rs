@@ -26,6 +26,7 @@ use super::state_machine::{Action, Conditions, DesiredState, EndpointStateMachin
 use super::update::EndpointKey;
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityRequest, Subscription, SvidState};
+use crate::net::routes::RouteError;
 
 /// The driver task of one endpoint.
 pub(super) struct EndpointTask {
@@ -199,11 +200,7 @@ impl EndpointTask {
             }
             added
         });
-        let event = added.map(|added| match added {
-            Ok(added) => Event::Routed(added.map_err(|error| error.to_string())),
-            Err(_) => Event::Routed(Err(String::from("internal error while adding the route"))),
-        });
-        event.boxed()
+        added.map(|added| Event::Routed(added.unwrap_or(Err(RouteError::Internal)))).boxed()
     }
 
     fn release_route(&self) -> BoxFuture<'static, Event> {

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use crate::control::phase::{Phase, PhaseReason};
 use crate::endpoint::{EndpointSpec, EndpointStage};
+use crate::net::routes::RouteError;
 use crate::reason::Reason;
 
 /// The state that the control service wants an endpoint to reach.
@@ -84,7 +85,7 @@ pub enum Event {
     /// Result of [`Action::Open`].
     Opened(Result<(), OpenError>),
     /// Result of [`Action::AddRoute`]. No address is held after a failure.
-    Routed(Result<(), String>),
+    Routed(Result<(), RouteError>),
     /// Result of [`Action::FetchCredentials`].
     CredentialsFetched,
     /// Result of [`Action::Check`].

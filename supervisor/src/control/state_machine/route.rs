@@ -3,6 +3,7 @@
 use super::events::{Action, Conditions};
 use super::{EndpointStateMachine, LifecycleState, Retry};
 use crate::control::phase::{Phase, PhaseReason};
+use crate::net::routes::RouteError;
 
 /// Whether this endpoint holds its route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +29,7 @@ impl EndpointStateMachine {
         }
     }
 
-    pub(super) fn route_result(&mut self, routed: Result<(), String>, now: &Conditions) {
+    pub(super) fn route_result(&mut self, routed: Result<(), RouteError>, now: &Conditions) {
         self.route = if routed.is_ok() { RouteState::Held } else { RouteState::None };
         match &mut self.state {
             LifecycleState::AddingRoute(retry) => match routed {
@@ -36,11 +37,11 @@ impl EndpointStateMachine {
                     self.state = LifecycleState::FetchingCredentials;
                     self.actions.push(Action::FetchCredentials);
                 }
-                Err(message) => {
+                Err(error) => {
                     retry.schedule(&self.timing, now);
                     // Report SVID_READY, because an external route manager waits for it before
                     // adding the route.
-                    self.report(Phase::SvidReady, PhaseReason::RouteMissing, message);
+                    self.report(Phase::SvidReady, PhaseReason::RouteMissing, error.to_string());
                 }
             },
             LifecycleState::Releasing { .. } => self.release(),

@@ -24,6 +24,7 @@ use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::component::Component;
+use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use nova_daemon::secrets;
 use nova_model::Workload;
@@ -193,7 +194,7 @@ impl Component for VaultSource {
         versions([path.clone()])
     }
 
-    fn reload(&self) -> Result<(), String> {
+    fn reload(&self) -> Result<(), BoxError> {
         // The refresh task reads the token file and reports any error in it.
         self.token_changed.notify_one();
         Ok(())

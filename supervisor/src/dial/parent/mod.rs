@@ -22,8 +22,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
-use nova_daemon::component::Component;
-use nova_daemon::{error_chain, file_watch};
+use nova_daemon::component::{Component, ReloadError};
+use nova_daemon::error_chain::BoxError;
+use nova_daemon::file_watch;
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 use rustls::ClientConfig;
@@ -215,11 +216,8 @@ impl Component for ParentProxy {
         file_watch::versions(self.config.ca.iter().chain(&self.config.credential).cloned())
     }
 
-    fn reload(&self) -> Result<(), String> {
-        let result = ProxyFiles::read(&self.config);
-        let new = result.map_err(|error| {
-            format!("keeping the previous configuration: {}", error_chain::format_error_chain(&error))
-        })?;
+    fn reload(&self) -> Result<(), BoxError> {
+        let new = ProxyFiles::read(&self.config).map_err(|error| ReloadError::keeping("configuration", error))?;
         self.current.store(Arc::new(new));
         self.version.fetch_add(1, Ordering::Release);
         Ok(())

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use nova_daemon::error_chain::BoxError;
 use rcgen::Issuer;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::prelude::GeneralName;
@@ -37,13 +38,13 @@ impl Intermediate {
         let invalid = |reason| IdentityError::Intermediate { origin: origin.clone(), reason };
         let mut certificates = pem::certificates(&origin, &read(chain, FileAccess::Public)?)?;
         let secret = pem::private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
-        let key = EcKey::from_pkcs8(&secret).map_err(invalid)?;
+        let key = EcKey::from_pkcs8(&secret).map_err(|error| invalid(error.to_string()))?;
         let root = certificates.pop().filter(|_| !certificates.is_empty());
         let root = root.ok_or_else(|| invalid("it contains only one certificate".to_owned()))?;
         if !is_self_issued(&root) {
             return Err(invalid("its last certificate is not a root".to_owned()));
         }
-        let (issuer, issuer_expiry) = load_issuer(&certificates[0], key).map_err(invalid)?;
+        let (issuer, issuer_expiry) = load_issuer(&certificates[0], key).map_err(|error| invalid(error.to_string()))?;
         let not_after = certificates.iter().chain([&root]).filter_map(leaf::not_after).fold(issuer_expiry, Ord::min);
         if not_after <= SystemTime::now() {
             return Err(invalid("one of its certificates has expired".to_owned()));
@@ -73,21 +74,18 @@ impl Intermediate {
 
     /// Issues a test CA and leaf and verifies them as a client would, to catch an unusable
     /// intermediate at load time.
-    fn self_test(&self) -> Result<(), String> {
-        let message = |error: &dyn std::fmt::Display| error.to_string();
+    fn self_test(&self) -> Result<(), BoxError> {
         let host =
             self.chain.iter().chain([&self.root]).find_map(permitted_host).unwrap_or_else(|| PROBE_HOST.to_owned());
         let names = BTreeSet::from([host.clone()]);
-        let ca = PodCa::generate(Some(self), PROBE_LIFETIME, "probe", &names, SystemTime::now())
-            .map_err(|error| message(&error))?;
-        let leaf = ca.issue(&host).map_err(|error| message(&error))?;
+        let ca = PodCa::generate(Some(self), PROBE_LIFETIME, "probe", &names, SystemTime::now())?;
+        let leaf = ca.issue(&host)?;
         let (leaf, intermediates) = leaf.certified_key.cert.split_first().ok_or("no certificate")?;
-        let anchor = webpki::anchor_from_trusted_cert(&ca.trust_anchor).map_err(|error| message(&error))?;
-        let leaf = webpki::EndEntityCert::try_from(leaf).map_err(|error| message(&error))?;
+        let anchor = webpki::anchor_from_trusted_cert(&ca.trust_anchor)?;
+        let leaf = webpki::EndEntityCert::try_from(leaf)?;
         let usage = webpki::KeyUsage::server_auth();
         let algorithms = webpki::ALL_VERIFICATION_ALGS;
-        leaf.verify_for_usage(algorithms, &[anchor], intermediates, UnixTime::now(), usage, None, None)
-            .map_err(|error| message(&error))?;
+        leaf.verify_for_usage(algorithms, &[anchor], intermediates, UnixTime::now(), usage, None, None)?;
         Ok(())
     }
 }

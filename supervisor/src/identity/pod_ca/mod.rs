@@ -23,6 +23,7 @@ use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwapOption;
 use nova_daemon::component::Component;
+use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use rcgen::Issuer;
 use rustls::crypto::aws_lc_rs::sign::any_ecdsa_type;
@@ -125,6 +126,10 @@ impl PodCaIssuer {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("keeping the previous intermediate: {0}; provide a valid chain and its matching key")]
+struct IntermediateReloadError(IdentityError);
+
 impl Component for PodCaIssuer {
     fn name(&self) -> String {
         "[interception]".to_owned()
@@ -150,11 +155,9 @@ impl Component for PodCaIssuer {
         versions(self.files.iter().flatten().cloned())
     }
 
-    fn reload(&self) -> Result<(), String> {
+    fn reload(&self) -> Result<(), BoxError> {
         let Some([chain, key]) = &self.files else { return Ok(()) };
-        let reload_error =
-            |error| format!("keeping the previous intermediate: {error}; provide a valid chain and its matching key");
-        let new = Intermediate::read(chain, key).map_err(reload_error)?;
+        let new = Intermediate::read(chain, key).map_err(IntermediateReloadError)?;
         // Notify guests only if the certificates actually changed.
         if self.intermediate.load().as_deref().is_none_or(|old| old.chain() != new.chain() || old.root() != new.root())
         {

@@ -199,7 +199,7 @@ fn keeps_intermediate_after_failed_reload() {
         (&[&good, &root], &good.key, 0o444),
     ] {
         files.write(chain, key, mode);
-        let error = ca_issuer.reload().expect_err("reload should fail");
+        let error = ca_issuer.reload().unwrap_err().to_string();
         assert!(error.contains("keeping the previous intermediate"), "{error}");
         let pod_ca = ca_issuer.create_ca("x", &names(&["api.test"]), SystemTime::now()).unwrap();
         assert!(verify(&pod_ca, &pod_ca.issue("api.test").unwrap()).is_ok());

@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
 use nova_daemon::config::{Section, value};
-use nova_daemon::error_chain;
 use toml::de::DeValue;
 
 pub use self::dev::DevSource;
@@ -112,21 +111,16 @@ impl IdentityConfig {
     ///
     /// # Errors
     ///
-    /// Returns a message with the cause and a remedy if the source's input is unusable.
+    /// Fails if the source's input is unusable.
     pub fn open(
         &self,
         is_dev: bool,
-        dev_ca: impl FnOnce() -> Result<DevCa, String>,
-    ) -> Result<Arc<dyn IdentitySource>, String> {
-        let describe = |error: IdentityError| error_chain::format_error_chain(&error);
+        dev_ca: impl FnOnce() -> Result<DevCa, IdentityError>,
+    ) -> Result<Arc<dyn IdentitySource>, IdentityError> {
         Ok(match self {
-            Self::Dev { .. } => Arc::new(DevSource::new(is_dev, dev_ca()?).map_err(describe)?),
-            Self::Files { dir, trust_domain } => Arc::new(
-                TrustDomain::new(trust_domain).and_then(|domain| FilesSource::open(dir, domain)).map_err(describe)?,
-            ),
-            Self::Spire(config) => {
-                Arc::new(SpireSource::new(config.clone(), SpireTiming::default()).map_err(describe)?)
-            }
+            Self::Dev { .. } => Arc::new(DevSource::new(is_dev, dev_ca()?)?),
+            Self::Files { dir, trust_domain } => Arc::new(FilesSource::open(dir, TrustDomain::new(trust_domain)?)?),
+            Self::Spire(config) => Arc::new(SpireSource::new(config.clone(), SpireTiming::default())?),
         })
     }
 }

@@ -50,6 +50,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum RouteError {
     #[error("failed to start the route helper")]
     Spawn(#[source] io::Error),
+    /// The task that adds the route panicked or was cancelled.
+    #[error("internal error while adding the route")]
+    Internal,
     /// In the initial network namespace, the host itself would respond on workload addresses.
     #[error(
         "managed routes are not allowed in the host network namespace, or in one that cannot be \

@@ -9,6 +9,7 @@ use nova_proto::control::endpoint::Backend as ProtoBackend;
 use super::super::*;
 use crate::control::convert;
 use crate::endpoint::EndpointSpec;
+use crate::net::routes::RouteError;
 use crate::reason::Reason;
 
 /// Returns timings with a short abort deadline.
@@ -287,7 +288,7 @@ impl Simulator {
     pub(super) fn complete_route(&mut self, succeeds: bool) {
         if self.adds_route {
             (self.adds_route, self.has_route) = (false, succeeds);
-            self.send(Event::Routed(if succeeds { Ok(()) } else { Err(String::new()) }));
+            self.send(Event::Routed(if succeeds { Ok(()) } else { Err(RouteError::Internal) }));
         } else if self.releases_route {
             (self.releases_route, self.has_route) = (false, false);
             self.send(Event::Released);
