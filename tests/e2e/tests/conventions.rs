@@ -2,18 +2,19 @@
 
 use std::fs;
 
-use crate::source::{document, root, rust_files};
+use crate::source::{root, rust_files};
 
 #[test]
 fn invariants_link_to_existing_tests() {
-    let text = document("docs/invariants.md");
+    let pages = fs::read_dir(root().join("docs/invariants")).unwrap();
+    let text: String = pages.map(|page| fs::read_to_string(page.unwrap().path()).unwrap()).collect();
     let invariants: Vec<&str> = text.split("\n### ").skip(1).collect();
     assert!(invariants.len() > 50, "found only {} invariants", invariants.len());
     for invariant in invariants {
         let links: Vec<&str> = invariant.lines().filter(|line| line.starts_with("- ")).collect();
         assert!(!links.is_empty(), "no test for {invariant}");
         for link in links {
-            let parts = link.strip_prefix("- [`").and_then(|link| link.strip_suffix(')')?.split_once("`](../"));
+            let parts = link.strip_prefix("- [`").and_then(|link| link.strip_suffix(')')?.split_once("`](../../"));
             let (test, file) = parts.unwrap_or_else(|| panic!("malformed link: {link}"));
             let source = fs::read_to_string(root().join(file)).unwrap_or_else(|error| panic!("{link}: {error}"));
             let (before, _) = source.split_once(&format!("fn {test}(")).unwrap_or_else(|| panic!("stale link: {link}"));
