@@ -236,7 +236,7 @@ fn agent_doc_lists_valid_reasons() {
         .filter_map(|rest| rest.split('"').next())
         .filter(|label| !label.is_empty())
         .collect();
-    let documented = first_cells(section("docs/novalet.md", "## What a supervisor refuses"));
+    let documented = first_cells(section("docs/novalet.md", "## Rejection reasons"));
     assert!(documented.len() > 20, "too few reasons found in the document: {documented:?}");
     let unknown: Vec<_> = documented.iter().filter(|name| !reasons.contains(name.as_str())).collect();
     assert!(unknown.is_empty(), "documented reasons do not exist: {unknown:?}");
