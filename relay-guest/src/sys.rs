@@ -10,8 +10,9 @@ use nix::libc::{self, c_char, c_int, c_short, socklen_t};
 /// `SO_PASSRIGHTS`
 const PASS_RIGHTS: c_int = 83;
 
-nix::ioctl_write_ptr_bad!(
-    /// `TUNSETIFF`: attaches the descriptor to a device.
+nix::ioctl_readwrite_bad!(
+    /// `TUNSETIFF`: attaches the descriptor to a device. The kernel writes the `ifreq` back, even
+    /// though the request code is declared as write-only.
     tun_set_iff,
     nix::request_code_write!(b'T', 202, size_of::<libc::c_int>()),
     libc::ifreq
@@ -50,9 +51,9 @@ pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::
     for (dst, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *dst = c_char::from_ne_bytes([byte]);
     }
-    // SAFETY: the pointer refers to a fully initialized `ifreq` that outlives the call. The length
-    // check above keeps the name NUL-terminated.
-    unsafe { tun_set_iff(file.as_raw_fd(), &raw const request) }?;
+    // SAFETY: the pointer refers to a writable, fully initialized `ifreq` that outlives the call.
+    // The length check above keeps the name NUL-terminated.
+    unsafe { tun_set_iff(file.as_raw_fd(), &raw mut request) }?;
     if let Some(owner) = owner {
         // SAFETY: the ioctl takes an integer and accesses no user memory.
         unsafe { tun_set_owner(file.as_raw_fd(), owner.cast_signed()) }?;
