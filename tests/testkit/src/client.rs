@@ -66,12 +66,7 @@ impl TlsClient {
 
     /// Returns whether the server closes the connection without sending more data.
     pub fn is_closed(&mut self) -> bool {
-        let mut byte = [0];
-        !matches!(self.0.read(&mut byte), Ok(1..)) && !self.timed_out()
-    }
-
-    fn timed_out(&self) -> bool {
-        false
+        indicates_close(self.0.read(&mut [0]))
     }
 
     pub fn close_notify(&mut self) {
@@ -108,6 +103,14 @@ impl Write for TlsClient {
 
     fn flush(&mut self) -> io::Result<()> {
         self.0.flush()
+    }
+}
+
+/// Returns whether a read ended with EOF or a connection error. A read timeout is neither.
+pub(crate) fn indicates_close(result: io::Result<usize>) -> bool {
+    match result {
+        Ok(len) => len == 0,
+        Err(error) => !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut),
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 
+use crate::client::indicates_close;
 use crate::http::lowercase_header_names;
 use crate::{Shared, TIMEOUT, read_request, wait_until};
 
@@ -233,17 +234,14 @@ impl GuestStream {
         Ok(bytes)
     }
 
-    /// Returns whether the next read yields end of stream or an error.
+    /// Returns whether the next read yields end of stream or an error other than a timeout.
     pub fn is_closed(&mut self) -> bool {
-        !matches!(self.read(&mut [0; 4096]), Ok(1..))
+        indicates_close(self.read(&mut [0; 4096]))
     }
 
     pub fn wait_closed(&mut self) {
         self.stream.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
-        wait_until("connection is closed", || match self.read(&mut [0; 64 * 1024]) {
-            Ok(read) => read == 0,
-            Err(error) => !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut),
-        });
+        wait_until("connection is closed", || indicates_close(self.read(&mut [0; 64 * 1024])));
     }
 }
 
