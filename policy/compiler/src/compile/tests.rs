@@ -18,7 +18,7 @@ fn compile_errors(rules: &str, workloads: &str) -> String {
 fn assert_rejected(rule: &str, want: &str) {
     let text = format!("rules:\n- {{id: r, tenant: t, {rule}}}\n{CREDENTIALS}");
     let got = compile_errors(&text, CASE_WORKLOADS);
-    assert!(got.contains(want), "{rule}: wanted {want:?} in\n{got}");
+    assert!(got.contains(want), "{rule}: expected {want:?} in\n{got}");
     assert!(got.starts_with("rules.yaml:2:") && got.contains("remedy: "), "{got}");
 }
 
@@ -67,7 +67,7 @@ fn rejects_shared_identity_or_reserved_name() {
         (table("'0x7f'", ""), "looks like a number"),
     ] {
         let got = compile_errors(rules, &table);
-        assert!(got.contains(want) && got.contains(":4:"), "wanted {want:?} in\n{got}");
+        assert!(got.contains(want) && got.contains(":4:"), "expected {want:?} in\n{got}");
     }
 }
 
@@ -150,7 +150,6 @@ fn rejects_overbroad_or_unmatchable_rules() {
         ("from: {workload: x}, to: {external: b.t.nova, port: 443}".into(), "use `workload`"),
         ("from: {workload: x}, to: {external: '*.com', port: 443}".into(), "at least two labels"),
         ("from: {workload: x}, to: {external: 'a.*.com', port: 443}".into(), "not allowed in a host"),
-        ("from: {workload: x}, to: {external: a.example.com, port: 0443}".into(), ""),
         ("from: {workload: x}, to: {external: a.example.com, port: 65536}".into(), "from 1 to 65535"),
         ("from: {workload: x}, to: {external: a.example.com, port: 443, ca: missing}".into(), "unknown external CA"),
         ("from: {workload: x}, to: {cidr: 169.254.0.0/16, port: 80}".into(), "link-local and metadata"),
@@ -195,10 +194,16 @@ fn rejects_overbroad_or_unmatchable_rules() {
         ("from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}, tls: passthrough".into(), "the http block can never match"),
         (format!("from: {{workload: x}}, {a}, tls: originate"), "only applies to a rule to an external host"),
     ] {
-        if !want.is_empty() {
-            assert_rejected(&rule, want);
-        }
+        assert_rejected(&rule, want);
     }
+}
+
+/// YAML 1.1 would read `0443` as octal, which is port 291.
+#[test]
+fn reads_zero_padded_port_as_decimal() {
+    let rules = "rules: [{id: r, tenant: t, from: {workload: x}, to: {external: a.example.com, port: 0443}}]";
+    let compiled = data(rules, CASE_WORKLOADS, "node-1").unwrap();
+    assert_eq!(compiled.egress["x"].exact.keys().collect::<Vec<_>>(), ["a.example.com:443"]);
 }
 
 #[test]
@@ -254,7 +259,7 @@ endpoints:
         "workload_ip 10.0.0.1 is already used by y",
         "rules.yaml:3:",
     ] {
-        assert!(got.contains(want), "wanted {want:?} in\n{got}");
+        assert!(got.contains(want), "expected {want:?} in\n{got}");
     }
 }
 
@@ -391,7 +396,7 @@ fn rejects_input_over_limits() {
         (rule.replace("id: r", "id: r_"), "rule id"),
     ] {
         let got = compile_errors(&text, CASE_WORKLOADS);
-        assert!(got.contains(want), "wanted {want:?} in {}", &got[..got.len().min(400)]);
+        assert!(got.contains(want), "expected {want:?} in {}", &got[..got.len().min(400)]);
     }
 }
 
