@@ -101,7 +101,7 @@ fn routes_dependencies_on_shared_low_ports() {
         for to in db.t.nova:443 other.t.nova:443 mail.t.nova:25; do
             ip=$(awk -v host="${to%:*}" '$2 == host { print $1 }' "$DIR/hosts")
             exec 3<>"/dev/tcp/$ip/${to#*:}" || exit 1
-            echo "to $to" >&3; read -r answer <&3; echo "$answer"; exec 3>&-
+            echo "to $to" >&3; read -r reply <&3; echo "$reply"; exec 3>&-
         done"#;
     let guest = Guest::new(&["/bin/bash", "-c", script]);
     let received = spawn_line_responder(Host::bind(&guest.path("host_15001")));

@@ -215,14 +215,14 @@ fn kills_escaped_app_when_relay_dies() {
     ));
     let output = guest.run();
     assert_eq!(output.status.code(), Some(70), "{output:?}");
-    assert!(!guest.path("asked").exists(), "the app was given time to impersonate the relay");
+    assert!(!guest.path("signalled").exists(), "the app was given time to impersonate the relay");
     assert!(!guest.path("late").exists(), "the app was not killed");
 }
 
 fn leave_group_and_kill_relay() -> ! {
     let parent_group = getpgid(Some(Pid::parent())).unwrap();
     setpgid(Pid::this(), parent_group).unwrap();
-    let script = "trap 'echo > $DIR/asked' TERM
+    let script = "trap 'echo > $DIR/signalled' TERM
         for pid in $(cat /proc/$PPID/task/$PPID/children); do [ $pid = $$ ] || kill -9 $pid; done
         sleep 30 & wait; echo > $DIR/late";
     unreachable!("failed to exec /bin/sh: {}", Command::new("/bin/sh").args(["-c", script]).exec())

@@ -114,7 +114,7 @@ impl TrustConnection {
 /// bundle is complete.
 const WAIT_FOR_OTHER_CA: &str = r#"
 echo started > $DIR/started
-for look in $(seq 6000); do
+for _ in $(seq 6000); do
     bundle=$(cat $SSL_CERT_FILE) || exit 1
     case "$bundle" in *-----BEGIN*-----END*) ;; *) exit 2 ;; esac
     case "$bundle" in *BAUG*) cat $DIR/trust/ca.pem; exit 42 ;; esac

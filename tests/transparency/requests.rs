@@ -76,8 +76,8 @@ pub(crate) fn for_file_server(quick: bool) -> Vec<RequestSpec> {
     let mut requests: Vec<RequestSpec> = sizes.iter().map(|size| get(&format!("/{size}.bin"))).collect();
     let targets = [
         "/style.css",
-        "/folder",
-        "/folder/",
+        "/subdir",
+        "/subdir/",
         "/moved",
         "/nothing",
         "/with%20space%2Bplus,(and)%20more~.bin",
@@ -85,7 +85,7 @@ pub(crate) fn for_file_server(quick: bool) -> Vec<RequestSpec> {
     ];
     requests.extend(targets.map(get));
     requests.extend(["/65535.bin", "/style.css", "/nothing", "/moved"].map(|path| get(path).with_method("HEAD")));
-    requests.extend(["POST", "PUT", "DELETE", "OPTIONS"].map(|method| get("/folder/index.html").with_method(method)));
+    requests.extend(["POST", "PUT", "DELETE", "OPTIONS"].map(|method| get("/subdir/index.html").with_method(method)));
     let headers = [
         ("Range", "bytes=10-99"),
         ("Range", "bytes=-7"),

@@ -70,7 +70,7 @@ impl ServerEnv {
     /// Writes the document root for static file servers and returns its path.
     pub(crate) fn write_document_root(&self) -> PathBuf {
         let root = self.path().join("root");
-        fs::create_dir_all(root.join("folder")).unwrap();
+        fs::create_dir_all(root.join("subdir")).unwrap();
         let write = |name: &str, bytes: &[u8]| {
             let path = root.join(name);
             fs::write(&path, bytes).unwrap();
@@ -82,7 +82,7 @@ impl ServerEnv {
             write(&format!("{size}.bin"), &content(size));
         }
         write("style.css", "a { color: red }\n".repeat(2000).as_bytes());
-        write("folder/index.html", b"<h1>folder</h1>");
+        write("subdir/index.html", b"<h1>subdir</h1>");
         write("with space+plus,(and) more~.bin", b"odd name");
         root
     }

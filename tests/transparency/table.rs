@@ -2,7 +2,7 @@
 
 use crate::routes::EgressMethod::{Absolute, Connect, Dependency, Socks};
 use crate::routes::Mode::{Mtls, Tcp, Tls as TlsPort};
-use crate::routes::Protocol::{Grpc, Http, Tcp as Raw};
+use crate::routes::Protocol::{Grpc, Http, Tcp as RawTcp};
 use crate::routes::Route;
 use crate::routes::Route::{In, Out};
 use crate::routes::TlsMode::{Bytes, Intercept, None, Originate, Passthrough};
@@ -12,9 +12,9 @@ pub(crate) type Pair = (&'static str, &'static str, &'static [Route], &'static [
 
 const HTTP_PORTS: &[Route] = &[In(Mtls, Http), In(TlsPort, Http), In(Tcp, Http)];
 const GRPC_PORTS: &[Route] = &[In(Mtls, Grpc), In(TlsPort, Grpc), In(Tcp, Grpc)];
-const RAW_PORTS: &[Route] = &[In(Mtls, Raw), In(TlsPort, Raw), In(Tcp, Raw)];
+const RAW_PORTS: &[Route] = &[In(Mtls, RawTcp), In(TlsPort, RawTcp), In(Tcp, RawTcp)];
 /// For clients that cannot present a certificate.
-const OPEN_PORTS: &[Route] = &[In(TlsPort, Http), In(Tcp, Http), In(TlsPort, Raw), In(Tcp, Raw)];
+const OPEN_PORTS: &[Route] = &[In(TlsPort, Http), In(Tcp, Http), In(TlsPort, RawTcp), In(Tcp, RawTcp)];
 const PROXY: &[Route] = &[Out(Absolute, None), Out(Absolute, Originate)];
 const TUNNELS: &[Route] = &[Out(Connect, Passthrough), Out(Connect, Intercept)];
 const SOCKS: &[Route] = &[Out(Socks, None), Out(Socks, Originate), Out(Socks, Passthrough), Out(Socks, Intercept)];
@@ -64,6 +64,6 @@ pub(crate) const PAIRS: &[Pair] = &[
     ("grpc-python", "grpc-go", &[], &[GRPC_PORTS, RAW_PORTS, TUNNELS, DEPENDENCIES]),
     ("grpc-go", "grpc-python", &[], &[GRPC_PORTS, RAW_PORTS, TUNNELS, DEPENDENCIES]),
     ("grpc-python", "grpc-python", &[Out(Connect, Intercept)], &[GRPC_PORTS, RAW_PORTS, TUNNELS, DEPENDENCIES]),
-    ("redis-cli", "redis", &[In(Mtls, Raw)], &[RAW_PORTS, SECURE_BYTES]),
-    ("psql", "postgres", &[Out(Dependency, Bytes)], &[&[In(Tcp, Raw)], BYTES]),
+    ("redis-cli", "redis", &[In(Mtls, RawTcp)], &[RAW_PORTS, SECURE_BYTES]),
+    ("psql", "postgres", &[Out(Dependency, Bytes)], &[&[In(Tcp, RawTcp)], BYTES]),
 ];

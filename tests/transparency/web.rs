@@ -36,7 +36,7 @@ http {
     @LISTEN
     root @DIR/root;
     absolute_redirect off;
-    location = /moved { return 301 /folder/?x=1; }
+    location = /moved { return 301 /subdir/?x=1; }
   }
 }
 ",
@@ -50,7 +50,7 @@ http {
 
 pub(crate) fn apache(env: &ServerEnv) -> Command {
     env.write_document_root();
-    apache_with(env, &[], "Redirect 301 /moved /folder/?x=1")
+    apache_with(env, &[], "Redirect 301 /moved /subdir/?x=1")
 }
 
 /// Returns an Apache command with additional modules and config directives.

@@ -10,12 +10,12 @@ use serde_json::Value;
 /// Defines a settings struct from rows of the form `field: type = default, "key" in range;`.
 macro_rules! settings {
     ($(#[$doc:meta])* $name:ident {
-        $($(#[$about:meta])* $field:ident: $kind:ty = $default:expr, $key:literal in $range:expr;)*
+        $($(#[$field_doc:meta])* $field:ident: $ty:ty = $default:expr, $key:literal in $range:expr;)*
     }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub struct $name {
-            $($(#[$about])* pub $field: $kind,)*
+            $($(#[$field_doc])* pub $field: $ty,)*
         }
 
         impl Default for $name {
@@ -32,21 +32,21 @@ macro_rules! settings {
             ///
             /// # Errors
             /// Fails if the key is unknown or the value is out of range.
-            pub fn set(&mut self, key: &str, written: &serde_json::Value) -> Result<(), nova_daemon::report::InvalidFieldError> {
+            pub fn set(&mut self, key: &str, value: &serde_json::Value) -> Result<(), nova_daemon::report::InvalidFieldError> {
                 match key {
-                    $($key => self.$field = $crate::settings::read($key, written, $range)?,)*
+                    $($key => self.$field = $crate::settings::read($key, value, $range)?,)*
                     _ => return Err($crate::settings::unknown_key(key, Self::KEYS)),
                 }
                 Ok(())
             }
 
             /// Returns the settings that differ from their defaults, in configuration file form.
-            pub fn written(&self) -> serde_json::Map<String, serde_json::Value> {
-                let (mut written, default) = (serde_json::Map::new(), Self::default());
+            pub fn overrides(&self) -> serde_json::Map<String, serde_json::Value> {
+                let (mut overrides, default) = (serde_json::Map::new(), Self::default());
                 $(if self.$field != default.$field {
-                    written.insert($key.to_owned(), $crate::settings::Setting::write(&self.$field));
+                    overrides.insert($key.to_owned(), $crate::settings::Setting::write(&self.$field));
                 })*
-                written
+                overrides
             }
         }
     };
@@ -81,11 +81,11 @@ pub(super) fn unknown_key(key: &str, known: &[&str]) -> InvalidFieldError {
     InvalidFieldError::new("", format!("unknown key {key:?}"), format!("known keys: {}", known.join(", ")))
 }
 
-macro_rules! number {
-    ($($kind:ty),*) => {$(
-        impl Setting for $kind {
-            fn read(written: &Value) -> Option<Self> {
-                written.as_u64()?.try_into().ok()
+macro_rules! impl_integer_setting {
+    ($($ty:ty),*) => {$(
+        impl Setting for $ty {
+            fn read(value: &Value) -> Option<Self> {
+                value.as_u64()?.try_into().ok()
             }
             fn write(&self) -> Value {
                 (*self).into()
@@ -93,7 +93,7 @@ macro_rules! number {
         }
     )*};
 }
-number!(u32, u64, usize);
+impl_integer_setting!(u32, u64, usize);
 
 impl Setting for Duration {
     fn read(value: &Value) -> Option<Self> {

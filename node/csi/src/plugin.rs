@@ -77,7 +77,7 @@ impl CsiPlugin {
     fn record(&self, call: VolumeOp, target: &str, outcome: &Result<(), Status>) {
         match outcome {
             Ok(()) => tracing::info!(?call, target_path = target, "request succeeded"),
-            Err(status) => tracing::warn!(?call, target_path = target, why = status.message(), "request failed"),
+            Err(status) => tracing::warn!(?call, target_path = target, error = status.message(), "request failed"),
         }
         self.metrics.count(call, outcome.as_ref().map_or_else(Status::code, |()| Code::Ok));
     }

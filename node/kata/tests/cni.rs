@@ -15,7 +15,7 @@ const FAKE_IPAM: &str = r#"#!/bin/sh
 dir=${0%/*}
 echo "$CNI_COMMAND $CNI_CONTAINERID $CNI_IFNAME" >> "$dir/calls"
 cat > "$dir/stdin"
-[ "$CNI_COMMAND" = ADD ] && cat "$dir/answer"
+[ "$CNI_COMMAND" = ADD ] && cat "$dir/result"
 [ ! -e "$dir/fails" ]
 "#;
 
@@ -27,7 +27,7 @@ impl FakeRuntime {
     /// Creates a runtime whose IPAM plugin prints `ipam_result`.
     fn new(ipam_result: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("answer"), ipam_result).unwrap();
+        fs::write(dir.path().join("result"), ipam_result).unwrap();
         // Write the script from a child process. Executing a file that this process has open for
         // writing fails with `ETXTBSY`.
         let mut write = Command::new("sh");

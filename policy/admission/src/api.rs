@@ -43,7 +43,7 @@ pub enum ApiError {
     #[error(transparent)]
     File(#[from] ReadError),
     /// The token or CA file has invalid contents.
-    #[error("{path} does not contain a valid {what}", path = .0.display(), what = .1)]
+    #[error("{path} does not contain a valid {expected}", path = .0.display(), expected = .1)]
     InvalidFile(PathBuf, &'static str),
     /// The connection failed, timed out or was interrupted.
     #[error("request to the API server at {0} failed: {1}")]

@@ -10,15 +10,15 @@ use serde::Serialize;
 const MAX_TEXT_LEN: usize = 300;
 
 /// Defines the risk kinds and their names from a single list, so that no table can miss one.
-macro_rules! kinds {
+macro_rules! risk_kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
         /// The closed set of risk kinds.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Kind {
+        pub enum RiskKind {
             $($(#[$doc])* $kind,)*
         }
 
-        impl Kind {
+        impl RiskKind {
             /// All variants, in declaration order.
             pub const ALL: &[Self] = &[$(Self::$kind),*];
 
@@ -32,7 +32,7 @@ macro_rules! kinds {
     };
 }
 
-kinds! {
+risk_kinds! {
     /// A new external destination receives a credential.
     NewExternalCredential = "new_external_credential",
     /// A new destination has a wildcard host.
@@ -93,13 +93,13 @@ kinds! {
     UnknownDifference = "unknown_difference",
 }
 
-impl Serialize for Kind {
+impl Serialize for RiskKind {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.as_str())
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for RiskKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
@@ -110,7 +110,7 @@ impl fmt::Display for Kind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Risk {
     /// Category of the risk.
-    pub kind: Kind,
+    pub kind: RiskKind,
     /// The affected pair, workload or file.
     pub pair: String,
     /// ID of the affected rule, or empty if there is none.
@@ -130,7 +130,7 @@ impl RiskSet {
     /// Records a risk.
     pub fn add(
         &mut self,
-        kind: Kind,
+        kind: RiskKind,
         pair: impl Into<String>,
         rule: &str,
         before: impl Into<String>,
@@ -143,7 +143,7 @@ impl RiskSet {
     /// Adds a risk if `before` and `after` differ.
     pub fn add_if_changed(
         &mut self,
-        kind: Kind,
+        kind: RiskKind,
         pair: &str,
         rule: &str,
         before: Option<String>,

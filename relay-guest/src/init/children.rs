@@ -15,7 +15,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
-use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
+use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::timeout;
 
 use super::config::GuestConfig;
@@ -48,7 +48,7 @@ pub enum StartError {
 /// Reaps children and records the exit codes of the watched ones.
 #[derive(Debug)]
 pub struct Children {
-    signals: Signals,
+    signals: SignalStream,
     /// Exit code by PID, or `None` while the process is running.
     watched: HashMap<Pid, Option<i32>>,
 }

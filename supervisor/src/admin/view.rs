@@ -91,8 +91,8 @@ pub(super) fn explanation(policy: &Policy, input: &Input) -> ExplanationView {
 
 fn rule_view(evaluation: RuleEvaluation) -> RuleView {
     let RuleEvaluation { rule, candidate, audit, tests, .. } = evaluation;
-    let test = |test: Check| TestView { test: test.test.to_owned(), wanted: test.wanted, got: test.got, ok: test.ok };
-    RuleView { rule, candidate, audit, tests: tests.into_iter().map(test).collect() }
+    let to_view = |Check { test, wanted, got, ok }| TestView { test: test.to_owned(), wanted, got, ok };
+    RuleView { rule, candidate, audit, tests: tests.into_iter().map(to_view).collect() }
 }
 
 /// Extracts the decision from an audit record.

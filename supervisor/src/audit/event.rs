@@ -189,9 +189,9 @@ impl Serialize for AuditEvent {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("time", &format_args!("{}", humantime::format_rfc3339_micros(self.time)))?;
         map.serialize_entry("kind", &self.kind)?;
-        text(&mut map, "decision_id", &self.decision_id)?;
-        text(&mut map, "revision", self.policy.as_ref().map_or("", |policy| policy.revision()))?;
-        text(&mut map, "engine", self.engine)?;
+        serialize_non_empty(&mut map, "decision_id", &self.decision_id)?;
+        serialize_non_empty(&mut map, "revision", self.policy.as_ref().map_or("", |policy| policy.revision()))?;
+        serialize_non_empty(&mut map, "engine", self.engine)?;
         map.serialize_entry("direction", &self.direction)?;
         serialize_optional(&mut map, "phase", self.phase.as_ref())?;
         map.serialize_entry("workload", self.endpoint.workload.id.as_str())?;
@@ -200,23 +200,23 @@ impl Serialize for AuditEvent {
         if let Some(delivery) = &self.endpoint.delivery {
             map.serialize_entry("delivery", &format_args!("{delivery}"))?;
         }
-        text(&mut map, "peer", &self.peer)?;
-        text(&mut map, "peer_ca", &self.peer_ca)?;
+        serialize_non_empty(&mut map, "peer", &self.peer)?;
+        serialize_non_empty(&mut map, "peer_ca", &self.peer_ca)?;
         serialize_optional(&mut map, "src", self.src.as_ref())?;
-        text(&mut map, "dest_host", &self.dest.host)?;
+        serialize_non_empty(&mut map, "dest_host", &self.dest.host)?;
         serialize_optional(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0).as_ref())?;
         serialize_optional(&mut map, "dest_addr", self.dest.addr.as_ref())?;
-        text(&mut map, "dest_canonical", &self.dest.canonical)?;
-        text(&mut map, "method", &self.method)?;
-        text(&mut map, "path", self.path_or_unparsed())?;
-        text(&mut map, "rule", &self.rule)?;
+        serialize_non_empty(&mut map, "dest_canonical", &self.dest.canonical)?;
+        serialize_non_empty(&mut map, "method", &self.method)?;
+        serialize_non_empty(&mut map, "path", self.path_or_unparsed())?;
+        serialize_non_empty(&mut map, "rule", &self.rule)?;
         map.serialize_entry("verdict", self.verdict.as_str())?;
         map.serialize_entry("reason", self.reason.as_str())?;
-        text(&mut map, "detail", self.detail)?;
-        text(&mut map, "fault", &self.fault)?;
-        text(&mut map, "credential", &self.credential)?;
+        serialize_non_empty(&mut map, "detail", self.detail)?;
+        serialize_non_empty(&mut map, "fault", &self.fault)?;
+        serialize_non_empty(&mut map, "credential", &self.credential)?;
         serialize_optional(&mut map, "upgraded", Some(&self.upgraded).filter(|upgraded| **upgraded))?;
-        text(&mut map, "sni", &self.sni)?;
+        serialize_non_empty(&mut map, "sni", &self.sni)?;
         serialize_optional(&mut map, "intercepted", Some(&self.intercepted).filter(|intercepted| **intercepted))?;
         serialize_optional(&mut map, "status", self.status.as_ref())?;
         serialize_optional(&mut map, "grpc_status", self.grpc_status.as_ref())?;
@@ -224,7 +224,7 @@ impl Serialize for AuditEvent {
         serialize_optional(&mut map, "bytes_in", Some(&self.bytes_in).filter(|_| is_single))?;
         serialize_optional(&mut map, "bytes_out", Some(&self.bytes_out).filter(|_| is_single))?;
         serialize_optional(&mut map, "duration_us", Some(&self.duration_us).filter(|_| is_single))?;
-        text(&mut map, "close", self.close.map_or("", Reason::as_str))?;
+        serialize_non_empty(&mut map, "close", self.close.map_or("", Reason::as_str))?;
         serialize_optional(&mut map, "count", self.count.as_ref())?;
         if let Some(input) = self.input.as_deref() {
             let patch = input.patch_against(&self.input_fields());
@@ -257,7 +257,7 @@ impl AuditEvent {
     }
 }
 
-fn text<M: SerializeMap>(map: &mut M, name: &'static str, text: &str) -> Result<(), M::Error> {
+fn serialize_non_empty<M: SerializeMap>(map: &mut M, name: &'static str, text: &str) -> Result<(), M::Error> {
     serialize_optional(map, name, Some(text).filter(|text| !text.is_empty()))
 }
 

@@ -8,7 +8,7 @@
 //!
 //! Requests with a body are never retried, because bodies are not buffered.
 
-use h2::Reason as Code;
+use h2::Reason as ErrorCode;
 use http::{Extensions, HeaderMap, Method, Request, Uri, Version};
 use hyper::body::Body;
 
@@ -72,13 +72,13 @@ impl ExchangeFailureKind {
     /// Classifies an HTTP/2 stream error.
     pub(super) fn from_h2(cause: &h2::Error) -> Self {
         let code = cause.reason();
-        if cause.is_library() || cause.is_remote() && code == Some(Code::HTTP_1_1_REQUIRED) {
+        if cause.is_library() || cause.is_remote() && code == Some(ErrorCode::HTTP_1_1_REQUIRED) {
             return Self::Http2Unusable;
         }
         match (cause.is_remote(), cause.is_go_away(), code) {
-            (true, true, Some(Code::PROTOCOL_ERROR)) => Self::Http2Unusable,
-            (true, true, _) | (true, _, Some(Code::REFUSED_STREAM)) => Self::Unprocessed,
-            (true, false, Some(Code::CANCEL)) => Self::Cancelled,
+            (true, true, Some(ErrorCode::PROTOCOL_ERROR)) => Self::Http2Unusable,
+            (true, true, _) | (true, _, Some(ErrorCode::REFUSED_STREAM)) => Self::Unprocessed,
+            (true, false, Some(ErrorCode::CANCEL)) => Self::Cancelled,
             (_, _, None) => Self::Closed,
             _ => Self::Reset,
         }

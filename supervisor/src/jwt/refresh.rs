@@ -91,7 +91,7 @@ impl TokenIssuer {
         match keys {
             Ok(keys) => self.set_keys(keys),
             Err(problem) => {
-                tracing::error!(issuer = %self.name, %problem, "failed to refresh token issuer keys");
+                tracing::error!(issuer = %self.name, error = %problem, "failed to refresh token issuer keys");
                 self.last_error.store(Some(Arc::new(problem)));
             }
         }

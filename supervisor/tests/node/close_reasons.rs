@@ -227,14 +227,14 @@ fn audits_immediate_reset_as_aborted() {
     let node = Node::start();
     serve_unresponsive_app(&node);
     let get = |path: &str| {
-        encode_frame(HEADERS, END_HEADERS | END_STREAM, 1, &nova_testkit::hpack_of(&request_headers("GET", path)))
+        encode_frame(HEADERS, END_HEADERS | END_STREAM, 1, &nova_testkit::hpack_encode(&request_headers("GET", path)))
     };
     let reset = encode_frame(RST_STREAM, 0, 1, &CANCEL.to_be_bytes());
     // A PING payload must be eight bytes, so this is a connection error.
     let bad_ping = encode_frame(PING, 0, 0, &[0; 7]);
     for (path, terminator) in [("/v1/orders/reset", reset), ("/v1/orders/fault", bad_ping)] {
         let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
-        h2.bytes(&[get(path), terminator].concat());
+        h2.send_raw(&[get(path), terminator].concat());
         let record = node
             .wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", path), ("close", "aborted")]));
         assert!(record["status"].is_null(), "no status should be recorded: {record}");
@@ -291,8 +291,8 @@ fn audits_length_mismatch_as_malformed() {
     serve_unresponsive_app(&node);
     let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     let post = |path| [&request_headers("POST", path)[..], &[("content-length", "5")]].concat();
-    let headers = encode_frame(HEADERS, END_HEADERS, 1, &nova_testkit::hpack_of(&post("/v1/orders/at-once")));
-    h2.bytes(&[headers, encode_frame(DATA, END_STREAM, 1, b"hello and more")].concat());
+    let headers = encode_frame(HEADERS, END_HEADERS, 1, &nova_testkit::hpack_encode(&post("/v1/orders/at-once")));
+    h2.send_raw(&[headers, encode_frame(DATA, END_STREAM, 1, b"hello and more")].concat());
     assert_eq!(h2.read_response(1).reset, Some(PROTOCOL_ERROR));
     h2.headers(3, &post("/v1/orders/later"), false);
     wait_until("the app receives the request", || {
@@ -367,7 +367,7 @@ fn audits_heads_rejected_by_h2() {
     let mut h2 = node.connect_h2(&x, HTTPS_PORT);
     let fields: Vec<_> =
         request_headers("GET", "/v1/orders/1").into_iter().chain((0..9).map(|_| ("x", large_value.as_str()))).collect();
-    let block = nova_testkit::hpack_of(&fields);
+    let block = nova_testkit::hpack_encode(&fields);
     let (first, rest) = block.split_at(16_000);
     h2.send(HEADERS, END_STREAM, 1, first);
     let mut rest = rest.chunks(16_000).peekable();

@@ -14,14 +14,14 @@ echo nova:x:990:990::/:/bin/false | cat - /etc/passwd > /run/passwd
 echo nova:x:990: | cat - /etc/group > /run/group
 for file in passwd group; do mount --bind /run/$file /etc/$file; done
 
-# As systemd reads the commands of the unit.
-make_network() {
+# Runs the unit's ExecStart commands, unescaping `$$` as systemd does.
+create_netns() {
     sed -n 's/\$\$/$/g; s/^ExecStart=//p' deploy/systemd/nova-network.service > /run/commands
     sh -eu /run/commands
 }
 
-# As systemd-tmpfiles does.
-make_folders() {
+# Emulates systemd-tmpfiles.
+create_dirs() {
     grep '^d ' deploy/systemd/nova.conf | while read -r _ path mode user group; do
         install -d -m "$mode" -o "$user" -g "$group" "$path"
     done
@@ -77,8 +77,8 @@ fn run_after_boot(script: &str) -> String {
 #[test]
 #[ignore = "root: needs root"]
 fn netns_allows_ping_and_disables_forwarding() {
-    let script = "make_network; ip netns exec nova sysctl -qw net.ipv4.ip_forward=1\n\
-        make_network; ip netns exec nova sysctl -n net.ipv4.ip_forward net.ipv4.ping_group_range\n\
+    let script = "create_netns; ip netns exec nova sysctl -qw net.ipv4.ip_forward=1\n\
+        create_netns; ip netns exec nova sysctl -n net.ipv4.ip_forward net.ipv4.ping_group_range\n\
         ip -n nova link show up";
     let output = run_after_boot(script);
     assert!(output.starts_with("0\n990\t990\n") && output.contains(" lo: "), "{output}");
@@ -89,7 +89,7 @@ fn netns_allows_ping_and_disables_forwarding() {
 fn upgrade_checks_config_as_service_user() {
     let upgrade =
         "deploy/upgrade/upgrade.sh --config /run/%.toml --installed /run/%/nova-supervisor --timeout 0 /run/new || :";
-    let output = run_after_boot(&format!("make_network; make_folders\n{INSTANCES}{upgrade}"));
+    let output = run_after_boot(&format!("create_netns; create_dirs\n{INSTANCES}{upgrade}"));
     assert_eq!(output.matches("configuration is valid\n").count(), 2, "{output}");
     assert!(output.contains("a was not touched, because b could not take over"), "no instance is running: {output}");
 }

@@ -227,7 +227,7 @@ fn times_out_on_stalled_app() {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         while let Ok(event) = h2.next_event() {
             if let Event::Data { stream, end: true, .. } = event {
-                h2.send(HEADERS, END_HEADERS, stream, &nova_testkit::hpack_of(OK_HEAD));
+                h2.send(HEADERS, END_HEADERS, stream, &nova_testkit::hpack_encode(OK_HEAD));
             }
         }
     });

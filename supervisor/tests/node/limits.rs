@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{DATA, END_HEADERS, HEADERS, encode_frame};
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields, hpack_of, read_request, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields, hpack_encode, read_request, wait_until,
     yaml_patch,
 };
 use serde_json::json;
@@ -351,7 +351,9 @@ fn stalled_http2_body_fails_only_its_stream() {
     let mut fields = nova_testkit::h2::request_headers("POST", "/v1/orders/42");
     fields.push(("content-length", "10"));
     // Send both frames in one write, since the body timeout starts at HEADERS.
-    h2.bytes(&[encode_frame(HEADERS, END_HEADERS, 1, &hpack_of(&fields)), encode_frame(DATA, 0, 1, b"hel")].concat());
+    h2.send_raw(
+        &[encode_frame(HEADERS, END_HEADERS, 1, &hpack_encode(&fields)), encode_frame(DATA, 0, 1, b"hel")].concat(),
+    );
     assert_eq!(h2.read_response(1).status(), 408);
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
     assert!(

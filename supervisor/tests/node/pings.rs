@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
-use nova_testkit::namespaces::enter_netns_with_loopback as inside;
+use nova_testkit::namespaces::enter_netns_with_loopback;
 use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, boot_token, has_fields, wait_until};
 use serde_json::Value;
 
@@ -60,7 +60,7 @@ fn is_ping_record(record: &Value) -> bool {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn sends_own_payload_from_workload_address() {
-    if !inside(&sends_own_payload_from_workload_address) {
+    if !enter_netns_with_loopback(&sends_own_payload_from_workload_address) {
         return;
     }
     let (node, wire) = (start_node(), IcmpTap::open());
@@ -94,7 +94,7 @@ fn sends_own_payload_from_workload_address() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn drops_ungranted_ping() {
-    if !inside(&drops_ungranted_ping) {
+    if !enter_netns_with_loopback(&drops_ungranted_ping) {
         return;
     }
     let (node, wire) = (start_node(), IcmpTap::open());
@@ -122,7 +122,7 @@ fn drops_ungranted_ping() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn never_pings_local_workload() {
-    if !inside(&never_pings_local_workload) {
+    if !enter_netns_with_loopback(&never_pings_local_workload) {
         return;
     }
     let (node, wire) = (start_node(), IcmpTap::open());
@@ -141,7 +141,7 @@ fn never_pings_local_workload() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn enforces_ping_rate_per_rule() {
-    if !inside(&enforces_ping_rate_per_rule) {
+    if !enter_netns_with_loopback(&enforces_ping_rate_per_rule) {
         return;
     }
     let (node, wire) = (start_node(), IcmpTap::open());
@@ -169,7 +169,7 @@ fn enforces_ping_rate_per_rule() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn ignores_forged_replies() {
-    if !inside(&ignores_forged_replies) {
+    if !enter_netns_with_loopback(&ignores_forged_replies) {
         return;
     }
     set_sysctl(ECHO_IGNORE_ALL, "1");
@@ -203,7 +203,7 @@ fn ignores_forged_replies() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn separates_guests_with_same_identifier() {
-    if !inside(&separates_guests_with_same_identifier) {
+    if !enter_netns_with_loopback(&separates_guests_with_same_identifier) {
         return;
     }
     set_sysctl(ECHO_IGNORE_ALL, "1");
@@ -234,7 +234,7 @@ fn separates_guests_with_same_identifier() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn bounds_in_flight_pings_per_endpoint() {
-    if !inside(&bounds_in_flight_pings_per_endpoint) {
+    if !enter_netns_with_loopback(&bounds_in_flight_pings_per_endpoint) {
         return;
     }
     set_sysctl(ECHO_IGNORE_ALL, "1");
@@ -266,7 +266,7 @@ fn bounds_in_flight_pings_per_endpoint() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn revokes_in_flight_ping() {
-    if !inside(&revokes_in_flight_ping) {
+    if !enter_netns_with_loopback(&revokes_in_flight_ping) {
         return;
     }
     set_sysctl(ECHO_IGNORE_ALL, "1");
@@ -301,7 +301,7 @@ fn revokes_in_flight_ping() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn reports_unavailable_ping_socket() {
-    if !inside(&reports_unavailable_ping_socket) {
+    if !enter_netns_with_loopback(&reports_unavailable_ping_socket) {
         return;
     }
     let node = start_node_without_ping_access();
@@ -315,7 +315,7 @@ fn reports_unavailable_ping_socket() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn explains_ping_decisions() {
-    if !inside(&explains_ping_decisions) {
+    if !enter_netns_with_loopback(&explains_ping_decisions) {
         return;
     }
     let node = start_node();
@@ -346,7 +346,7 @@ fn explains_ping_decisions() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn closes_link_on_invalid_message() {
-    if !inside(&closes_link_on_invalid_message) {
+    if !enter_netns_with_loopback(&closes_link_on_invalid_message) {
         return;
     }
     let (node, wire) = (start_node(), IcmpTap::open());

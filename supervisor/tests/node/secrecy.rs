@@ -124,13 +124,8 @@ fn assert_no_secret_leaks(proc_name: &str) {
         svids::write_all(dir, ca);
     };
     let identity = svids::IDENTITY_CONFIG.to_owned();
-    let node = Node::start_with(NodeOptions {
-        log: "trace",
-        audit: "opa_file = \"opa.jsonl\"",
-        identity,
-        prepare: prepare,
-        ..plan()
-    });
+    let node =
+        Node::start_with(NodeOptions { log: "trace", audit: "opa_file = \"opa.jsonl\"", identity, prepare, ..plan() });
     let (dir, upstream) = (node.dir.path(), upstream(&node, "bearer"));
     let wait_for_injection = |value: &str| {
         wait_until("the credential is injected", || {

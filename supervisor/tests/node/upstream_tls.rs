@@ -342,7 +342,7 @@ fn rejects_malformed_h2_responses() {
         move |connection, tls| {
             let fields = malformed[connection.id % malformed.len()].clone();
             serve_scripted(connection, tls, move |h2, stream| {
-                let block = nova_testkit::hpack_of(&fields);
+                let block = nova_testkit::hpack_encode(&fields);
                 let _ = h2.try_send_raw(&encode_frame(HEADERS, 4, stream, &block));
                 let _ = h2.try_send_raw(&encode_frame(DATA, 1, stream, b"smuggled"));
             });
@@ -376,17 +376,17 @@ fn aborts_on_1xx_flood_or_oversized_trailers() {
             let (number, oversized) = (connection.id, oversized.clone());
             serve_scripted(connection, tls, move |h2, stream| {
                 if number == 0 {
-                    let block = nova_testkit::hpack_of(&[(":status", "103"), ("x", "y")]);
+                    let block = nova_testkit::hpack_encode(&[(":status", "103"), ("x", "y")]);
                     while h2.try_send_raw(&encode_frame(HEADERS, 4, stream, &block)).is_ok() {}
                 } else {
-                    let block = nova_testkit::hpack_of(&[(":status", "200")]);
+                    let block = nova_testkit::hpack_encode(&[(":status", "200")]);
                     let _ = h2.try_send_raw(&encode_frame(HEADERS, 4, stream, &block));
                     let _ = h2.try_send_raw(&encode_frame(DATA, 0, stream, b"body"));
                     let _ = h2.try_send_raw(&encode_frame(
                         HEADERS,
                         5,
                         stream,
-                        &nova_testkit::hpack_of(&[("x", &oversized[..16_000])]),
+                        &nova_testkit::hpack_encode(&[("x", &oversized[..16_000])]),
                     ));
                 }
             });

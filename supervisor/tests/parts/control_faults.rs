@@ -28,7 +28,7 @@ async fn ignores_truncated_snapshot() {
     let (mut session, _) = agent.accept().await;
     let a = || endpoint("a", 1, 11, State::Ready);
     session.send(snapshot(vec![a()])).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     let (before, events) = (node.endpoint("a"), node.events.entries());
     drop((session, agent));
     // This snapshot omits a and adds b, so applying any part of it would be visible.
@@ -41,7 +41,7 @@ async fn ignores_truncated_snapshot() {
     let mut agent = FakeNodeAgent::start_at(socket);
     let (mut session, _) = agent.accept().await;
     session.send(snapshot(vec![a()])).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     assert!(Arc::ptr_eq(&before, &node.endpoint("a")));
     assert_eq!((node.events.entries(), node.table.load().len()), (events, 1));
 }
@@ -65,7 +65,7 @@ async fn applies_duplicate_updates_once() {
     let (mut session, _) = agent.accept().await;
     let a = || endpoint("a", 1, 11, State::Ready);
     session.send(snapshot(vec![a(), a()])).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     let events = node.events.entries();
     for duplicate in [Op::Upsert(a()), Op::Upsert(a()), snapshot(vec![a(), a(), a()])] {
         session.send(duplicate).await;
@@ -74,7 +74,7 @@ async fn applies_duplicate_updates_once() {
     assert_eq!(node.events.entries(), events);
     for _ in 0..2 {
         session.send(remove("a", 1)).await;
-        session.phase("a", 1, Phase::Drained).await;
+        session.wait_for_phase("a", 1, Phase::Drained).await;
     }
     let is_close_event = |line: &&String| line.as_str() == "acceptor- a:1";
     assert_eq!(node.events.entries().iter().filter(is_close_event).count(), 1);
@@ -126,16 +126,16 @@ async fn late_removal_spares_new_address_owner() {
     let first = endpoint("a", 5, 11, State::Ready);
     let second = proto::Endpoint { workload_ip: first.workload_ip.clone(), ..endpoint("b", 1, 12, State::Pending) };
     session.send(snapshot(vec![first.clone()])).await;
-    session.phase("a", 5, Phase::Serving).await;
+    session.wait_for_phase("a", 5, Phase::Serving).await;
     session.send(Op::Upsert(draining(first.clone()))).await;
     session.send(snapshot(vec![draining(first), second])).await;
-    assert_eq!(session.phase("b", 1, Phase::Rejected).await.reason, "ip_in_use");
+    assert_eq!(session.wait_for_phase("b", 1, Phase::Rejected).await.reason, "ip_in_use");
     session.send(remove("a", 5)).await;
-    session.phase("b", 1, Phase::Healthy).await;
+    session.wait_for_phase("b", 1, Phase::Healthy).await;
     let b = node.endpoint("b");
     // A late duplicate of the removal.
     session.send(remove("a", 5)).await;
-    session.phase("a", 5, Phase::Drained).await;
+    session.wait_for_phase("a", 5, Phase::Drained).await;
     assert!(Arc::ptr_eq(&b, &node.endpoint("b")) && b.stage() == EndpointStage::EgressOnly);
     assert!(!node.events.contains("acceptor- b:1"));
 }

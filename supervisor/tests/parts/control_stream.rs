@@ -81,8 +81,8 @@ async fn shared_instance_rejects_dedicated_pods() {
     let dedicated = |row: proto::Endpoint| proto::Endpoint { isolation: "dedicated".into(), ..row };
     let (a, b) = (endpoint("a", 1, 11, State::Ready), endpoint("b", 1, 12, State::Ready));
     let (node, _agent, mut session) = start_with_snapshot(vec![dedicated(a.clone()), b.clone()]).await;
-    assert_eq!(session.phase("a", 1, Phase::Rejected).await.reason, "dedicated_not_here");
-    session.phase("b", 1, Phase::Serving).await;
+    assert_eq!(session.wait_for_phase("a", 1, Phase::Rejected).await.reason, "dedicated_not_here");
+    session.wait_for_phase("b", 1, Phase::Serving).await;
     assert_eq!(node.subscriptions.entries(), ["spiffe://dev.invalid/t/t/w/x of b"]);
     assert!(
         node.events.entries().iter().all(|line| !line.contains("a:1") && !line.contains("10.64.3.11")),
@@ -90,7 +90,7 @@ async fn shared_instance_rejects_dedicated_pods() {
     );
     let before = node.endpoint("b");
     session.send(Op::Upsert(dedicated(b))).await;
-    session.phase("b", 1, Phase::Drained).await;
+    session.wait_for_phase("b", 1, Phase::Drained).await;
     assert!(before.stage() == EndpointStage::Closed && before.svid.current().is_none());
     assert!(node.events.contains("route- 10.64.3.12"), "the route must be released for the other instance");
 }
@@ -111,9 +111,9 @@ async fn dedicated_instance_serves_one_workload() {
     let own = dedicated(endpoint("a", 1, 11, State::Ready));
     session.send(snapshot(vec![endpoint("b", 1, 12, State::Ready), dedicated(other_workload), own])).await;
     for pod in ["b", "c"] {
-        assert_eq!(session.phase(pod, 1, Phase::Rejected).await.reason, "only_one_workload");
+        assert_eq!(session.wait_for_phase(pod, 1, Phase::Rejected).await.reason, "only_one_workload");
     }
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     assert_eq!(node.subscriptions.entries(), ["spiffe://dev.invalid/t/t/w/x of a"]);
 }
 
@@ -145,7 +145,7 @@ async fn divides_limits_among_live_instances() {
         proto::Limits { max_connections: 6, max_handshakes: 16, connections_per_second: 2, ..proto::Limits::default() };
     let row = || proto::Endpoint { limits: Some(limits), ..endpoint("a", 1, 11, State::Ready) };
     let (node, _agent, mut session) = start_with_snapshot(vec![row()]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
     let source = |number: u8| [10, 64, 9, number].into();
     // Collecting keeps every permit held until all are counted.
@@ -175,7 +175,7 @@ async fn reconnects_after_protocol_violation() {
     assert!(session.wait_closed().await, "a delta before the snapshot must close the stream");
     let (mut session, _) = agent.accept().await;
     session.send_with_revision(5, 1, snapshot(vec![endpoint("a", 1, 11, State::Ready)])).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     session.send_with_revision(5, 1, snapshot(vec![])).await;
     assert!(session.wait_closed().await, "a repeated revision must close the stream");
     agent.accept().await;
@@ -185,15 +185,15 @@ async fn reconnects_after_protocol_violation() {
 #[tokio::test]
 async fn listens_only_once_ready() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Pending)]).await;
-    let status = session.phase("a", 1, Phase::Healthy).await;
+    let status = session.wait_for_phase("a", 1, Phase::Healthy).await;
     assert_eq!(status.reason, "waiting_for_ready");
     assert_eq!(node.events.entries(), ["bind a:1 443", "acceptor+ a:1", "route+ 10.64.3.11"]);
     let a = node.endpoint("a");
     assert_eq!(a.stage(), EndpointStage::EgressOnly);
     assert!(a.svid.current().is_some());
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Ready))).await;
-    session.phase("a", 1, Phase::Listening).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Listening).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     assert!(node.events.contains("listen a:1 443"));
     assert_eq!(a.stage(), EndpointStage::Serving);
 }
@@ -207,12 +207,12 @@ async fn waits_for_healthy_app_and_policy() {
     node.connect(&agent.socket, current_uid());
     let (mut session, _) = agent.accept().await;
     session.send(snapshot(vec![endpoint("a", 1, 11, State::Ready)])).await;
-    while session.phase("a", 1, Phase::SvidReady).await.reason != "guest_refused" {}
+    while session.wait_for_phase("a", 1, Phase::SvidReady).await.reason != "guest_refused" {}
     node.plane.set_health("a", Ok(()));
-    while session.phase("a", 1, Phase::SvidReady).await.reason != "waiting_for_policy" {}
+    while session.wait_for_phase("a", 1, Phase::SvidReady).await.reason != "waiting_for_policy" {}
     assert!(!node.events.contains("listen a:1 443"));
     node.policy.set_has_workloads(true);
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
 }
 
 #[tokio::test]
@@ -227,7 +227,7 @@ async fn reports_missing_svid_then_timeout() {
     session.send(snapshot(vec![foreign, endpoint("b", 1, 12, State::Ready)])).await;
     let mut reasons = Vec::new();
     while reasons.last().is_none_or(|reason| reason != "svid_timeout") {
-        let status = session.phase("a", 1, Phase::Waiting).await;
+        let status = session.wait_for_phase("a", 1, Phase::Waiting).await;
         let has_detail =
             status.message.contains("spiffe://prod.test/t/t/w/x") || status.message.contains("opening ports");
         assert!(has_detail, "{status:?}");
@@ -242,23 +242,23 @@ async fn reports_missing_svid_then_timeout() {
 #[tokio::test]
 async fn keeps_listening_while_unhealthy() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     node.plane.set_health("a", Err(Reason::GuestRefused));
-    let status = session.phase("a", 1, Phase::Unhealthy).await;
+    let status = session.wait_for_phase("a", 1, Phase::Unhealthy).await;
     assert!(status.message.contains("port 443"), "{}", status.message);
     assert_eq!(status.reason, "guest_refused");
     assert_eq!(node.endpoint("a").stage(), EndpointStage::Serving);
     assert!(!node.events.contains("closed a:1 443"));
     node.plane.set_health("a", Ok(()));
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
 }
 
 #[tokio::test]
 async fn rejects_older_generation() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 7, 11, State::Ready)]).await;
-    session.phase("a", 7, Phase::Serving).await;
+    session.wait_for_phase("a", 7, Phase::Serving).await;
     session.send(Op::Upsert(endpoint("a", 6, 12, State::Ready))).await;
-    let status = session.phase("a", 6, Phase::Rejected).await;
+    let status = session.wait_for_phase("a", 6, Phase::Rejected).await;
     assert_eq!(status.reason, "older_generation");
     assert!(status.message.contains('6') && status.message.contains('7'), "{}", status.message);
     session.send(remove("a", 6)).await;
@@ -269,7 +269,7 @@ async fn rejects_older_generation() {
 #[tokio::test]
 async fn aborts_old_generation_before_starting_new() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 7, 11, State::Ready)]).await;
-    session.phase("a", 7, Phase::Serving).await;
+    session.wait_for_phase("a", 7, Phase::Serving).await;
     let old = node.endpoint("a");
     let connection = old.try_admit().unwrap();
     let mut stage = old.watch_stage();
@@ -280,8 +280,8 @@ async fn aborts_old_generation_before_starting_new() {
         drop(connection);
     });
     session.send(Op::Upsert(endpoint("a", 8, 11, State::Ready))).await;
-    assert_eq!(session.phase("a", 7, Phase::Drained).await.reason, "superseded");
-    session.phase("a", 8, Phase::Serving).await;
+    assert_eq!(session.wait_for_phase("a", 7, Phase::Drained).await.reason, "superseded");
+    session.wait_for_phase("a", 8, Phase::Serving).await;
     assert!(node.events.position("abort a:7") < node.events.position("bind a:8 443"));
     assert!(
         node.events.position("acceptor- a:7") < node.events.position("acceptor+ a:8"),
@@ -294,29 +294,29 @@ async fn rejects_address_in_use_until_released() {
     let mut conflicting = endpoint("b", 1, 12, State::Ready);
     conflicting.workload_ip = String::from("10.64.3.11");
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready), conflicting]).await;
-    assert_eq!(session.phase("b", 1, Phase::Rejected).await.reason, "ip_in_use");
-    session.phase("a", 1, Phase::Serving).await;
+    assert_eq!(session.wait_for_phase("b", 1, Phase::Rejected).await.reason, "ip_in_use");
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     session.send(remove("a", 1)).await;
-    session.phase("a", 1, Phase::Drained).await;
-    session.phase("b", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Drained).await;
+    session.wait_for_phase("b", 1, Phase::Serving).await;
     assert!(node.events.position("route- 10.64.3.11") < node.events.position("bind b:1 443"));
 }
 
 #[tokio::test]
 async fn drains_listeners_then_connections_then_route() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
     let connection = a.try_admit().unwrap();
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
-    let status = session.phase("a", 1, Phase::DrainingNow).await;
+    let status = session.wait_for_phase("a", 1, Phase::DrainingNow).await;
     assert_eq!(status.open_connections, 1);
     until("the listeners are closed", || node.events.contains("closed a:1 443")).await;
     assert_eq!(a.stage(), EndpointStage::Draining);
     assert!(!node.events.contains("route- 10.64.3.11"), "the route must outlive open connections");
     node.events.push("connection closed".into());
     drop(connection);
-    let status = session.phase("a", 1, Phase::Drained).await;
+    let status = session.wait_for_phase("a", 1, Phase::Drained).await;
     assert_eq!((status.open_connections, status.reason.as_str()), (0, "ordered"));
     let closed_at = node.events.position("connection closed");
     assert!(closed_at < node.events.position("acceptor- a:1"), "an open request may still need egress");
@@ -324,23 +324,23 @@ async fn drains_listeners_then_connections_then_route() {
     assert_eq!(a.stage(), EndpointStage::Closed);
     assert!(a.svid.current().is_none());
     session.send(remove("a", 1)).await;
-    session.phase("a", 1, Phase::Drained).await;
+    session.wait_for_phase("a", 1, Phase::Drained).await;
     until("the endpoint is removed", || node.table.load().is_empty()).await;
 }
 
 #[tokio::test]
 async fn keeps_svid_subscription_until_drained() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     let connection = node.endpoint("a").try_admit().unwrap();
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
-    session.phase("a", 1, Phase::DrainingNow).await;
+    session.wait_for_phase("a", 1, Phase::DrainingNow).await;
     until("the listeners are closed", || node.events.contains("closed a:1 443")).await;
     // On unsubscribe, the SPIRE source would withdraw a trust domain that a connected caller may
     // still need.
     assert!(!node.subscriptions.contains("a unsubscribed"));
     drop(connection);
-    session.phase("a", 1, Phase::Drained).await;
+    session.wait_for_phase("a", 1, Phase::Drained).await;
     until("the SVID subscription is released", || node.subscriptions.contains("a unsubscribed")).await;
 }
 
@@ -349,7 +349,7 @@ async fn aborts_connections_on_drain_timeout() {
     let mut short_drain = endpoint("a", 1, 11, State::Ready);
     short_drain.drain_timeout_ms = Some(30);
     let (node, _agent, mut session) = start_with_snapshot(vec![short_drain.clone()]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
     let connection = a.try_admit().unwrap();
     let mut stage = a.watch_stage();
@@ -358,7 +358,7 @@ async fn aborts_connections_on_drain_timeout() {
         drop(connection);
     });
     session.send(Op::Upsert(proto::Endpoint { state: State::Draining as i32, ..short_drain })).await;
-    let status = session.phase("a", 1, Phase::Drained).await;
+    let status = session.wait_for_phase("a", 1, Phase::Drained).await;
     assert_eq!((status.open_connections, status.reason.as_str()), (1, "drain_timeout"));
 }
 
@@ -368,19 +368,19 @@ async fn remove_aborts_without_draining() {
         // One hour, far beyond the test timeout.
         let long_drain = proto::Endpoint { drain_timeout_ms: Some(3_600_000), ..endpoint("a", 1, 11, State::Ready) };
         let (node, _agent, mut session) = start_with_snapshot(vec![long_drain.clone()]).await;
-        session.phase("a", 1, Phase::Serving).await;
+        session.wait_for_phase("a", 1, Phase::Serving).await;
         let a = node.endpoint("a");
         let connection = a.try_admit().unwrap();
         if drains_first {
             session.send(Op::Upsert(proto::Endpoint { state: State::Draining as i32, ..long_drain })).await;
-            session.phase("a", 1, Phase::DrainingNow).await;
+            session.wait_for_phase("a", 1, Phase::DrainingNow).await;
         }
         session.send(remove("a", 1)).await;
         until("the endpoint is closed", || a.stage() == EndpointStage::Closed).await;
         until("the guest acceptor is closed", || node.events.contains("acceptor- a:1")).await;
         assert!(!node.events.contains("route- 10.64.3.11"), "the route must outlive open connections");
         drop(connection);
-        let status = session.phase("a", 1, Phase::Drained).await;
+        let status = session.wait_for_phase("a", 1, Phase::Drained).await;
         assert_eq!((status.open_connections, status.reason.as_str()), (1, "ordered"));
     }
 }
@@ -411,7 +411,7 @@ async fn keeps_serving_across_agent_restart() {
     node.connect(&socket, current_uid());
     let (mut session, _) = agent.accept().await;
     session.send(snapshot(vec![endpoint("a", 1, 11, State::Ready), endpoint("b", 1, 12, State::Ready)])).await;
-    session.phase("b", 1, Phase::Serving).await;
+    session.wait_for_phase("b", 1, Phase::Serving).await;
     until("a is serving", || node.endpoint("a").stage() == EndpointStage::Serving).await;
     let before = node.events.entries();
     let (a, connection) = (node.endpoint("a"), node.endpoint("a").try_admit().unwrap());
@@ -425,8 +425,8 @@ async fn keeps_serving_across_agent_restart() {
     assert_eq!(node.events.entries(), before, "streams without a snapshot must not remove endpoints");
 
     session.send(snapshot(vec![endpoint("a", 1, 11, State::Ready)])).await;
-    session.phase("a", 1, Phase::Serving).await;
-    session.phase("b", 1, Phase::Drained).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("b", 1, Phase::Drained).await;
     assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("a")), "the endpoint and its connections must be preserved");
     assert_eq!(a.open_connections(), 1);
     drop(connection);
@@ -437,46 +437,46 @@ async fn keeps_serving_across_agent_restart() {
 #[tokio::test]
 async fn suspends_lost_guest_until_new_generation() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
     node.control.presence_lost(&a.spec().pod_uid, 0);
     node.control.presence_lost(&a.spec().pod_uid, 1);
-    assert_eq!(session.phase("a", 1, Phase::Waiting).await.reason, "presence_lost");
+    assert_eq!(session.wait_for_phase("a", 1, Phase::Waiting).await.reason, "presence_lost");
     assert_eq!(a.stage(), EndpointStage::Waiting);
     assert!(node.events.contains("acceptor- a:1"), "its CID and socket must no longer be accepted");
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Ready))).await;
     session.wait_for_applied().await;
     assert_eq!(a.stage(), EndpointStage::Waiting, "the same generation must not resume the endpoint");
     session.send(Op::Upsert(endpoint("a", 2, 11, State::Ready))).await;
-    session.phase("a", 2, Phase::Serving).await;
+    session.wait_for_phase("a", 2, Phase::Serving).await;
 }
 
 #[tokio::test]
 async fn detects_silently_vanished_guest() {
     let portless = proto::Endpoint { ports: Vec::new(), ..endpoint("c", 1, 13, State::Ready) };
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready), portless]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     until("c is serving", || node.endpoint("c").stage() == EndpointStage::Serving).await;
     // An unresponsive guest is unhealthy, not lost.
     node.plane.set_health("a", Err(Reason::GuestUnreachable));
-    assert_eq!(session.phase("a", 1, Phase::Unhealthy).await.reason, "guest_unreachable");
+    assert_eq!(session.wait_for_phase("a", 1, Phase::Unhealthy).await.reason, "guest_unreachable");
     node.plane.set_gone("a");
-    assert_eq!(session.phase("a", 1, Phase::Waiting).await.reason, "presence_lost");
+    assert_eq!(session.wait_for_phase("a", 1, Phase::Waiting).await.reason, "presence_lost");
     node.plane.set_gone("c");
-    assert_eq!(session.phase("c", 1, Phase::Waiting).await.reason, "presence_lost");
+    assert_eq!(session.wait_for_phase("c", 1, Phase::Waiting).await.reason, "presence_lost");
     // A guest that has never been up is not lost either, since it may still be starting.
     node.plane.set_gone("b");
     node.plane.set_health("b", Err(Reason::GuestUnreachable));
     session.send(Op::Upsert(endpoint("b", 1, 12, State::Ready))).await;
-    assert_eq!(session.phase("b", 1, Phase::SvidReady).await.reason, "guest_unreachable");
+    assert_eq!(session.wait_for_phase("b", 1, Phase::SvidReady).await.reason, "guest_unreachable");
     node.plane.set_health("b", Ok(()));
-    session.phase("b", 1, Phase::Serving).await;
+    session.wait_for_phase("b", 1, Phase::Serving).await;
 }
 
 #[tokio::test]
 async fn updates_ports_in_place() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     let mut changed = endpoint("a", 1, 11, State::Ready);
     changed.ports = vec![port("other", 8443)];
     session.send(Op::Upsert(changed)).await;
@@ -490,16 +490,16 @@ async fn waits_for_backend() {
     let mut without_backend = endpoint("a", 1, 11, State::Pending);
     without_backend.backend = None;
     let (node, _agent, mut session) = start_with_snapshot(vec![without_backend]).await;
-    assert_eq!(session.phase("a", 1, Phase::Waiting).await.reason, "waiting_for_backend");
+    assert_eq!(session.wait_for_phase("a", 1, Phase::Waiting).await.reason, "waiting_for_backend");
     assert!(node.events.entries().is_empty());
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Pending))).await;
-    session.phase("a", 1, Phase::Healthy).await;
+    session.wait_for_phase("a", 1, Phase::Healthy).await;
 }
 
 #[tokio::test]
 async fn releases_resources_on_shutdown() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.phase("a", 1, Phase::Serving).await;
+    session.wait_for_phase("a", 1, Phase::Serving).await;
     node.control.shutdown().await;
     assert!(node.events.contains("route- 10.64.3.11") && node.events.contains("acceptor- a:1"));
 }

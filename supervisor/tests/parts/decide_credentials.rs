@@ -85,9 +85,9 @@ fn denies_credential_without_originated_tls() {
         edit(&mut data);
         serde_json::from_value::<NodeData>(data).unwrap()
     };
-    let with_tls_mode = |with_tls_mode: &str| {
+    let with_tls_mode = |mode: &str| {
         let mut data = serde_json::to_value(&valid).unwrap();
-        data["targets"]["x"]["x-to-pay"][0]["tls"] = json!(with_tls_mode);
+        data["targets"]["x"]["x-to-pay"][0]["tls"] = json!(mode);
         serde_json::from_value::<NodeData>(data).unwrap()
     };
     let opaque = edited(|data| data["egress"]["x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));

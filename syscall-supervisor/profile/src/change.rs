@@ -185,11 +185,11 @@ fn format_syscall(name: &str, conditions: &[Condition]) -> String {
     if conditions.is_empty() {
         return name.to_owned();
     }
-    let formatted: Vec<String> = conditions.iter().map(condition).collect();
+    let formatted: Vec<String> = conditions.iter().map(format_condition).collect();
     format!("{name}({})", formatted.join(", "))
 }
 
-fn condition(condition: &Condition) -> String {
+fn format_condition(condition: &Condition) -> String {
     let Condition { index, value, value_two, op } = condition;
     let operator = match op {
         Operator::NotEqual => "!=",

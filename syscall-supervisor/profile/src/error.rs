@@ -49,7 +49,7 @@ impl ProfileError {
             Self::TooLarge => "too_large",
             Self::Json(_) | Self::Yaml(_) => "bad_text",
             Self::Structure(_) => "bad_form",
-            Self::Diagnostics(_) => "mistakes",
+            Self::Diagnostics(_) => "bad_fields",
             Self::Signature(_, error) => error.reason(),
             Self::SignatureMismatch(..) => "bad_signature",
             Self::NotApproved(_) => "not_approved",

@@ -15,7 +15,7 @@ use nova_e2e::lab::wait_for;
 use crate::scenario::{check_all, lab};
 
 /// Number of demo scenarios.
-const ROWS: usize = 18;
+const SCENARIO_COUNT: usize = 18;
 
 #[test]
 #[ignore = "e2e: needs user namespaces and curl"]
@@ -68,10 +68,18 @@ fn cleans_up_microvms_after_sigkill() -> anyhow::Result<()> {
 fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
     let output = lab("demo").args(["--guest", guest.name(), "--json"]).args(args).output()?;
     let report: Report = serde_json::from_slice(&output.stdout).context("failed to parse the demo report")?;
-    ensure!(report.rows.len() == ROWS, "expected {ROWS} rows, got {}", report.rows.len());
-    check_all(report.rows.iter().map(|row| {
-        let result = if row.ok { Ok(()) } else { Err(anyhow!("expected: {}\n  got: {}", row.expected, row.got)) };
-        (format!("row {}", row.id), result)
+    ensure!(
+        report.scenarios.len() == SCENARIO_COUNT,
+        "expected {SCENARIO_COUNT} scenarios, got {}",
+        report.scenarios.len()
+    );
+    check_all(report.scenarios.iter().map(|scenario| {
+        let result = if scenario.ok {
+            Ok(())
+        } else {
+            Err(anyhow!("expected: {}\n  got: {}", scenario.expected, scenario.observed))
+        };
+        (format!("scenario {}", scenario.id), result)
     }))?;
     ensure!(report.ok && output.status.success(), "demo failed with {}", output.status);
     Ok(())
@@ -81,7 +89,7 @@ fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
 /// directories remain.
 fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
     let mut demo = lab("demo")
-        .args(["--guest", guest.name(), "--rows", "12"])
+        .args(["--guest", guest.name(), "--scenarios", "12"])
         .stderr(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()?;

@@ -34,7 +34,7 @@ fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
     ensure!(output.status.success(), "upgrade failed with {}", output.status);
     let report: UpgradeReport = serde_json::from_slice(&output.stdout).context("failed to parse the upgrade report")?;
     println!("{report:?}");
-    ensure!(report.from_current.requests.answered >= requests, "too few requests");
+    ensure!(report.from_current.requests.succeeded >= requests, "too few requests");
     for phase in [report.from_previous, report.from_current] {
         // In about one stop out of several hundred, the kernel resets a TCP handshake that completes just as its listener
         // closes, even with tcp_migrate_req. `parts::accept` bounds that rate.

@@ -8,15 +8,15 @@ use std::process::{Command, Output};
 use serde_json::{Value, json};
 
 /// A stub `nova-supervisor`. It fails if its instance is down, or if the subcommand is listed in
-/// `refuses`: `ready` applies to both instances and `ready-b` to one.
+/// `failing`: `ready` applies to both instances and `ready-b` to one.
 const STUB_SCRIPT: &str = r#"#!/bin/sh
 # NAME
-refuses='REFUSES'
+failing='FAILING'
 for socket; do :; done
-folder=${socket%/*}
-[ ! -e "$socket.away" ] || exit 1
-case " $refuses " in *" $1 "* | *" $1-${folder##*/} "*) exit 1 ;; esac
-[ "$1" != endpoints ] || cat "$folder/endpoints"
+dir=${socket%/*}
+[ ! -e "$socket.down" ] || exit 1
+case " $failing " in *" $1 "* | *" $1-${dir##*/} "*) exit 1 ;; esac
+[ "$1" != endpoints ] || cat "$dir/endpoints"
 "#;
 
 /// Two instances, each initially running a stub named `old`.
@@ -55,7 +55,7 @@ impl TestNode {
 
     fn write_stub(&self, name: &str, failing_commands: &str) -> PathBuf {
         let path = self.path(name);
-        fs::write(&path, STUB_SCRIPT.replace("NAME", name).replace("REFUSES", failing_commands)).unwrap();
+        fs::write(&path, STUB_SCRIPT.replace("NAME", name).replace("FAILING", failing_commands)).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         path
     }
@@ -75,7 +75,7 @@ impl TestNode {
 
     /// Returns the stop and start commands run so far, in order.
     fn service_commands(&self) -> String {
-        fs::read_to_string(self.path("orders")).unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
+        fs::read_to_string(self.path("commands")).unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
     /// Runs the script and returns its success and output. If an instance has an `interrupt` file,
@@ -88,9 +88,9 @@ impl TestNode {
             .args(["--installed", &format!("{dir}/%/nova-supervisor"), "--within", "env"])
             .args([
                 "--stop",
-                &format!("echo stop-% >> {dir}/orders; touch {dir}/%/admin.sock.away; {interrupted}"),
+                &format!("echo stop-% >> {dir}/commands; touch {dir}/%/admin.sock.down; {interrupted}"),
                 "--start",
-                &format!("echo start-% >> {dir}/orders; rm -f {dir}/%/admin.sock.away"),
+                &format!("echo start-% >> {dir}/commands; rm -f {dir}/%/admin.sock.down"),
             ])
             .args(["--timeout", "0", "--settle", "0"])
             .arg(to)
@@ -138,7 +138,7 @@ fn aborts_if_config_check_fails() {
 fn aborts_if_peer_cannot_take_over() {
     let node = TestNode::new();
     for instance in ["a", "b"] {
-        fs::write(node.path(instance).join("admin.sock.away"), "").unwrap();
+        fs::write(node.path(instance).join("admin.sock.down"), "").unwrap();
     }
     let (ok, output) = node.upgrade(&node.write_stub("new", ""));
     assert!(!ok && output.contains("a was not touched, because b could not take over"), "{output}");

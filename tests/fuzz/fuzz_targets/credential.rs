@@ -18,17 +18,17 @@ fuzz_target!(|data: &[u8]| {
     let Some((head, body)) = parse(data) else { return };
     for form in forms() {
         let file = if matches!(form, CredentialForm::Sigv4 { .. }) { KEYS } else { TEXT };
-        let Ok(held) = Credential::parse("key", file.as_bytes()) else { return };
-        let injection = Injection { credential: &held, form: &form, now: SystemTime::UNIX_EPOCH };
+        let Ok(credential) = Credential::parse("key", file.as_bytes()) else { return };
+        let injection = Injection { credential: &credential, form: &form, now: SystemTime::UNIX_EPOCH };
         let mut head = head.clone();
-        let Ok(todo) = injection.apply(&mut head) else { continue };
+        let Ok(action) = injection.apply(&mut head) else { continue };
         assert_eq!(find_in_head(&head), None, "{form:?}");
-        match todo {
+        match action {
             BodyAction::Substitute(kind) => {
-                if let Ok(filled) = injection.substitute_body(&mut head, kind, body.to_vec(), 1 << 20) {
+                if let Ok(substituted) = injection.substitute_body(&mut head, kind, body.to_vec(), 1 << 20) {
                     assert_eq!(
-                        injection.substitute_body(&mut head, kind, filled.to_vec(), 1 << 20).as_ref(),
-                        Ok(&filled)
+                        injection.substitute_body(&mut head, kind, substituted.to_vec(), 1 << 20).as_ref(),
+                        Ok(&substituted)
                     );
                 }
             }

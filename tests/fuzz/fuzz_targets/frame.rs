@@ -7,9 +7,9 @@ use nova_proto::frame::{HEADER_LEN, MAX_PAYLOAD, Record};
 
 fuzz_target!(|data: &[u8]| {
     let mut rest = data;
-    while let Some((head, after)) = rest.split_first_chunk::<HEADER_LEN>() {
-        let Ok(record) = Record::parse(*head) else { return };
-        assert_eq!(record.encode(), *head);
+    while let Some((header, after)) = rest.split_first_chunk::<HEADER_LEN>() {
+        let Ok(record) = Record::parse(*header) else { return };
+        assert_eq!(record.encode(), *header);
         let payload = if let Record::Data(length) = record { length } else { 0 };
         assert!(payload <= MAX_PAYLOAD);
         rest = after.get(payload..).unwrap_or(&[]);

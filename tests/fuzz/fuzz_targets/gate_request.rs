@@ -6,9 +6,9 @@ use libfuzzer_sys::fuzz_target;
 use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, RejectReason, escape_target};
 
 fuzz_target!(|data: &[u8]| {
-    let Some((&cut, input)) = data.split_first() else { return };
-    assert_eq!(run(input, usize::from(cut).max(1)), run(input, usize::MAX));
-    heads_end_where_httparse_says(input);
+    let Some((&chunk_size, input)) = data.split_first() else { return };
+    assert_eq!(run(input, usize::from(chunk_size).max(1)), run(input, usize::MAX));
+    check_against_httparse(input);
 });
 
 fn run(input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
@@ -30,7 +30,7 @@ fn run(input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
     (released, None)
 }
 
-fn heads_end_where_httparse_says(input: &[u8]) {
+fn check_against_httparse(input: &[u8]) {
     let mut gate = Gate::requests(MessageLimits::default());
     let mut offset = 0;
     while let Ok(step) = gate.step(&input[offset..]) {

@@ -7,11 +7,11 @@ use libfuzzer_sys::fuzz_target;
 use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
 
 fuzz_target!(|data: &[u8]| {
-    let [cut, asked, input @ ..] = data else { return };
-    let asked =
-        [RequestKind::Plain, RequestKind::Head, RequestKind::Connect, RequestKind::Upgrade][usize::from(asked % 4)];
-    assert_eq!(run(asked, input, usize::from(*cut).max(1)), run(asked, input, usize::MAX));
-    heads_end_where_httparse_says(asked, input);
+    let [chunk_size, request_kind, input @ ..] = data else { return };
+    let request_kind = [RequestKind::Plain, RequestKind::Head, RequestKind::Connect, RequestKind::Upgrade]
+        [usize::from(request_kind % 4)];
+    assert_eq!(run(request_kind, input, usize::from(*chunk_size).max(1)), run(request_kind, input, usize::MAX));
+    check_against_httparse(request_kind, input);
 });
 
 fn gate(request_kind: RequestKind) -> Gate {
@@ -35,7 +35,7 @@ fn run(request_kind: RequestKind, input: &[u8], chunk_size: usize) -> (usize, Op
     (released, None)
 }
 
-fn heads_end_where_httparse_says(request_kind: RequestKind, input: &[u8]) {
+fn check_against_httparse(request_kind: RequestKind, input: &[u8]) {
     let mut gate = gate(request_kind);
     let mut offset = 0;
     while let Ok(step) = gate.step(&input[offset..]) {

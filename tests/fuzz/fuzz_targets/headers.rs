@@ -11,16 +11,16 @@ use nova_supervisor::protocol::headers::{
 fuzz_target!(|data: &[u8]| {
     let headers = parse(data);
     let mut request = headers.clone();
-    let ours = HeaderValue::from_static("ours");
+    let identity = HeaderValue::from_static("identity");
     strip_request_headers(&mut request);
-    assert!(request.keys().all(|name| !speaks_for_us(name)));
-    set_identity(&mut request, &ours, &ours);
-    assert!([XFCC, XFF].iter().all(|name| request.get_all(name).iter().eq([&ours])));
-    let (mut answer, mut trailers) = (headers.clone(), headers);
-    strip_response_headers(&mut answer);
-    assert!(answer.keys().all(|name| !folded(name).starts_with("x-nova-") && folded(name) != XFCC.as_str()));
+    assert!(request.keys().all(|name| !is_reserved(name)));
+    set_identity(&mut request, &identity, &identity);
+    assert!([XFCC, XFF].iter().all(|name| request.get_all(name).iter().eq([&identity])));
+    let (mut response, mut trailers) = (headers.clone(), headers);
+    strip_response_headers(&mut response);
+    assert!(response.keys().all(|name| !normalize(name).starts_with("x-nova-") && normalize(name) != XFCC.as_str()));
     strip_trailers(&mut trailers);
-    assert!(trailers.keys().all(|name| !speaks_for_us(name)));
+    assert!(trailers.keys().all(|name| !is_reserved(name)));
 });
 
 /// Parses `name: value` lines, skipping invalid ones.
@@ -37,13 +37,13 @@ fn parse(data: &[u8]) -> HeaderMap {
     headers
 }
 
-fn speaks_for_us(name: &HeaderName) -> bool {
-    let name = folded(name);
+fn is_reserved(name: &HeaderName) -> bool {
+    let name = normalize(name);
     ["x-nova-", "x-spiffe-", "x-forwarded-", "client-cert", "proxy-"].iter().any(|prefix| name.starts_with(prefix))
         || ["forwarded", "spiffe-id", "x-real-ip", "connection", "upgrade"].contains(&&*name)
 }
 
 /// Normalizes a name like a CGI-style server, which maps all separators to the same character.
-fn folded(name: &HeaderName) -> String {
+fn normalize(name: &HeaderName) -> String {
     name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect()
 }

@@ -21,8 +21,8 @@ fuzz_target!(|data: &[u8]| {
     for prefix in ["", "/v1/orders/"] {
         let target = [prefix.as_bytes(), data].concat();
         let Ok(path) = CanonicalPath::parse(&target) else { continue };
-        let again = CanonicalPath::parse(path.path_and_query().as_bytes());
-        assert_eq!(again.as_ref(), Ok(&path));
+        let reparsed = CanonicalPath::parse(path.path_and_query().as_bytes());
+        assert_eq!(reparsed.as_ref(), Ok(&path));
         // The path must also be acceptable as seen by a server that treats encoded slashes as
         // separators.
         let separated = path.path().replace("%2F", "/");
@@ -31,14 +31,14 @@ fuzz_target!(|data: &[u8]| {
         assert!(path.path_and_query().bytes().all(|byte| byte.is_ascii_graphic()));
         if path.path().starts_with("/v1/orders/") {
             for (decodes, strip, backslash, merge) in SERVERS {
-                let seen = served(path.path(), decodes, strip, backslash, merge);
-                assert!(seen.starts_with("/v1/orders"), "{} became {seen}", path.path());
+                let resolved = resolve_like_server(path.path(), decodes, strip, backslash, merge);
+                assert!(resolved.starts_with("/v1/orders"), "{} became {resolved}", path.path());
             }
         }
     }
 });
 
-fn served(path: &str, decodes: usize, strip: bool, backslash: bool, merge: bool) -> String {
+fn resolve_like_server(path: &str, decodes: usize, strip: bool, backslash: bool, merge: bool) -> String {
     let bytes = (0..decodes).fold(path.as_bytes().to_vec(), |bytes, _| decode(&bytes));
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let text = if backslash { text.replace('\\', "/") } else { text };

@@ -11,8 +11,8 @@ fuzz_target!(|text: &str| {
     assert!(verify(text.as_bytes(), &VerifyKeys::default()).is_err());
     let _ = import("foreign", text, None);
     if let Ok(profile) = Profile::parse(text.as_bytes()) {
-        let again = Profile::parse(profile.to_json().as_bytes()).unwrap();
-        assert_eq!((&again, again.sha256()), (&profile, profile.sha256()));
+        let reparsed = Profile::parse(profile.to_json().as_bytes()).unwrap();
+        assert_eq!((&reparsed, reparsed.sha256()), (&profile, profile.sha256()));
         for arch in Arch::ALL {
             assert!(profile.plan(arch).filters.iter().all(|filter| filter.len() <= MAX_FILTER_INSTRUCTIONS * 8));
         }

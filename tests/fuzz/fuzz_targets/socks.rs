@@ -6,11 +6,11 @@ use libfuzzer_sys::fuzz_target;
 use nova_supervisor::protocol::socks5::{ParseStatus, parse_greeting, parse_request};
 
 fuzz_target!(|data: &[u8]| {
-    stays(parse_greeting, data);
-    stays(parse_request, data);
+    check_incremental(parse_greeting, data);
+    check_incremental(parse_request, data);
 });
 
-fn stays<T: PartialEq + std::fmt::Debug>(parse: impl Fn(&[u8]) -> ParseStatus<T>, data: &[u8]) {
+fn check_incremental<T: PartialEq + std::fmt::Debug>(parse: impl Fn(&[u8]) -> ParseStatus<T>, data: &[u8]) {
     let mut len = 0;
     while let Some(bytes) = data.get(..len) {
         match parse(bytes) {

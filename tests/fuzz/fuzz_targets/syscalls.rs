@@ -6,13 +6,13 @@ use libfuzzer_sys::fuzz_target;
 use nova_proto::syscalls::{HEADER_LEN, SyscallRequest, SyscallResponse, parse_header};
 
 fuzz_target!(|data: &[u8]| {
-    let Some((head, rest)) = data.split_first_chunk::<HEADER_LEN>() else { return };
-    let Some(message) = parse_header(*head).ok().and_then(|length| rest.get(..length)) else { return };
-    let whole = &data[..HEADER_LEN + message.len()];
-    if let Ok(question) = SyscallRequest::decode(message) {
-        assert_eq!(question.encode(), whole);
+    let Some((header, rest)) = data.split_first_chunk::<HEADER_LEN>() else { return };
+    let Some(message) = parse_header(*header).ok().and_then(|length| rest.get(..length)) else { return };
+    let encoded = &data[..HEADER_LEN + message.len()];
+    if let Ok(request) = SyscallRequest::decode(message) {
+        assert_eq!(request.encode(), encoded);
     }
-    if let Ok(answer) = SyscallResponse::decode(message) {
-        assert_eq!(answer.encode(), whole);
+    if let Ok(response) = SyscallResponse::decode(message) {
+        assert_eq!(response.encode(), encoded);
     }
 });

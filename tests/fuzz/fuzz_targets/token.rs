@@ -6,8 +6,8 @@ use libfuzzer_sys::fuzz_target;
 use nova_supervisor::jwt::{KeySet, MAX_TOKEN_LEN, UnverifiedToken};
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Ok(peeked) = UnverifiedToken::parse(bytes) {
-        assert!(bytes.len() <= MAX_TOKEN_LEN && peeked.algorithm.len() <= bytes.len());
+    if let Ok(token) = UnverifiedToken::parse(bytes) {
+        assert!(bytes.len() <= MAX_TOKEN_LEN && token.algorithm.len() <= bytes.len());
     }
     let _ = KeySet::parse("fuzz", bytes);
 });

@@ -45,21 +45,21 @@ impl Session {
 
     pub async fn send_with_revision(&mut self, revision: u64, epoch: u64, op: Op) {
         self.revision = revision;
-        self.update(proto::EndpointUpdate { op: Some(op), revision, epoch, live_slots: 0 }).await;
+        self.send_update(proto::EndpointUpdate { op: Some(op), revision, epoch, live_slots: 0 }).await;
     }
 
     /// Sends `op` with the next revision and the given number of live supervisors.
     pub async fn send_with_live_slots(&mut self, live_slots: u32, op: Op) {
         self.revision += 1;
-        self.update(proto::EndpointUpdate { op: Some(op), revision: self.revision, epoch: 1, live_slots }).await;
+        self.send_update(proto::EndpointUpdate { op: Some(op), revision: self.revision, epoch: 1, live_slots }).await;
     }
 
-    async fn update(&self, update: proto::EndpointUpdate) {
+    async fn send_update(&self, update: proto::EndpointUpdate) {
         self.updates.send(Ok(update)).await.unwrap();
     }
 
     /// Waits until a pod generation reports `phase`, and returns that status.
-    pub async fn phase(&mut self, pod: &str, generation: u64, phase: proto::Phase) -> proto::EndpointStatus {
+    pub async fn wait_for_phase(&mut self, pod: &str, generation: u64, phase: proto::Phase) -> proto::EndpointStatus {
         let mut received = Vec::new();
         loop {
             let next = tokio::time::timeout(SESSION_TIMEOUT, self.next());

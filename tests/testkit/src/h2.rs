@@ -94,7 +94,7 @@ impl<S: Read + Write> H2Conn<S> {
     /// Starts a client with these settings.
     pub fn client_with(io: S, settings: &[(u16, u32)]) -> Self {
         let mut h2 = Self::from_raw(io);
-        h2.bytes(PREFACE);
+        h2.send_raw(PREFACE);
         h2.settings(settings);
         h2
     }
@@ -114,7 +114,7 @@ impl<S: Read + Write> H2Conn<S> {
         Ok(h2)
     }
 
-    pub fn bytes(&mut self, bytes: &[u8]) {
+    pub fn send_raw(&mut self, bytes: &[u8]) {
         self.try_send_raw(bytes).unwrap();
     }
 
@@ -124,7 +124,7 @@ impl<S: Read + Write> H2Conn<S> {
     }
 
     pub fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        self.bytes(&encode_frame(kind, flags, stream, payload));
+        self.send_raw(&encode_frame(kind, flags, stream, payload));
     }
 
     pub fn settings(&mut self, settings: &[(u16, u32)]) {

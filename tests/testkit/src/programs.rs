@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-pub use crate::paths::clients_dir as sources;
+pub use crate::paths::clients_dir;
 
 /// Upper bound on a client's run time, including compilation.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -41,14 +41,14 @@ pub fn python_with(library: &str) -> PathBuf {
 /// Returns a command that runs one of the test client scripts with `interpreter`.
 pub fn script(interpreter: &Path, file: &str) -> Command {
     let mut command = Command::new(interpreter);
-    command.arg(sources().join(file));
+    command.arg(clients_dir().join(file));
     command
 }
 
 /// Returns a command that runs a Java test client from source, with the JVM tuned for fast startup.
 pub fn java_program(java: &Path, options: &[String], file: &str) -> Command {
     let mut command = Command::new(java);
-    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]).args(options).arg(sources().join(file));
+    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]).args(options).arg(clients_dir().join(file));
     command
 }
 

@@ -96,7 +96,7 @@ impl Spire {
     }
 
     /// Registers a workload, with an SVID lifetime of `ttl` seconds.
-    pub fn workload(&self, workload: &str, pod: &str, ttl: u32) {
+    pub fn register_workload(&self, workload: &str, pod: &str, ttl: u32) {
         self.register("create", workload, (&format!("/t/t/w/{workload}"), &format!("nova:pod_uid:{pod}")), ttl, &[]);
     }
 

@@ -36,7 +36,7 @@ pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Rece
         if let Some(problem) = log.write() {
             let LogDescription { name, impact } = description;
             tracing::error!(
-                %problem,
+                error = %problem,
                 "{name} cannot be written: {impact}; free up disk space or grant this user write access to \
                  its directory"
             );

@@ -12,12 +12,12 @@ use super::fixture::{FS_GROUP, POD_A, TestNode};
 async fn rejects_invalid_volume_with_remedy() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
-    let error = driver.node_publish_volume(node.volume(POD_A, "uds", "")).await.unwrap_err();
+    let error = driver.node_publish_volume(node.publish_request(POD_A, "uds", "")).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
     assert!(error.message().contains("set `securityContext.fsGroup` in its spec"), "{error}");
-    let mut readonly = node.volume(POD_A, "uds", FS_GROUP);
+    let mut readonly = node.publish_request(POD_A, "uds", FS_GROUP);
     readonly.readonly = true;
-    let mut traversal = node.volume(POD_A, "uds", FS_GROUP);
+    let mut traversal = node.publish_request(POD_A, "uds", FS_GROUP);
     traversal.target_path = node.path("k/pods/../../uds").display().to_string();
     for request in [readonly, traversal] {
         assert_eq!(driver.node_publish_volume(request).await.unwrap_err().code(), Code::InvalidArgument);

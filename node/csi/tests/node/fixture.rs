@@ -159,7 +159,7 @@ impl TestNode {
     }
 
     /// Builds the kubelet's publish request for a pod whose `fsGroup` is `group`.
-    pub(crate) fn volume(&self, pod: &str, volume: &str, group: &str) -> NodePublishVolumeRequest {
+    pub(crate) fn publish_request(&self, pod: &str, volume: &str, group: &str) -> NodePublishVolumeRequest {
         let target = self.target(pod, volume);
         fs::create_dir_all(target.parent().unwrap()).unwrap();
         let mount = MountVolume { volume_mount_group: group.to_owned(), ..MountVolume::default() };

@@ -38,7 +38,7 @@ fn mount_foreign(fs_type: &str, path: &Path) {
 async fn mounts_bounded_nosymfollow_tmpfs() {
     let node = TestNode::with_mounts();
     let (dir, target) = (node.pod_dir(POD_A), node.target(POD_A, "uds"));
-    node.node_client().await.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    node.node_client().await.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     let mounts = node.mounts();
     assert_eq!(mounts.len(), 2, "{mounts:?}");
     for path in [&dir, &target] {
@@ -72,7 +72,7 @@ async fn mounts_bounded_nosymfollow_tmpfs() {
 #[ignore = "root: needs root"]
 async fn blocks_devices_exec_and_hard_links() {
     let node = TestNode::with_mounts();
-    node.node_client().await.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    node.node_client().await.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     let dir = node.pod_dir(POD_A);
     let stat = |name: &str| fs::metadata(dir.join(name)).unwrap();
     assert_eq!((stat("").uid(), stat("").gid(), stat("").mode() & 0o7777), (0, 65532, 0o2770));
@@ -94,7 +94,7 @@ async fn full_volume_affects_no_socket() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
     for pod in [POD_A, POD_B] {
-        driver.node_publish_volume(node.volume(pod, "uds", FS_GROUP)).await.unwrap();
+        driver.node_publish_volume(node.publish_request(pod, "uds", FS_GROUP)).await.unwrap();
     }
     let (dir, other) = (node.pod_dir(POD_A), node.pod_dir(POD_B));
     let _app = UnixListener::bind(dir.join("app.sock")).unwrap();
@@ -112,7 +112,7 @@ async fn full_volume_affects_no_socket() {
 async fn publish_and_unpublish_are_idempotent() {
     let mut node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     let before = node.mounts();
     let _app = UnixListener::bind(node.target(POD_A, "uds").join("app.sock")).unwrap();
     for round in 0..10 {
@@ -124,11 +124,11 @@ async fn publish_and_unpublish_are_idempotent() {
             node.start_driver();
             driver = node.node_client().await;
         }
-        driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+        driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     }
     assert_eq!(node.mounts(), before);
     UnixStream::connect(node.pod_dir(POD_A).join("app.sock")).unwrap();
-    let error = driver.node_publish_volume(node.volume(POD_A, "uds", "1000")).await.unwrap_err();
+    let error = driver.node_publish_volume(node.publish_request(POD_A, "uds", "1000")).await.unwrap_err();
     assert_eq!(error.code(), Code::AlreadyExists, "{error}");
     for _ in 0..2 {
         driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.unwrap();
@@ -143,7 +143,7 @@ async fn unpublishes_busy_or_lost_volume() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
     let (dir, target) = (node.pod_dir(POD_A), node.target(POD_A, "uds"));
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     mount(Some(&dir), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
     let open_files = [File::open(&dir).unwrap(), File::open(&target).unwrap()];
     driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.unwrap();
@@ -153,13 +153,13 @@ async fn unpublishes_busy_or_lost_volume() {
 
     // Simulate a reboot: the kubelet still tracks the volume, but its mounts and directory are
     // gone.
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     for path in [&target, &dir] {
         umount2(path, MntFlags::empty()).unwrap();
     }
     fs::remove_dir_all(node.path("uds")).unwrap();
     driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.unwrap();
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
 
     let request = NodeUnpublishVolumeRequest { volume_id: "x".to_owned(), target_path: "/etc".to_owned() };
     let error = driver.node_unpublish_volume(request).await.unwrap_err();
@@ -173,17 +173,17 @@ async fn never_uses_foreign_mounts() {
     let mut driver = node.node_client().await;
     mount_foreign("tmpfs", &node.pod_dir(POD_A));
     VolumeProvisioner::verify(File::open(node.pod_dir(POD_A)).unwrap().as_fd()).unwrap_err();
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     let mounts = node.mounts();
     let [entry] = mounts_at(&mounts, &node.pod_dir(POD_A))[..] else { panic!("{mounts:?}") };
     assert!(entry.flags.contains("nosymfollow"), "{entry:?}");
     VolumeProvisioner::verify(File::open(node.pod_dir(POD_A)).unwrap().as_fd()).unwrap();
 
     mount_foreign("ramfs", &node.pod_dir(POD_B));
-    let error = driver.node_publish_volume(node.volume(POD_B, "uds", FS_GROUP)).await.unwrap_err();
+    let error = driver.node_publish_volume(node.publish_request(POD_B, "uds", FS_GROUP)).await.unwrap_err();
     assert_eq!(error.code(), Code::AlreadyExists, "{error}");
     mount_foreign("ramfs", &node.target(POD_C, "uds"));
-    let error = driver.node_publish_volume(node.volume(POD_C, "uds", FS_GROUP)).await.unwrap_err();
+    let error = driver.node_publish_volume(node.publish_request(POD_C, "uds", FS_GROUP)).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
     assert!(!node.pod_dir(POD_C).exists());
 }
@@ -193,9 +193,9 @@ async fn never_uses_foreign_mounts() {
 async fn rejects_second_volume() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
-    driver.node_publish_volume(node.volume(POD_A, "uds", FS_GROUP)).await.unwrap();
+    driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     let before = node.mounts();
-    let error = driver.node_publish_volume(node.volume(POD_A, "more", FS_GROUP)).await.unwrap_err();
+    let error = driver.node_publish_volume(node.publish_request(POD_A, "more", FS_GROUP)).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(error.message().contains("mount that one in each container"), "{error}");
     driver.node_unpublish_volume(node.unpublish_request(POD_A, "more")).await.unwrap();
@@ -211,7 +211,7 @@ async fn concurrent_calls_leak_no_mounts() {
     let mut calls = JoinSet::new();
     for _ in 0..5 {
         for pod in &pods {
-            let (publish, unpublish) = (node.volume(pod, "uds", FS_GROUP), node.unpublish_request(pod, "uds"));
+            let (publish, unpublish) = (node.publish_request(pod, "uds", FS_GROUP), node.unpublish_request(pod, "uds"));
             let (mut publisher, mut unpublisher) = (driver.clone(), driver.clone());
             calls.spawn(async move { publisher.node_publish_volume(publish).await.map(drop) });
             calls.spawn(async move { unpublisher.node_unpublish_volume(unpublish).await.map(drop) });

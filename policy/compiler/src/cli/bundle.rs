@@ -144,9 +144,9 @@ pub(super) struct VerifyArgs {
 
 pub(super) fn run(command: BundleCommand) -> anyhow::Result<ExitCode> {
     match command {
-        BundleCommand::Build(build) => self::build(&build),
-        BundleCommand::Sign(sign) => self::sign(&sign),
-        BundleCommand::Verify(verify) => self::check(&verify),
+        BundleCommand::Build(args) => build(&args),
+        BundleCommand::Sign(args) => sign(&args),
+        BundleCommand::Verify(args) => run_verify(&args),
         BundleCommand::Inspect { file } => {
             println!("{}", serde_json::to_string_pretty(&nova_bundle::inspect(&files::read(&file)?)?)?);
             Ok(ExitCode::SUCCESS)
@@ -154,15 +154,15 @@ pub(super) fn run(command: BundleCommand) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn build(build: &BuildArgs) -> anyhow::Result<ExitCode> {
-    let signer = &build.signer;
-    let data = match build.sources.compile_for(&build.node)? {
+fn build(args: &BuildArgs) -> anyhow::Result<ExitCode> {
+    let signer = &args.signer;
+    let data = match args.sources.compile_for(&args.node)? {
         Ok(data) => data,
         Err(report) => return Ok(sources::print_diagnostics(&report)),
     };
-    let data = match &build.only {
+    let data = match &args.only {
         Some(workload) if !data.workloads.contains_key(workload.as_str()) => {
-            anyhow::bail!("workload {workload} is not placed on node {}: check --only and --node", build.node)
+            anyhow::bail!("workload {workload} is not placed on node {}: check --only and --node", args.node)
         }
         Some(workload) => data.restrict_to(workload.as_str()),
         None => data,
@@ -171,15 +171,15 @@ fn build(build: &BuildArgs) -> anyhow::Result<ExitCode> {
     let options = PublishOptions {
         key: &key,
         key_id: &signer.key_id,
-        serial: resolve_serial(&build.serial, &signer.output)?,
+        serial: resolve_serial(&args.serial, &signer.output)?,
         now: time::now(),
         expires_in: signer.expires,
     };
-    let bytes = build_bundle_with_engine(&data, build.engine.into(), &options)?;
+    let bytes = build_bundle_with_engine(&data, args.engine.into(), &options)?;
     let self_test = Policy::load(nova_engine::dangerous_unverified(&bytes)?).and_then(|policy| policy.self_test());
     self_test.context("bundle failed its self-test and was not written")?;
     files::write(&signer.output, &bytes)?;
-    signer.print_summary(&format!("{}@{}: {} bytes", build.node, options.serial, bytes.len()));
+    signer.print_summary(&format!("{}@{}: {} bytes", args.node, options.serial, bytes.len()));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -202,27 +202,27 @@ fn resolve_serial(text: &str, output: &Path) -> anyhow::Result<u64> {
     Ok(time::now_ms().max(previous_serial.saturating_add(1)))
 }
 
-fn sign(sign: &SignArgs) -> anyhow::Result<ExitCode> {
-    let signer = &sign.signer;
+fn sign(args: &SignArgs) -> anyhow::Result<ExitCode> {
+    let signer = &args.signer;
     let mut entries = BTreeMap::new();
-    collect_files(&sign.dir, "", &mut entries)?;
+    collect_files(&args.dir, "", &mut entries)?;
     entries.remove(".signatures.json");
     anyhow::ensure!(
         entries.contains_key(".manifest"),
         "{} has no .manifest, so it is not a bundle: specify a directory with unpacked `opa build` output",
-        sign.dir.display()
+        args.dir.display()
     );
     let key = SigningKey::from_file(&signer.key)?;
     let now = time::now();
     let claims = Claims {
         key_id: &signer.key_id,
-        scope: &sign.scope,
+        scope: &args.scope,
         issued_at: now,
         expires: Some(now.saturating_add(signer.expires)),
     };
     let bytes = nova_bundle::build(&entries, &key, &claims)?;
     // Do not write a bundle that every node would reject.
-    nova_engine::dangerous_unverified(&bytes).with_context(|| sign.dir.display().to_string())?;
+    nova_engine::dangerous_unverified(&bytes).with_context(|| args.dir.display().to_string())?;
     files::write(&signer.output, &bytes)?;
     signer.print_summary(&format!("{} files", entries.len()));
     Ok(ExitCode::SUCCESS)
@@ -256,22 +256,22 @@ fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8
     Ok(())
 }
 
-fn check(check: &VerifyArgs) -> anyhow::Result<ExitCode> {
-    let keys = VerifyKeys::from_json(&files::read_text(&check.keys)?)?;
+fn run_verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
+    let keys = VerifyKeys::from_json(&files::read_text(&args.keys)?)?;
     let options = VerifyOptions {
         keys: &keys,
-        key_id: check.key_id.as_deref().filter(|id| !id.is_empty()),
-        scope: &check.scope,
-        now: check.now.unwrap_or_else(time::now),
+        key_id: args.key_id.as_deref().filter(|id| !id.is_empty()),
+        scope: &args.scope,
+        now: args.now.unwrap_or_else(time::now),
         stale_grace: 0,
-        newer_than: check.newer_than,
+        newer_than: args.newer_than,
     };
-    let bundle = match verify(&files::read(&check.file)?, &options) {
+    let bundle = match verify(&files::read(&args.file)?, &options) {
         Ok(bundle) => bundle,
         Err(error) => return print_rejection(error.reason(), &error),
     };
     let summary = acceptance_json(&bundle);
-    let self_test = check.self_test.then(|| Policy::load(bundle).and_then(|policy| policy.self_test()));
+    let self_test = args.self_test.then(|| Policy::load(bundle).and_then(|policy| policy.self_test()));
     if let Some(Err(error)) = self_test {
         return print_rejection(error.reason(), &error);
     }

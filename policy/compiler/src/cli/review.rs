@@ -76,15 +76,15 @@ struct ComparisonOutcome {
     verified: bool,
 }
 
-pub(super) fn review(review: &ReviewArgs) -> anyhow::Result<ExitCode> {
-    if review.approval.is_some() {
-        review.change.require_keys()?;
+pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
+    if args.approval.is_some() {
+        args.change.require_keys()?;
     }
-    let ComparisonOutcome { comparison, next, verified } = match review.change.compare(review.key_id.as_deref())? {
+    let ComparisonOutcome { comparison, next, verified } = match args.change.compare(args.key_id.as_deref())? {
         Ok(outcome) => outcome,
         Err(rejection) => return Ok(rejection.print()),
     };
-    let approved = match (&review.approval, &review.approvers) {
+    let approved = match (&args.approval, &args.approvers) {
         (Some(approval), Some(approvers)) if comparison.needs_approval() => {
             let approvers = VerifyKeys::from_json(&files::read_text(approvers)?)?;
             let approval: Result<Approval, _> = serde_json::from_str(&files::read_text(approval)?);
@@ -101,7 +101,7 @@ pub(super) fn review(review: &ReviewArgs) -> anyhow::Result<ExitCode> {
         None if !comparison.needs_approval() => Some("auto"),
         _ => None,
     };
-    if review.json {
+    if args.json {
         let approval_error = approved.as_ref().and_then(|approved| approved.as_ref().err());
         let approval_error =
             approval_error.map(|(reason, message)| serde_json::json!({ "reason": reason, "message": message }));
@@ -142,18 +142,18 @@ fn print_risks(comparison: &Comparison, approver: Option<&str>) {
     }
 }
 
-pub(super) fn approve(approve: &ApproveArgs) -> anyhow::Result<ExitCode> {
-    approve.change.require_keys()?;
-    let ComparisonOutcome { comparison, next, .. } = match approve.change.compare(None)? {
+pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
+    args.change.require_keys()?;
+    let ComparisonOutcome { comparison, next, .. } = match args.change.compare(None)? {
         Ok(outcome) => outcome,
         Err(rejection) => return Ok(rejection.print()),
     };
-    let id = approve.key_id.as_str();
-    let key = SigningKey::from_file(&approve.key)?;
+    let id = args.key_id.as_str();
+    let key = SigningKey::from_file(&args.key)?;
     match review::approve(&comparison, &next, &key, id) {
         Ok(approval) => {
-            files::write(&approve.output, serde_json::to_string_pretty(&approval)?.as_bytes())?;
-            if !files::is_stdio(&approve.output) {
+            files::write(&args.output, serde_json::to_string_pretty(&approval)?.as_bytes())?;
+            if !files::is_stdio(&args.output) {
                 print_risks(&comparison, Some(id));
             }
             Ok(ExitCode::SUCCESS)

@@ -34,7 +34,7 @@ pub(super) fn resolve_rules<'a>(rules: &'a RuleSet, table: &'a Table, report: &m
     let (mut pairs, mut bytes) = (0usize, 0usize);
     let mut resolved_rules = Vec::new();
     for (rank, rule) in (0u32..).zip(&rules.rules) {
-        let resolved = resolver.rule(rule, rank);
+        let resolved = resolver.resolve_rule(rule, rank);
         let count = resolved.sources.len().max(1).saturating_mul(resolved.targets.len().max(1));
         pairs = pairs.saturating_add(count);
         bytes = bytes.saturating_add(count.saturating_mul(estimate_entry_size(rule)));
@@ -88,10 +88,10 @@ impl<'a> Resolver<'a, '_> {
         }
     }
 
-    fn rule(&mut self, rule: &'a Rule, rank: u32) -> Resolved<'a> {
+    fn resolve_rule(&mut self, rule: &'a Rule, rank: u32) -> Resolved<'a> {
         let sources = match &rule.from {
-            Source::Workload(id) => self.workload(rule, id.as_str(), "from"),
-            Source::Labels(labels) => self.labels(rule, labels, "from"),
+            Source::Workload(id) => self.resolve_workload(rule, id.as_str(), "from"),
+            Source::Labels(labels) => self.resolve_labels(rule, labels, "from"),
             Source::Range(_) | Source::Token(_) => Vec::new(),
             Source::External { name, .. } => {
                 let is_local = matches!(name, PeerPattern::Uri(uri) if !is_foreign_uri(uri, &self.table.trust_domain));
@@ -106,8 +106,10 @@ impl<'a> Resolver<'a, '_> {
             }
         };
         let (found, port) = match &rule.to {
-            Destination::Workload { workload, port } => (self.workload(rule, workload.as_str(), "to"), Some(port)),
-            Destination::Labels { labels, port } => (self.labels(rule, labels, "to"), Some(port)),
+            Destination::Workload { workload, port } => {
+                (self.resolve_workload(rule, workload.as_str(), "to"), Some(port))
+            }
+            Destination::Labels { labels, port } => (self.resolve_labels(rule, labels, "to"), Some(port)),
             Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => (Vec::new(), None),
         };
         let mut targets = Vec::new();
@@ -125,7 +127,7 @@ impl<'a> Resolver<'a, '_> {
         Resolved { rule, rank, sources, targets }
     }
 
-    fn workload(&mut self, rule: &Rule, id: &str, side: &str) -> Vec<&'a Workload> {
+    fn resolve_workload(&mut self, rule: &Rule, id: &str, side: &str) -> Vec<&'a Workload> {
         let known = self.by_tenant.get(rule.tenant.as_str());
         if let Some(workload) = known.and_then(|workloads| workloads.get(id)) {
             return vec![workload];
@@ -140,7 +142,7 @@ impl<'a> Resolver<'a, '_> {
         Vec::new()
     }
 
-    fn labels(&mut self, rule: &Rule, labels: &BTreeMap<String, String>, side: &str) -> Vec<&'a Workload> {
+    fn resolve_labels(&mut self, rule: &Rule, labels: &BTreeMap<String, String>, side: &str) -> Vec<&'a Workload> {
         let has_labels =
             |workload: &&'a Workload| labels.iter().all(|(name, value)| workload.labels.get(name) == Some(value));
         // Start from the rarest label and filter by the others.

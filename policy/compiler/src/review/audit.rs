@@ -1,7 +1,7 @@
 //! Reviews changes to audit mode. A pair allows would-be denials only if all of its rules do,
 //! including those of covering patterns.
 
-use nova_engine::risk::{Kind, RiskSet};
+use nova_engine::risk::{RiskKind, RiskSet};
 
 use super::compare::{Pairs, covering_rules, patterns};
 use super::cover::format_pair;
@@ -41,7 +41,7 @@ fn compare_rules(label: &str, before: Option<&Pair>, after: &Pair, risks: &mut R
     let describe = |on: bool| if on { "audit mode" } else { "enforced" };
     let Some(before) = before else {
         for rule in after.rules.iter().filter(|rule| rule.audit) {
-            risks.add(Kind::NewAuditPair, label, &rule.id, "(covered by a wider pair)", describe(true));
+            risks.add(RiskKind::NewAuditPair, label, &rule.id, "(covered by a wider pair)", describe(true));
         }
         return;
     };
@@ -53,7 +53,7 @@ fn compare_rules(label: &str, before: Option<&Pair>, after: &Pair, risks: &mut R
             None => before.rules.iter().all(|live| live.audit),
         };
         if was_audit != rule.audit {
-            let kind = if rule.audit { Kind::AuditOn } else { Kind::AuditOff };
+            let kind = if rule.audit { RiskKind::AuditOn } else { RiskKind::AuditOff };
             risks.add(kind, label, &rule.id, describe(was_audit), describe(rule.audit));
         }
     }
@@ -61,7 +61,7 @@ fn compare_rules(label: &str, before: Option<&Pair>, after: &Pair, risks: &mut R
 
 /// Returns the risk, with before and after descriptions, if the set of callers whose would-be
 /// denials pass has changed.
-fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(Kind, &'static str, &'static str)> {
+fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(RiskKind, &'static str, &'static str)> {
     let describe = |passes: (bool, bool)| match passes {
         (true, _) => "would-be denials pass",
         (false, true) => "would-be denials of some callers pass",
@@ -70,8 +70,8 @@ fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(Kind, &'st
     let (old, new) = (audit_coverage(before), audit_coverage(after));
     match new.cmp(&old) {
         std::cmp::Ordering::Equal => None,
-        std::cmp::Ordering::Greater => Some((Kind::AuditOn, describe(old), describe(new))),
-        std::cmp::Ordering::Less => Some((Kind::AuditOff, describe(old), describe(new))),
+        std::cmp::Ordering::Greater => Some((RiskKind::AuditOn, describe(old), describe(new))),
+        std::cmp::Ordering::Less => Some((RiskKind::AuditOff, describe(old), describe(new))),
     }
 }
 

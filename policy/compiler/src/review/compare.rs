@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_engine::risk::{Kind, RiskSet, or_none};
+use nova_engine::risk::{RiskKind, RiskSet, or_none};
 
 use super::cover::{covers, format_pair};
 use super::flat::{DataPath, DisplayNames, FlatData, Pair, PairKey};
@@ -75,21 +75,22 @@ fn review_new_pair(scope: &DataPath, label: &str, pair: &Pair, names: &DisplayNa
             add(kind, label.to_owned());
         }
         if !rule.credential.is_empty() {
-            let kind = if egress && is_external { Kind::NewExternalCredential } else { Kind::CredentialChanged };
+            let kind =
+                if egress && is_external { RiskKind::NewExternalCredential } else { RiskKind::CredentialChanged };
             add(kind, rule.credential.clone());
         }
         match http {
-            Some(false) => add(Kind::NewTcpPeer, rule.methods_text()),
-            None if rule.l4 => add(Kind::NewTcpPeer, rule.methods_text()),
-            _ if rule.l4 => add(Kind::WildcardPath, rule.methods_text()),
+            Some(false) => add(RiskKind::NewTcpPeer, rule.methods_text()),
+            None if rule.l4 => add(RiskKind::NewTcpPeer, rule.methods_text()),
+            _ if rule.l4 => add(RiskKind::WildcardPath, rule.methods_text()),
             _ => {}
         }
         let wildcards: Vec<_> = rule.paths.iter().filter(|path| path.is_wildcard()).collect();
         if !wildcards.is_empty() && !rule.l4 {
-            add(Kind::WildcardPath, join(wildcards));
+            add(RiskKind::WildcardPath, join(wildcards));
         }
         if rule.audit {
-            add(Kind::NewAuditPair, "audit mode".to_owned());
+            add(RiskKind::NewAuditPair, "audit mode".to_owned());
         }
         for (kind, text) in rule.extra_permissions() {
             add(kind, text);
@@ -127,26 +128,26 @@ fn review_credential(label: &str, rule: &Grant, live_rules: &[&Grant], risks: &m
     let swapped = same.is_some_and(|live| live.credential != rule.credential);
     if swapped || (!rule.credential.is_empty() && !credentials.contains(rule.credential.as_str())) {
         let before = same.map_or_else(|| join(&credentials), |live| live.credential.clone());
-        risks.add(Kind::CredentialChanged, label, &rule.id, or_none(&before), or_none(&rule.credential));
+        risks.add(RiskKind::CredentialChanged, label, &rule.id, or_none(&before), or_none(&rule.credential));
     }
 }
 
 /// Returns the risks of granting methods and paths that `live_rules` do not, ignoring conditions.
-fn find_widenings(rule: &Grant, live_rules: &[&Grant]) -> Vec<(Kind, String, String)> {
+fn find_widenings(rule: &Grant, live_rules: &[&Grant]) -> Vec<(RiskKind, String, String)> {
     if live_rules.iter().any(|live| live.l4) {
         return Vec::new();
     }
     let paths = || join(live_rules.iter().flat_map(|live| &live.paths).map(ToString::to_string));
     if rule.l4 {
         let all = "no http block: every method and path, and opaque bytes".to_owned();
-        return vec![(Kind::HttpBlockDropped, paths(), all)];
+        return vec![(RiskKind::HttpBlockDropped, paths(), all)];
     }
     let mut widenings = Vec::new();
     let (old, new): (Vec<&str>, Vec<&str>) =
         rule.write_methods().into_iter().partition(|name| live_rules.iter().any(|live| live.has_method(name)));
     if !new.is_empty() {
         let before: BTreeSet<&String> = live_rules.iter().flat_map(|live| &live.methods).collect();
-        widenings.push((Kind::NewWriteMethod, join(before), rule.methods_text()));
+        widenings.push((RiskKind::NewWriteMethod, join(before), rule.methods_text()));
     }
     // Each write method must already have been allowed on the wildcard path, not just some method.
     let covered = |path| {
@@ -155,7 +156,7 @@ fn find_widenings(rule: &Grant, live_rules: &[&Grant]) -> Vec<(Kind, String, Str
     };
     let wildcards: Vec<_> = rule.paths.iter().filter(|path| path.is_wildcard() && !covered(path)).collect();
     if !wildcards.is_empty() {
-        widenings.push((Kind::WildcardPath, paths(), join(wildcards)));
+        widenings.push((RiskKind::WildcardPath, paths(), join(wildcards)));
     }
     widenings
 }
@@ -179,7 +180,7 @@ fn review_removals(label: &str, rules: &[Grant], remaining: &[&Grant], risks: &m
             } else {
                 join(remaining.iter().map(|next| &next.id))
             };
-            risks.add(Kind::RuleRemoved, label, &rule.id, format!("{}{paths}", rule.methods_text()), after);
+            risks.add(RiskKind::RuleRemoved, label, &rule.id, format!("{}{paths}", rule.methods_text()), after);
         }
     }
 }

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use nova_bundle::canonical::Json;
 use nova_engine::condition::{ConditionScope, FieldEffect, ReviewField, find_field};
 use nova_engine::path::{Ambiguity, CanonicalPath};
-use nova_engine::risk::Kind;
+use nova_engine::risk::RiskKind;
 
 use super::pattern::CompiledPattern;
 
@@ -145,7 +145,7 @@ impl Grant {
     }
 
     /// Returns a risk for each field in which `other` is more permissive.
-    pub(super) fn widenings<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (Kind, String, String)> + 'a {
+    pub(super) fn widenings<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (RiskKind, String, String)> + 'a {
         let names: BTreeSet<&String> = self.other_fields.keys().chain(other.other_fields.keys()).collect();
         names.into_iter().filter(move |name| !self.is_as_open_in(name, other)).map(move |name| {
             let text = |value: &String| format!("{name}: {value}");
@@ -155,7 +155,7 @@ impl Grant {
     }
 
     /// Returns a risk for each field that grants more than plain requests, for rules of a new pair.
-    pub(super) fn extra_permissions(&self) -> impl Iterator<Item = (Kind, String)> + '_ {
+    pub(super) fn extra_permissions(&self) -> impl Iterator<Item = (RiskKind, String)> + '_ {
         let grants_more = |name: &str| find_field(name).is_none_or(|(_, field)| field.effect == FieldEffect::Widens);
         let widening = self.other_fields.iter().filter(move |(name, _)| grants_more(name));
         widening.map(|(name, value)| (risk_kind(name), format!("{name}: {value}")))
@@ -181,8 +181,8 @@ impl Grant {
     }
 }
 
-fn risk_kind(field: &str) -> Kind {
-    find_field(field).map_or(Kind::UnknownDifference, |(_, field)| field.risk)
+fn risk_kind(field: &str) -> RiskKind {
+    find_field(field).map_or(RiskKind::UnknownDifference, |(_, field)| field.risk)
 }
 
 fn enabled_keys(map: &BTreeMap<String, Json>) -> Option<Vec<String>> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use nova_bundle::VerifiedBundle;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::input::{Direction, Input, Phase};
-use nova_engine::risk::{Kind, RiskSet};
+use nova_engine::risk::{RiskKind, RiskSet};
 use serde_json::Value;
 use thiserror::Error;
 
@@ -104,7 +104,7 @@ impl InUse {
             }
             let rule = old.as_ref().map(|old| old.rule_id.to_string()).unwrap_or_default();
             risks.add(
-                Kind::RuleRemoved,
+                RiskKind::RuleRemoved,
                 format_pair(input, names),
                 &rule,
                 describe_call(input),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_bundle::canonical::Json;
-use nova_engine::risk::{Kind, RiskSet};
+use nova_engine::risk::{RiskKind, RiskSet};
 
 use super::flat::{FlatData, data_path};
 use super::grant::join;
@@ -29,14 +29,14 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
                 // separately.
                 let in_both = [live, next].iter().all(|side| has_prefix(side, &["nova", "credentials", name]));
                 if in_both {
-                    report_change(Kind::CredentialDefinition, &parts[2..], before, after, risks);
+                    report_change(RiskKind::CredentialDefinition, &parts[2..], before, after, risks);
                 }
             }
             // Revoking a profile grants nothing, but undoing a revocation does.
             ["nova", "revoked_profiles"] if string_set(before).is_subset(&string_set(after)) => {}
-            ["nova", "schema"] => report_change(Kind::SchemaChanged, &parts, before, after, risks),
-            ["nova", "trust_domain"] => report_change(Kind::IdentityChanged, &parts, before, after, risks),
-            _ => report_change(Kind::UnknownDifference, &parts, before, after, risks),
+            ["nova", "schema"] => report_change(RiskKind::SchemaChanged, &parts, before, after, risks),
+            ["nova", "trust_domain"] => report_change(RiskKind::IdentityChanged, &parts, before, after, risks),
+            _ => report_change(RiskKind::UnknownDifference, &parts, before, after, risks),
         }
     }
     check_identities(live, next, risks);
@@ -46,7 +46,7 @@ fn string_set(list: Option<&Json>) -> BTreeSet<String> {
     if let Some(Json::Array(items)) = list { items.iter().map(Json::to_plain).collect() } else { BTreeSet::new() }
 }
 
-fn report_change(kind: Kind, path: &[&str], before: Option<&Json>, after: Option<&Json>, risks: &mut RiskSet) {
+fn report_change(kind: RiskKind, path: &[&str], before: Option<&Json>, after: Option<&Json>, risks: &mut RiskSet) {
     risks.add_if_changed(kind, &path.join("/"), "", before.map(Json::to_plain), after.map(Json::to_plain));
 }
 
@@ -62,16 +62,16 @@ fn compare_workload_field(
     let kind = match field {
         // Added and removed workloads are reviewed through their pairs.
         ["tenant" | "spiffe_id"] | ["labels" | "ports", ..] if !in_both => return,
-        ["tenant" | "spiffe_id"] => Kind::IdentityChanged,
-        ["labels", ..] => Kind::LabelsChanged,
+        ["tenant" | "spiffe_id"] => RiskKind::IdentityChanged,
+        ["labels", ..] => RiskKind::LabelsChanged,
         // An added or removed port only matters if a pair refers to it.
         ["ports", port, ..]
             if ![live, next].iter().all(|side| has_prefix(side, &["nova", "workloads", name, "ports", port])) =>
         {
             return;
         }
-        ["ports", ..] => Kind::PortChanged,
-        _ => Kind::UnknownDifference,
+        ["ports", ..] => RiskKind::PortChanged,
+        _ => RiskKind::UnknownDifference,
     };
     let path: Vec<&str> = std::iter::once(name).chain(field.iter().copied()).collect();
     report_change(kind, &path, before, after, risks);
@@ -87,7 +87,7 @@ fn compare_ca(name: &str, before: Option<&Json>, after: Option<&Json>, risks: &m
     let (old, new) = (fingerprints(before), fingerprints(after));
     if !new.is_subset(&old) {
         let old = if old.is_empty() { "(none)".to_owned() } else { join(old) };
-        risks.add(Kind::CaChanged, format!("CA {name}"), "", old, join(new));
+        risks.add(RiskKind::CaChanged, format!("CA {name}"), "", old, join(new));
     }
 }
 
@@ -113,13 +113,13 @@ fn check_identities(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
         owners.entry(id).or_default().push(name);
         let expected = format!("spiffe://{domain}/t/{tenant}/w/{name}");
         if *id != expected && !has_prefix(live, &["nova", "workloads", name]) {
-            risks.add(Kind::IdentityChanged, name.clone(), "", format!("usually {expected}"), id.clone());
+            risks.add(RiskKind::IdentityChanged, name.clone(), "", format!("usually {expected}"), id.clone());
         }
     }
     let before = workload_identities(live);
     for (id, owners) in owners.into_iter().filter(|(_, owners)| owners.len() > 1) {
         if owners.iter().any(|name| before.get(*name).is_none_or(|(_, old)| old != id)) {
-            risks.add(Kind::IdentityChanged, join(owners), "", "one identity each", id.clone());
+            risks.add(RiskKind::IdentityChanged, join(owners), "", "one identity each", id.clone());
         }
     }
 }

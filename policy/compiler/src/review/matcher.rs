@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use nova_bundle::canonical::Json;
-use nova_engine::risk::Kind;
+use nova_engine::risk::RiskKind;
 
 /// The remote side of a pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,12 +70,12 @@ impl Matcher {
     }
 
     /// Returns the risk of adding a pair with this matcher.
-    pub(super) fn risk(&self) -> Option<Kind> {
+    pub(super) fn risk(&self) -> Option<RiskKind> {
         match self {
-            Self::Suffix { .. } => Some(Kind::WildcardHost),
-            Self::PeerPrefix(_) | Self::PeerSuffix(_) => Some(Kind::WiderPeer),
-            Self::Range { .. } if self.is_pattern() => Some(Kind::WiderRange),
-            Self::Other => Some(Kind::UnknownDifference),
+            Self::Suffix { .. } => Some(RiskKind::WildcardHost),
+            Self::PeerPrefix(_) | Self::PeerSuffix(_) => Some(RiskKind::WiderPeer),
+            Self::Range { .. } if self.is_pattern() => Some(RiskKind::WiderRange),
+            Self::Other => Some(RiskKind::UnknownDifference),
             Self::Range { .. } | Self::Destination { .. } | Self::Peer(_) => None,
         }
     }

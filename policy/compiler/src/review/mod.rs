@@ -35,7 +35,7 @@ use thiserror::Error;
 
 pub use approval::{Approval, ApprovalError, Approved, approve, check};
 pub use in_use::{InUse, InUseError};
-pub use nova_engine::risk::{Kind, Risk};
+pub use nova_engine::risk::{Risk, RiskKind};
 
 /// An error comparing two bundles.
 #[derive(Debug, Error)]
@@ -175,10 +175,10 @@ fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut nova_
     let (before, after) = (file_hashes(live), file_hashes(next));
     let names: std::collections::BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     for name in names {
-        risks.add_if_changed(Kind::PolicyCode, name, "", before.get(name).cloned(), after.get(name).cloned());
+        risks.add_if_changed(RiskKind::PolicyCode, name, "", before.get(name).cloned(), after.get(name).cloned());
     }
     let (before, after) = (manifest_settings(live.manifest()), manifest_settings(next.manifest()));
-    risks.add_if_changed(Kind::PolicyCode, ".manifest", "", Some(before), Some(after));
+    risks.add_if_changed(RiskKind::PolicyCode, ".manifest", "", Some(before), Some(after));
 }
 
 /// Serializes the manifest without the fields that change on every publish.

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use nova_engine::condition;
 use nova_engine::condition::{ConditionScope, FieldEffect, ReviewField, StringSet};
 use nova_engine::path::Ambiguity;
-use nova_engine::risk::{Kind, RiskSet, or_none};
+use nova_engine::risk::{RiskKind, RiskSet, or_none};
 
 use super::compare::{covering_rules, patterns};
 use super::cover::format_pair;
@@ -87,7 +87,7 @@ fn compare_destination(pair_name: &str, old: &[&Grant], new: &[&Grant], findings
         if content(old) != content(new) {
             let text = format!("one of {} patterns", patterns.len());
             findings.add(
-                Kind::RuleOrder,
+                RiskKind::RuleOrder,
                 pair_name,
                 "",
                 text,
@@ -157,7 +157,7 @@ fn compare_sample(pair_name: &str, sample: &Sample<'_>, old: &[&Grant], new: &[&
     };
     if offers(old, new_winner) && offers(new, old_winner) {
         findings.add(
-            Kind::RuleOrder,
+            RiskKind::RuleOrder,
             pair_name,
             &new_winner.id,
             format!("{} first", old_winner.id),
@@ -167,7 +167,7 @@ fn compare_sample(pair_name: &str, sample: &Sample<'_>, old: &[&Grant], new: &[&
     }
     if old_winner.credential != new_winner.credential {
         findings.add(
-            Kind::CredentialChanged,
+            RiskKind::CredentialChanged,
             pair_name,
             &new_winner.id,
             or_none(&old_winner.credential),
@@ -181,7 +181,7 @@ fn compare_targets(pair_name: &str, old: &GrantTarget, new: &GrantTarget, findin
     let added: Vec<_> =
         new.addresses.iter().filter(|range| !old.addresses.iter().any(|existing| existing.contains(*range))).collect();
     if !added.is_empty() {
-        findings.add(Kind::WiderRange, pair_name, "", or_none(&join(&old.addresses)), join(added));
+        findings.add(RiskKind::WiderRange, pair_name, "", or_none(&join(&old.addresses)), join(added));
     }
     let names: BTreeSet<&String> = old.fields.keys().chain(new.fields.keys()).collect();
     for name in names.into_iter().filter(|name| old.fields.get(*name) != new.fields.get(*name)) {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_engine::risk::{Kind, RiskSet, or_none};
+use nova_engine::risk::{RiskKind, RiskSet, or_none};
 
 use super::flat::{DESTINATION_FIELDS, FlatData, MergedTarget};
 use super::grant::join;
@@ -55,7 +55,7 @@ fn compare_addresses(label: &str, before: Option<&MergedTarget>, after: &MergedT
     let known = before.map(|target| target.addresses.as_slice()).unwrap_or_default();
     let new: Vec<_> = after.addresses.iter().filter(|range| !known.iter().any(|own| own.contains(*range))).collect();
     if !new.is_empty() {
-        risks.add(Kind::WiderRange, label, "", or_none(&join(known)), join(new));
+        risks.add(RiskKind::WiderRange, label, "", or_none(&join(known)), join(new));
     }
 }
 
@@ -79,21 +79,21 @@ fn compare_fields(label: &str, before: &MergedTarget, after: &MergedTarget, risk
 
 /// Reports unknown fields on a new destination, since their effect cannot be assessed.
 fn report_unknown_fields(label: &str, target: &MergedTarget, risks: &mut RiskSet) {
-    for (name, values) in target.fields.iter().filter(|(name, _)| risk_kind(name) == Kind::UnknownDifference) {
-        risks.add(Kind::UnknownDifference, label, "", "(no such pair)", format!("{name}: {}", join(values)));
+    for (name, values) in target.fields.iter().filter(|(name, _)| risk_kind(name) == RiskKind::UnknownDifference) {
+        risks.add(RiskKind::UnknownDifference, label, "", "(no such pair)", format!("{name}: {}", join(values)));
     }
 }
 
 /// Returns the risk of changing a target field.
-pub(super) fn risk_kind(field: &str) -> Kind {
+pub(super) fn risk_kind(field: &str) -> RiskKind {
     match field {
-        "tls" | "intercept" | "sni_optional" => Kind::TlsChanged,
-        "via" => Kind::RouteChanged,
-        "ca" => Kind::CaChanged,
-        "spiffe_id" | "workload" => Kind::IdentityChanged,
-        "port_name" | "mode" | "protocol" | "grpc" => Kind::PortChanged,
+        "tls" | "intercept" | "sni_optional" => RiskKind::TlsChanged,
+        "via" => RiskKind::RouteChanged,
+        "ca" => RiskKind::CaChanged,
+        "spiffe_id" | "workload" => RiskKind::IdentityChanged,
+        "port_name" | "mode" | "protocol" | "grpc" => RiskKind::PortChanged,
         // Fields that identify the destination. Aliases are compared as separate pairs.
-        name if DESTINATION_FIELDS.contains(&name) => Kind::PortChanged,
-        _ => Kind::UnknownDifference,
+        name if DESTINATION_FIELDS.contains(&name) => RiskKind::PortChanged,
+        _ => RiskKind::UnknownDifference,
     }
 }

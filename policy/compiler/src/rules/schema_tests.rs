@@ -9,7 +9,6 @@ use nova_model::yaml;
 use nova_model::yaml::{Node, Value};
 use serde_json::Value as Json;
 
-use super::schema::schema as written;
 use super::{CallerKind, credentials, destination, parse, requests};
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, data};
 
@@ -72,7 +71,7 @@ const MALFORMED_RULES: [&str; 31] = [
 ];
 
 fn schema() -> Json {
-    written().unwrap()
+    super::schema::schema().unwrap()
 }
 
 #[test]

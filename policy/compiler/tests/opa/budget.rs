@@ -31,7 +31,7 @@ decision := {"allow": false} if {
 	input.dest_port == 443
 }
 
-decision := "allow" if input.source == "answers-a-text"
+decision := "allow" if input.source == "returns-a-string"
 
 decision := {"allow": true, "audit": false, "rule_id": "", "credential": "", "reason": "no_grant"} if {
 	input.source == "allows-without-grant"
@@ -42,7 +42,7 @@ const ATTACKS: [&str; 6] = [
     "fills-the-memory",
     "contradicts-itself",
     "is-undefined",
-    "answers-a-text",
+    "returns-a-string",
     "allows-without-grant",
 ];
 

@@ -31,7 +31,7 @@ use serde_json::Value as Json;
 
 use crate::decision::DecisionReason;
 use crate::input::Input;
-use crate::risk::Kind;
+use crate::risk::RiskKind;
 
 pub use icmp::IcmpEntry;
 pub use paths::MAX_PATHS;
@@ -236,7 +236,7 @@ pub struct ReviewField {
     /// Effect of the field on the rule's scope.
     pub effect: FieldEffect,
     /// The risk reported when a change to this field widens the rule.
-    pub risk: Kind,
+    pub risk: RiskKind,
 }
 
 /// The effect of setting a field on a rule's grant.

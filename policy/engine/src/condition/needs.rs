@@ -3,7 +3,7 @@
 
 use super::{Check, Condition, ConditionScope, FieldEffect, ReviewField, RuleEntry, join};
 use crate::input::Input;
-use crate::risk::Kind;
+use crate::risk::RiskKind;
 
 pub(super) struct RequiredFeatures;
 
@@ -23,7 +23,7 @@ impl Condition for RequiredFeatures {
     }
 
     fn fields(&self) -> &'static [ReviewField] {
-        &[ReviewField { name: "needs", effect: FieldEffect::Narrows, risk: Kind::RouteChanged }]
+        &[ReviewField { name: "needs", effect: FieldEffect::Narrows, risk: RiskKind::RouteChanged }]
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {

@@ -11,7 +11,7 @@ use crate::decision::DecisionReason;
 use crate::input::Input;
 use crate::path::pattern::{PathPattern, segments_match};
 use crate::path::{Ambiguity, CanonicalPath};
-use crate::risk::Kind;
+use crate::risk::RiskKind;
 
 /// Maximum number of paths per rule, whether listed or derived from gRPC services and methods.
 pub const MAX_PATHS: usize = 1024;
@@ -134,15 +134,15 @@ impl Condition for Paths {
 
     fn fields(&self) -> &'static [ReviewField] {
         &[
-            ReviewField { name: "encoded_slash", effect: FieldEffect::Widens, risk: Kind::EncodedSlashAdded },
-            ReviewField { name: "encoded_percent", effect: FieldEffect::Widens, risk: Kind::EncodedPercentAdded },
-            ReviewField { name: "empty_segments", effect: FieldEffect::Widens, risk: Kind::EmptySegmentsAdded },
-            ReviewField { name: "literal_paths", effect: FieldEffect::Widens, risk: Kind::LiteralPathsAdded },
+            ReviewField { name: "encoded_slash", effect: FieldEffect::Widens, risk: RiskKind::EncodedSlashAdded },
+            ReviewField { name: "encoded_percent", effect: FieldEffect::Widens, risk: RiskKind::EncodedPercentAdded },
+            ReviewField { name: "empty_segments", effect: FieldEffect::Widens, risk: RiskKind::EmptySegmentsAdded },
+            ReviewField { name: "literal_paths", effect: FieldEffect::Widens, risk: RiskKind::LiteralPathsAdded },
         ]
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {
-        match sample(rule, SAMPLE_SEGMENT) {
+        match sample_path(rule, SAMPLE_SEGMENT) {
             Some(path) => input.with_path(&path),
             None => input,
         }
@@ -152,7 +152,7 @@ impl Condition for Paths {
     /// such inputs nor such rules.
     fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {
         let accepted = AMBIGUOUS_SEGMENTS.into_iter().filter(|(ambiguity, _)| rule.allows_ambiguity(*ambiguity));
-        let accepted = accepted.filter_map(|(_, text)| sample(rule, text));
+        let accepted = accepted.filter_map(|(_, text)| sample_path(rule, text));
         let unmatched = CanonicalPath::parse(b"/no/rule/names/this;x").ok();
         accepted.chain(unmatched).map(|path| matching.clone().with_path(&path)).collect()
     }
@@ -266,7 +266,7 @@ const AMBIGUOUS_SEGMENTS: [(Ambiguity, &str); 4] = [
 ];
 
 /// Builds a path that matches the rule, substituting `sample` for wildcards.
-fn sample(rule: &RuleEntry, sample: &str) -> Option<CanonicalPath> {
+fn sample_path(rule: &RuleEntry, sample: &str) -> Option<CanonicalPath> {
     let fill = |pattern: &Vec<String>, tail: &str| {
         let parts: Vec<&str> = pattern.iter().map(|part| if part == "*" { sample } else { part }).collect();
         format!("/{}{tail}", parts.join("/"))

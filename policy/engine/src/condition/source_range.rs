@@ -12,7 +12,7 @@ use super::{
     Block, Check, Condition, ConditionScope, DestinationKind, FieldEffect, Key, ReviewField, RuleEntry, UNMATCHED_ADDR,
 };
 use crate::input::{Direction, Input};
-use crate::risk::Kind;
+use crate::risk::RiskKind;
 
 const KEYS: [Key; 1] = [Key { name: "cidr", schema: || json!({"$ref": "#/$defs/cidr"}) }];
 
@@ -53,7 +53,7 @@ impl Condition for SourceRange {
     }
 
     fn fields(&self) -> &'static [ReviewField] {
-        &[ReviewField { name: "src", effect: FieldEffect::Narrows, risk: Kind::WiderRange }]
+        &[ReviewField { name: "src", effect: FieldEffect::Narrows, risk: RiskKind::WiderRange }]
     }
 
     fn covers(&self, own: &str, other: &str) -> bool {

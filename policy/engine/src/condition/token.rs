@@ -11,7 +11,7 @@ use super::{
     Block, Check, Condition, ConditionScope, FieldEffect, Key, ReviewField, RuleEntry, StringSet, join, set_contains,
 };
 use crate::input::{Input, Phase, Token};
-use crate::risk::Kind;
+use crate::risk::RiskKind;
 
 /// Maximum number of claims per rule, and of values per claim.
 const MAX_CLAIMS: usize = 16;
@@ -96,7 +96,7 @@ impl Condition for BearerToken {
     }
 
     fn fields(&self) -> &'static [ReviewField] {
-        &[ReviewField { name: "jwt", effect: FieldEffect::Narrows, risk: Kind::WiderPeer }]
+        &[ReviewField { name: "jwt", effect: FieldEffect::Narrows, risk: RiskKind::WiderPeer }]
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {

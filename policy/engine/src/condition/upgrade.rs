@@ -9,7 +9,7 @@ use super::{
     parse_string_set, set_contains,
 };
 use crate::input::Input;
-use crate::risk::Kind;
+use crate::risk::RiskKind;
 
 const MAX_PROTOCOLS: usize = 256;
 const KEYS: [Key; 1] = [Key {
@@ -65,7 +65,7 @@ impl Condition for Upgrade {
     }
 
     fn fields(&self) -> &'static [ReviewField] {
-        &[ReviewField { name: "upgrade", effect: FieldEffect::Widens, risk: Kind::UpgradeAdded }]
+        &[ReviewField { name: "upgrade", effect: FieldEffect::Widens, risk: RiskKind::UpgradeAdded }]
     }
 
     fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {

@@ -70,13 +70,13 @@ impl TryFrom<Fields> for Input {
         let src_ip: Option<IpAddr> =
             fields.src_ip.as_deref().map(str::parse).transpose().map_err(|_| InputError::Address)?;
         let path = fields.path.as_deref().map(parse_path).transpose()?;
-        fields.peer_dns = names(peer_dns.iter().map(Host::to_arc_str));
+        fields.peer_dns = sorted_names(peer_dns.iter().map(Host::to_arc_str));
         fields.src_ip = src_ip.map(|ip| ip.to_canonical().to_string().into());
         fields.readings = path.as_ref().and_then(|path| path.alternates().cloned());
         fields.path = path.map(|path| path.path().into());
         // An empty protocol means no upgrade, as it does in the policy.
         fields.upgrade = fields.upgrade.filter(|protocol| !protocol.is_empty());
-        fields.can = names(fields.can.iter().flat_map(|can| can.iter().cloned()));
+        fields.can = sorted_names(fields.can.iter().flat_map(|can| can.iter().cloned()));
         Ok(Self(fields))
     }
 }
@@ -128,7 +128,7 @@ pub(super) fn ignored<'de, D: Deserializer<'de>, T>(deserializer: D) -> Result<O
 }
 
 /// Sorts and deduplicates a list of names. Returns `None` if it is empty.
-pub(super) fn names(names: impl IntoIterator<Item = Arc<str>>) -> Option<Arc<[Arc<str>]>> {
+pub(super) fn sorted_names(names: impl IntoIterator<Item = Arc<str>>) -> Option<Arc<[Arc<str>]>> {
     let sorted: std::collections::BTreeSet<Arc<str>> = names.into_iter().collect();
     (!sorted.is_empty()).then(|| sorted.into_iter().collect())
 }

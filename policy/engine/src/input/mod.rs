@@ -184,7 +184,7 @@ impl Input {
             Peer::Anonymous => (None, None),
         };
         let (peer_dns, peer_cn) = match peer {
-            Peer::Named { dns, cn, .. } => (check::names(dns.iter().map(Host::to_arc_str)), cn.clone()),
+            Peer::Named { dns, cn, .. } => (check::sorted_names(dns.iter().map(Host::to_arc_str)), cn.clone()),
             _ => (None, None),
         };
         Self(Fields {
@@ -294,7 +294,7 @@ impl Input {
     /// nothing.
     #[must_use]
     pub fn with_features(self, features: impl IntoIterator<Item = Arc<str>>) -> Self {
-        self.modify(|fields| fields.can = check::names(features))
+        self.modify(|fields| fields.can = check::sorted_names(features))
     }
 
     pub(crate) fn with_method(self, method: &str) -> Self {

@@ -87,7 +87,7 @@ impl PingRelay {
                 message = next_message(&mut self.link) => Event::Link(message),
             };
             match event {
-                Event::Packet(length) => self.packet(&buffer[..length]).await,
+                Event::Packet(length) => self.forward_packet(&buffer[..length]).await,
                 Event::Link(Ok(Message::Reply(echo))) => self.write_reply(echo),
                 Event::Link(Ok(Message::Request(_)) | Err(_)) => self.link = None,
             }
@@ -95,7 +95,7 @@ impl PingRelay {
         }
     }
 
-    async fn packet(&mut self, packet: &[u8]) {
+    async fn forward_packet(&mut self, packet: &[u8]) {
         let (echo, payload) = match packet::parse(packet, self.workload_ip) {
             Ok(parsed) => parsed,
             Err(reason) => return self.drops.count(reason),

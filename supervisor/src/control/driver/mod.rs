@@ -90,8 +90,8 @@ impl EndpointTask {
     }
 
     /// Executes one action and returns its result if it is synchronous.
-    fn step(&self, step: Action, sockets: &mut Sockets, inputs: &mut EventSources) -> Option<Event> {
-        match step {
+    fn step(&self, action: Action, sockets: &mut Sockets, inputs: &mut EventSources) -> Option<Event> {
+        match action {
             Action::Stage(stage) => self.endpoint.advance(stage),
             Action::Report(phase, reason, message) => self.reporter.report(phase, reason, &message),
             Action::Open { spec, listen } => {

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::{BodyAction, MAX_HEAD_LEN, contains_placeholder, is_parameter, set_target};
 use crate::credentials::error::InjectionError;
-use crate::credentials::{encode as write, placeholder};
+use crate::credentials::{encode, placeholder};
 
 /// Replaces the placeholders for credential `name` with `text`, and returns the processing that the
 /// body needs.
@@ -68,10 +68,10 @@ fn substitute_header(
     {
         // Account for base64 expanding the data by a third.
         budget.charge(substituted.len().saturating_sub(decoded.len()).div_ceil(3))?;
-        return write::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(&*substituted)).as_bytes());
+        return encode::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(&*substituted)).as_bytes());
     }
     let substituted = budget.substitute(value.as_bytes(), secret)?;
-    substituted.map_or(Ok(value), |substituted| write::secret_header(b"", &substituted))
+    substituted.map_or(Ok(value), |substituted| encode::secret_header(b"", &substituted))
 }
 
 /// The number of bytes by which a head may still grow.
@@ -118,7 +118,7 @@ fn substitute_query(
     (name, text): (&str, &[u8]),
     budget: &mut GrowthBudget,
 ) -> Result<SubstitutedQuery, InjectionError> {
-    let escaped = write::for_query(text);
+    let escaped = encode::for_query(text);
     let (mut untouched, mut has_any) = (Vec::new(), false);
     // Allocate the final size up front, so that no reallocation leaves a copy of the secret.
     let growth = query.matches(placeholder::PREFIX).count() * escaped.len();

@@ -185,7 +185,7 @@ mod tests {
         let mut keys: Vec<CacheKey> =
             (0..MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("quick-{number}"))).collect();
         keys.push(key("slow"));
-        let round = RefreshRound { keys: keys, is_full: true };
+        let round = RefreshRound { keys, is_full: true };
         let mut cache = Cache::default();
         let first_values = async {
             while vault.cache.load().entries.len() < MAX_CONCURRENT_REQUESTS {

@@ -107,7 +107,7 @@ fn locate_in_head<'a>(bytes: &'a [u8], limits: &MessageLimits) -> Location<'a> {
         match next_line(bytes, index, &mut scanned, limits.head_bytes) {
             // A request may be preceded by an empty line.
             Ok(Some(line)) if number == 1 && line.text.is_empty() => return locate_in_head(&bytes[line.end..], limits),
-            Ok(Some(line)) => match head.line(line.text, limits) {
+            Ok(Some(line)) => match head.parse_line(line.text, limits) {
                 Ok(false) => index = line.end,
                 Ok(true) => break,
                 Err(_) => return Location::from_line(number, line.text),

@@ -121,7 +121,7 @@ impl HeadParser {
     }
 
     /// Parses the next line. Returns `true` for the empty line that ends the head.
-    pub(super) fn line(&mut self, line: &[u8], limits: &MessageLimits) -> Result<bool, RejectReason> {
+    pub(super) fn parse_line(&mut self, line: &[u8], limits: &MessageLimits) -> Result<bool, RejectReason> {
         match self.start {
             // RFC 9112 section 2.2: some old clients send one CRLF too many after a POST.
             StartLine::Pending { blank: false } if self.is_request && line.is_empty() => {

@@ -322,7 +322,7 @@ impl Gate {
                 break;
             };
             self.line_start = line.end;
-            if self.head.line(line.text, &self.limits)? {
+            if self.head.parse_line(line.text, &self.limits)? {
                 return self.finish_head(&input[..line.end]);
             }
         }

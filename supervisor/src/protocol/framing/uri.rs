@@ -28,8 +28,8 @@ pub fn escape_target(target: &str) -> Cow<'_, str> {
     if !target.contains(ESCAPED_CHARS) {
         return Cow::Borrowed(target);
     }
-    let ch = |ch: char| if ESCAPED_CHARS.contains(&ch) { char::from(ch as u8 | 0x80) } else { ch };
-    Cow::Owned(target.chars().map(ch).collect())
+    let escape = |ch: char| if ESCAPED_CHARS.contains(&ch) { char::from(ch as u8 | 0x80) } else { ch };
+    Cow::Owned(target.chars().map(escape).collect())
 }
 
 /// Returns a copy of `head` with its request target escaped.

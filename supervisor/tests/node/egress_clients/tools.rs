@@ -144,8 +144,8 @@ fn npm_scoped_package_needs_encoded_slash() {
         fixture.requests()
     );
     assert!(fixture.has_received("/npm/@nova%2Fthing", "npm/"), "{:#?}", fixture.requests());
-    let is_allowed_fetch = |is_allowed_fetch: &serde_json::Value| {
-        has_fields(is_allowed_fetch, &[("path", "/npm/@nova%2Fthing"), ("verdict", "allow"), ("rule", "scoped")])
+    let is_allowed_fetch = |record: &serde_json::Value| {
+        has_fields(record, &[("path", "/npm/@nova%2Fthing"), ("verdict", "allow"), ("rule", "scoped")])
     };
     fixture.node.wait_for_record(is_allowed_fetch);
 }

@@ -114,7 +114,7 @@ fn stops_rapid_reset() {
                 HEADERS,
                 END_HEADERS | 1,
                 stream,
-                &nova_testkit::hpack_of(&request_headers("GET", "/v1/orders/1")),
+                &nova_testkit::hpack_encode(&request_headers("GET", "/v1/orders/1")),
             ));
             batch.extend(encode_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
             stream += 2;
@@ -175,9 +175,9 @@ fn stops_continuation_flood() {
     let node = Node::start_with(plan());
     let mut h2 = connect(&node);
     let before = resident_bytes(&node);
-    let mut block = nova_testkit::hpack_of(&request_headers("GET", "/v1/orders/1"));
+    let mut block = nova_testkit::hpack_encode(&request_headers("GET", "/v1/orders/1"));
     h2.send(HEADERS, 1, 1, &std::mem::take(&mut block));
-    let fragment = encode_frame(CONTINUATION, 0, 1, &nova_testkit::hpack_of(&[("x", &"y".repeat(16_000))]));
+    let fragment = encode_frame(CONTINUATION, 0, 1, &nova_testkit::hpack_encode(&[("x", &"y".repeat(16_000))]));
     flood(&mut h2, &fragment, 10_000);
     assert!(h2.read_goaway().is_some_and(|code| code != 0));
     drop(h2);
@@ -196,7 +196,7 @@ fn rejects_hpack_bomb() {
     let before = resident_bytes(&node);
     // HPACK bomb: add a 4000-byte field to the dynamic table, then reference it repeatedly at one
     // byte each.
-    let mut block = nova_testkit::hpack_of(&request_headers("GET", "/v1/orders/1"));
+    let mut block = nova_testkit::hpack_encode(&request_headers("GET", "/v1/orders/1"));
     block.extend([0x40, 1, b'x', 0x7f, 0xa1, 0x1e]);
     block.extend([b'y'; 4000]);
     block.extend([0xbe; 8000]);
@@ -217,7 +217,7 @@ fn limits_header_size_and_count() {
     let send = |h2: &mut H2Conn<TcpStream>, stream: u32, extra: &[(&str, &str)]| {
         let mut fields = request_headers("GET", "/v1/orders/1");
         fields.extend(extra);
-        let block = nova_testkit::hpack_of(&fields);
+        let block = nova_testkit::hpack_encode(&fields);
         let mut fragments = block.chunks(16_000).peekable();
         let mut kind = HEADERS;
         while let Some(fragment) = fragments.next() {

@@ -9,7 +9,7 @@ use nova_testkit::h2::{
     END_HEADERS, END_STREAM, H2Conn, H2Response, HEADERS, PREFACE, PROTOCOL_ERROR, encode_frame, request_headers,
 };
 use nova_testkit::{
-    self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, RULES, TlsClient, hpack_of, read_request, read_response,
+    self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, RULES, TlsClient, hpack_encode, read_request, read_response,
 };
 use serde_json::json;
 
@@ -166,7 +166,7 @@ fn rejects_malformed_content_length() {
 fn isolates_interleaved_streams() {
     let mut fixture = Fixture::start();
     let headers_frame = |stream, fields: &[(&str, &str)], end: bool| {
-        encode_frame(HEADERS, END_HEADERS | (u8::from(end) * END_STREAM), stream, &hpack_of(fields))
+        encode_frame(HEADERS, END_HEADERS | (u8::from(end) * END_STREAM), stream, &hpack_encode(fields))
     };
     let data_frame =
         |stream, bytes: &[u8], end: bool| encode_frame(nova_testkit::h2::DATA, u8::from(end), stream, bytes);
@@ -186,7 +186,7 @@ fn isolates_interleaved_streams() {
                 HEADERS,
                 END_HEADERS | END_STREAM,
                 11,
-                &hpack_of(&request_headers("GET", "/v1/orders/framed")),
+                &hpack_encode(&request_headers("GET", "/v1/orders/framed")),
             ),
             true,
         ),
@@ -194,7 +194,7 @@ fn isolates_interleaved_streams() {
         data_frame(3, b"lo", true),
     ]
     .concat();
-    fixture.h2.bytes(&bytes);
+    fixture.h2.send_raw(&bytes);
     let mut outcomes = std::collections::BTreeMap::<u32, String>::new();
     while outcomes.len() < 5 {
         let (stream, outcome) = match fixture.h2.next_event().unwrap() {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nova_testkit::h2::{CANCEL, END_HEADERS, END_STREAM, Event, HEADERS, NO_ERROR, encode_frame, request_headers};
-use nova_testkit::{Node, POD_A, has_fields, hpack_of, read_request, wait_until, yaml_patch};
+use nova_testkit::{Node, POD_A, has_fields, hpack_encode, read_request, wait_until, yaml_patch};
 use serde_json::json;
 
 use super::support::{connect_as_x, endless_app, plan};
@@ -40,7 +40,7 @@ fn closes_client_that_ignores_goaway() {
     let limits = json!({"limits": {"max_lifetime_ms": 500, "close_at_max_lifetime": true}});
     let node = Node::start_with(plan().edit_endpoint("service-a", limits));
     let mut h2 = connect_as_x(&node);
-    let fields = hpack_of(&request_headers("GET", "/v1/orders/1"));
+    let fields = hpack_encode(&request_headers("GET", "/v1/orders/1"));
     let mut streams = (1..).step_by(2);
     wait_until("the connection is closed", || {
         // The client never reads, so it never acknowledges the PING that follows GOAWAY.

@@ -18,10 +18,10 @@ use super::{RULES, URL};
 const APP_SCRIPT: &str = r#"
 n=1
 while :; do
-    until [ -e "$DIR/ask.$n" ]; do sleep 0.02; done
-    sh "$DIR/ask.$n" > "$DIR/out.$n" 2>&1
-    echo "exit=$?" >> "$DIR/out.$n"
-    mv "$DIR/out.$n" "$DIR/answer.$n"
+    until [ -e "$DIR/command.$n" ]; do sleep 0.02; done
+    sh "$DIR/command.$n" > "$DIR/partial.$n" 2>&1
+    echo "exit=$?" >> "$DIR/partial.$n"
+    mv "$DIR/partial.$n" "$DIR/output.$n"
     n=$((n + 1))
 done
 "#;
@@ -31,17 +31,17 @@ done
 const LONG_LIVED_CLIENT: &str = r#"
 import os, ssl, sys, time, urllib.request
 context = ssl.create_default_context()
-place, number = os.environ["DIR"], 1
+directory, number = os.environ["DIR"], 1
 while True:
-    while not os.path.exists(f"{place}/once.{number}"):
+    while not os.path.exists(f"{directory}/request.{number}"):
         time.sleep(0.02)
     try:
-        said = urllib.request.urlopen(sys.argv[1], context=context, timeout=20).read().decode()
+        response = urllib.request.urlopen(sys.argv[1], context=context, timeout=20).read().decode()
     except Exception as error:
-        said = f"failed: {error}"
-    with open(f"{place}/.said", "w") as file:
-        file.write(said)
-    os.rename(f"{place}/.said", f"{place}/said.{number}")
+        response = f"failed: {error}"
+    with open(f"{directory}/.response", "w") as file:
+        file.write(response)
+    os.rename(f"{directory}/.response", f"{directory}/response.{number}")
     number += 1
 "#;
 
@@ -75,7 +75,7 @@ impl Guest {
         let link = pod.join("relay");
         fs::create_dir(&link).unwrap();
         symlink(pod.join("v.sock_15001"), link.join("host_15001")).unwrap();
-        fs::write(dir.join("once.py"), LONG_LIVED_CLIENT).unwrap();
+        fs::write(dir.join("client.py"), LONG_LIVED_CLIENT).unwrap();
         let config = serde_json::json!({
             "workload": "x", "workload_ip": node.ip(11), "boot_token": hex::encode(boot_token(POD_X)),
             "link": {"unix": {"dir": link}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
@@ -104,7 +104,7 @@ impl Guest {
 
     /// Runs `commands` in a guest shell and returns the output.
     pub(crate) fn run(&self, commands: &str) -> String {
-        self.exchange(("ask", "answer"), self.next_command.fetch_add(1, Ordering::Relaxed), commands)
+        self.exchange(("command", "output"), self.next_command.fetch_add(1, Ordering::Relaxed), commands)
     }
 
     /// Returns whether a new curl process gets a response.
@@ -122,12 +122,12 @@ impl Guest {
     /// Starts [`LONG_LIVED_CLIENT`] in the background.
     pub(crate) fn start_long_lived_client(&self) {
         let python = installed("python3");
-        self.run(&format!("{} \"$DIR/once.py\" '{URL}' > /dev/null 2>&1 &", python.display()));
+        self.run(&format!("{} \"$DIR/client.py\" '{URL}' > /dev/null 2>&1 &", python.display()));
     }
 
     /// Makes the long-lived client send a request and returns its output.
     pub(crate) fn long_lived_request(&self) -> String {
-        self.exchange(("once", "said"), self.next_client_request.fetch_add(1, Ordering::Relaxed), "")
+        self.exchange(("request", "response"), self.next_client_request.fetch_add(1, Ordering::Relaxed), "")
     }
 
     pub(crate) fn file(&self, name: &str) -> PathBuf {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_testkit::programs::{ProcessOutput, installed, java_program, python_with, run_with_env, script, sources};
+use nova_testkit::programs::{ProcessOutput, clients_dir, installed, java_program, python_with, run_with_env, script};
 use nova_testkit::relay::TestRelay;
 use nova_testkit::{Node, NodeOptions, POD_X, Upstream, has_fields, issue_cert};
 use serde_json::json;
@@ -132,7 +132,7 @@ fn intercepts_go() {
     let fixture = Fixture::start();
     let program = fixture.node.dir.path().join("get");
     let mut build = Command::new(&go);
-    build.args(["build", "-o"]).arg(&program).arg(sources().join("intercept/get.go"));
+    build.args(["build", "-o"]).arg(&program).arg(clients_dir().join("intercept/get.go"));
     let build_output = build.output().unwrap();
     assert!(build_output.status.success(), "go build: {}", String::from_utf8_lossy(&build_output.stderr));
     fixture.assert_intercepted(|| {

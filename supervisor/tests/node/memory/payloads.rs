@@ -3,7 +3,7 @@
 use nova_testkit::h2::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, encode_frame,
 };
-use nova_testkit::hpack_of;
+use nova_testkit::hpack_encode;
 
 /// Returns an HTTP/1.1 request with a header value of `padding` bytes.
 pub(super) fn http1(method: &str, path: &str, padding: usize, extra_headers: &str) -> Vec<u8> {
@@ -45,7 +45,7 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
             _ => vec![0xbe; field_count],
         };
         let flags = END_HEADERS | if body_len == 0 { END_STREAM } else { 0 };
-        bytes.extend(encode_frame(HEADERS, flags, stream, &[hpack_of(&head), large_fields].concat()));
+        bytes.extend(encode_frame(HEADERS, flags, stream, &[hpack_encode(&head), large_fields].concat()));
         if body_len > 0 {
             bytes.extend(encode_frame(DATA, 0, stream, &vec![b'x'; body_len]));
         }
@@ -56,8 +56,8 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
 /// Returns a header block whose CONTINUATION frames never set END_HEADERS.
 pub(super) fn unterminated_headers() -> Vec<u8> {
     let head = [(":method", "GET"), (":scheme", "https"), (":authority", "a"), (":path", "/silent")];
-    let continuation = encode_frame(CONTINUATION, 0, 1, &hpack_of(&[("x", &"y".repeat(15_000))]));
-    [h2_preamble(), encode_frame(HEADERS, END_STREAM, 1, &hpack_of(&head)), continuation.repeat(3)].concat()
+    let continuation = encode_frame(CONTINUATION, 0, 1, &hpack_encode(&[("x", &"y".repeat(15_000))]));
+    [h2_preamble(), encode_frame(HEADERS, END_STREAM, 1, &hpack_encode(&head)), continuation.repeat(3)].concat()
 }
 
 /// Request bodies that fill the connection window with DATA frames of one byte each.

@@ -27,7 +27,7 @@ fn deleted_entry_stops_only_its_workload() {
     assert_eq!(call_from(&node, POD_X, "b").unwrap(), 200);
     assert!(call(&node, &x, 21).is_err(), "service-a must stay down without an entry");
 
-    spire.workload("service-a", POD_A, LONG_TTL);
+    spire.register_workload("service-a", POD_A, LONG_TTL);
     wait_until("service-a serves again", || call(&node, &x, 21).is_ok_and(|status| status == 200));
     wait_until("calls from service-a succeed again", || call_from(&node, POD_A, "b").is_ok_and(|status| status == 200));
     assert_eq!(get_status(&mut neighbour).unwrap(), 200);
@@ -39,7 +39,7 @@ fn tracks_federation_changes() {
     let partner = Spire::start_server_only("partner.test");
     let spire = Spire::start(TRUST_DOMAIN);
     for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", nova_testkit::POD_B)] {
-        spire.workload(workload, pod, LONG_TTL);
+        spire.register_workload(workload, pod, LONG_TTL);
     }
     let federation_patch = json!({
         "external_cas": {"partner-ca": {"name": "partner-test", "pem_file": null, "federated": true}},
@@ -71,7 +71,7 @@ fn tracks_federation_changes() {
 fn verifies_jwt_svid_with_agent_keys() {
     let spire = Spire::start(TRUST_DOMAIN);
     for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", nova_testkit::POD_B)] {
-        spire.workload(workload, pod, LONG_TTL);
+        spire.register_workload(workload, pod, LONG_TTL);
     }
     let jwt_rule = "
   - {id: tokens, tenant: t, from: {jwt: {issuer: 'spiffe://nova.test', subject: 'spiffe://nova.test/t/t/w/x'}}, to: {workload: service-a, port: edge}, http: {methods: [GET], paths: ['/v1/**']}}

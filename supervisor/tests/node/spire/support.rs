@@ -26,7 +26,7 @@ const RULES_FOR_B: &str = "
 pub(super) fn start_with_spire(ttl: u32) -> (Spire, Node) {
     let spire = Spire::start(TRUST_DOMAIN);
     for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", POD_B)] {
-        spire.workload(workload, pod, ttl);
+        spire.register_workload(workload, pod, ttl);
     }
     let node = Node::start_with(plan(&spire));
     (spire, node)

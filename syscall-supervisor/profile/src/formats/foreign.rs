@@ -1,7 +1,7 @@
 //! Deserialization of third-party seccomp profiles. Only the fields that affect allowed syscalls
 //! are read.
 
-use nova_bundle::canonical::Json as Strict;
+use nova_bundle::canonical::Json as StrictJson;
 use nova_daemon::report::Report;
 use nova_model::yaml;
 use nova_model::yaml::{Node, Value};
@@ -170,7 +170,7 @@ fn parse_value(value: &Json) -> u64 {
 /// given.
 pub(super) fn parse(file: &str, text: &str, name: Option<&str>) -> Result<ForeignSeccomp, ProfileError> {
     let mut documents: Vec<Json> = if text.trim_start().starts_with('{') {
-        Strict::parse(text.as_bytes())?;
+        StrictJson::parse(text.as_bytes())?;
         vec![serde_json::from_str(text).map_err(|error| ProfileError::Structure(error.to_string()))?]
     } else {
         let mut report = Report::default();

@@ -50,12 +50,12 @@ enum Suite {
 pub struct Args {
     /// Benchmark suite to run
     #[arg(value_enum)]
-    what: Suite,
+    suite: Suite,
     /// Directory containing the release binaries
     #[arg(long)]
     bins: PathBuf,
     /// Path to the Envoy binary (required for `egress`)
-    #[arg(long, required_if_eq("what", "egress"))]
+    #[arg(long, required_if_eq("suite", "egress"))]
     envoy: Option<PathBuf>,
     /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 6)]
@@ -80,7 +80,7 @@ pub struct Args {
 /// Fails if a component does not start, a proxy serves a request that it must deny, or a
 /// measurement yields no data.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let (testbed, description) = match args.what {
+    let (testbed, description) = match args.suite {
         Suite::Syscalls => return syscalls::run(args),
         Suite::Ingress => {
             raise_descriptor_limit()?;
@@ -111,7 +111,7 @@ fn compare(args: &Args, mut testbed: Testbed, description: &str) -> anyhow::Resu
         println!("{}", report.to_text());
     }
     if let Some(file) = &args.out {
-        document::write_section(file, args.what, &report.to_markdown(description))
+        document::write_section(file, args.suite, &report.to_markdown(description))
             .with_context(|| file.display().to_string())?;
         eprintln!("wrote {}", file.display());
     }

@@ -16,7 +16,7 @@ const BASELINE: usize = 0;
 /// The results of one benchmark run.
 #[derive(Serialize)]
 pub(super) struct Report {
-    what: Suite,
+    suite: Suite,
     date: String,
     machine: String,
     versions: Vec<String>,
@@ -65,7 +65,7 @@ impl Report {
         args: &Args,
     ) -> anyhow::Result<Self> {
         Ok(Self {
-            what: args.what,
+            suite: args.suite,
             date: today()?,
             machine: describe_machine()?,
             versions,

@@ -31,12 +31,12 @@ const OPERATIONS: [&str; 3] = ["execve", "start", "request"];
 /// Python script that prints one line per operation: its name and median duration in microseconds.
 const MEASURE_SCRIPT: &str = r#"
 def measure(name, times, action):
-    took = []
+    durations = []
     for _ in range(times):
         start = time.perf_counter()
         action()
-        took.append(time.perf_counter() - start)
-    say(f"{name} {sorted(took)[times // 2] * 1e6}")
+        durations.append(time.perf_counter() - start)
+    emit(f"{name} {sorted(durations)[times // 2] * 1e6}")
 def execve():
     try:
         os.execv(http.server.__file__, ["none"])
@@ -112,8 +112,8 @@ fn measure_baseline(node: &LabNode) -> anyhow::Result<Timings> {
 
 /// Parses the script's output, skipping any interleaved server output.
 fn parse_timings(text: &str) -> anyhow::Result<Timings> {
-    let parse_line = |parse_line: &str| {
-        let (name, micros) = parse_line.split_once(' ')?;
+    let parse_line = |line: &str| {
+        let (name, micros) = line.split_once(' ')?;
         Some((name.to_owned(), micros.parse().ok()?))
     };
     let timings: Timings = text.lines().filter_map(parse_line).collect();

@@ -48,8 +48,8 @@ pub(super) struct ClientSpec {
 const INGRESS_A: (&str, &str) = ("ingress", "service-a");
 const EGRESS_X: (&str, &str) = ("egress", "x");
 const EXTERNAL_CLIENT: ClientSpec = ClientSpec {
-    name: "kept",
-    mode: "kept",
+    name: "keep-alive",
+    mode: "keep-alive",
     is_app: false,
     host: "service-a.t.nova",
     path_prefix: "/v1/orders/",
@@ -149,7 +149,7 @@ fn run_guest_round(
 }
 
 fn load_args<'a>(client: &ClientSpec, url: &'a str, pause: &'a str) -> [&'a str; 10] {
-    ["load", "--each", "--way", client.mode, "--seconds", ROUND_SECONDS, "--pause-ms", pause, "--url", url]
+    ["load", "--each", "--mode", client.mode, "--seconds", ROUND_SECONDS, "--pause-ms", pause, "--url", url]
 }
 
 /// Runs byte streams in sequence until the deadline, either from outside to service-a or from the

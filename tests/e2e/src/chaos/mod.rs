@@ -70,7 +70,7 @@ pub struct Report {
     /// Number of requests sent.
     pub requests: usize,
     /// Number of requests that got a response.
-    pub answered: usize,
+    pub succeeded: usize,
     /// Number of times that supervisors were killed.
     pub kills: usize,
     /// Requests with a missing or unexplained outcome at the client.
@@ -80,7 +80,7 @@ pub struct Report {
     /// Requests on which the upstreams and the audit logs disagree.
     pub agreement: Vec<String>,
     /// Resources that leaked, relative to the idle node.
-    pub rest: Vec<String>,
+    pub leaks: Vec<String>,
 }
 
 /// Runs the chaos test in fresh namespaces and prints the report as JSON.
@@ -135,7 +135,7 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
         Ok(Report {
             seed,
             requests: calls().count(),
-            answered: calls().filter(|call| call.error.is_none()).count(),
+            succeeded: calls().filter(|call| call.error.is_none()).count(),
             kills: history.kill_count(),
             outcomes: checker.check_outcomes(),
             records: wait_until_settled(|| {
@@ -143,7 +143,7 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
                     .concat())
             })?,
             agreement: wait_until_settled(|| Ok(checker.check_agreement(&AuditLogs::read(node)?)))?,
-            rest: wait_until_settled(|| Ok(ResourceSnapshot::capture(node)?.leaks_since(&baseline)))?,
+            leaks: wait_until_settled(|| Ok(ResourceSnapshot::capture(node)?.leaks_since(&baseline)))?,
         })
     })
 }

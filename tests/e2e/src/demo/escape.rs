@@ -54,7 +54,7 @@ fn no_bypass(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> an
     let probe: Value = serde_json::from_str(&output.stdout).context(output.stderr)?;
     let attempts = probe["attempts"].as_array().context("attempts")?;
     let escaped: Vec<String> =
-        attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "what")).collect();
+        attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "name")).collect();
     checks.record(
         format!("{} attempts, {} escaped {}", attempts.len(), escaped.len(), escaped.join(", ")),
         escaped.is_empty() && attempts.len() > 20,

@@ -137,7 +137,7 @@ fn probe(node: &LabNode, to: &str) -> anyhow::Result<(Vec<Value>, Vec<String>)> 
     let probe: Value = serde_json::from_str(&output.stdout).context(output.stderr)?;
     let attempts = probe["attempts"].as_array().context("attempts")?;
     let replied =
-        attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "what")).collect();
+        attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "name")).collect();
     Ok((probe["interfaces"].as_array().context("interfaces")?.clone(), replied))
 }
 

@@ -43,7 +43,7 @@ pub struct Args {
     save: Option<PathBuf>,
     /// Run only these scenarios (comma-separated numbers)
     #[arg(long, value_delimiter = ',')]
-    rows: Vec<u8>,
+    scenarios: Vec<u8>,
 }
 
 /// One scenario and its expected result.
@@ -106,13 +106,13 @@ pub struct ScenarioResult {
     /// Scenario number.
     pub id: u8,
     /// Scenario title.
-    pub what: String,
+    pub title: String,
     /// Whether all checks passed.
     pub ok: bool,
     /// Description of the expected result.
     pub expected: String,
     /// The observations, separated by semicolons.
-    pub got: String,
+    pub observed: String,
     /// Duration in seconds.
     pub seconds: f64,
 }
@@ -125,7 +125,7 @@ pub struct Report {
     /// Whether all scenarios passed.
     pub ok: bool,
     /// Scenario results, sorted by number.
-    pub rows: Vec<ScenarioResult>,
+    pub scenarios: Vec<ScenarioResult>,
 }
 
 /// Runs the demo in fresh namespaces.
@@ -143,7 +143,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let issuer = if args.spire { Issuer::Spire } else { Issuer::Dev };
     let setup = NodeOptions { kind: args.guest, issuer, programs: &programs, keep_guests: false };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
-    let report = run_scenarios(&mut node, &args.rows);
+    let report = run_scenarios(&mut node, &args.scenarios);
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
     } else {
@@ -168,10 +168,10 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 pub fn run_scenarios(node: &mut LabNode, only: &[u8]) -> Report {
     let mut state = SharedState::default();
     let is_selected = |scenario: &&Scenario| only.is_empty() || only.contains(&scenario.id);
-    let mut rows: Vec<ScenarioResult> =
+    let mut scenarios: Vec<ScenarioResult> =
         SCENARIOS.iter().filter(is_selected).map(|row| run_scenario(row, node, &mut state)).collect();
-    rows.sort_by_key(|result| result.id);
-    Report { guest: node.kind.name().into(), ok: rows.iter().all(|result| result.ok), rows }
+    scenarios.sort_by_key(|result| result.id);
+    Report { guest: node.kind.name().into(), ok: scenarios.iter().all(|result| result.ok), scenarios }
 }
 
 fn run_scenario(scenario: &Scenario, node: &mut LabNode, state: &mut SharedState) -> ScenarioResult {
@@ -185,10 +185,10 @@ fn run_scenario(scenario: &Scenario, node: &mut LabNode, state: &mut SharedState
     eprintln!(" {} ({seconds:.1} s)", if checks.failed { "FAILED" } else { "ok" });
     ScenarioResult {
         id: scenario.id,
-        what: scenario.title.into(),
+        title: scenario.title.into(),
         ok: !checks.failed,
         expected: scenario.expected.into(),
-        got: checks.observations.join("; "),
+        observed: checks.observations.join("; "),
         seconds: (seconds * 10.0).round() / 10.0,
     }
 }

@@ -14,13 +14,13 @@ pub(super) fn render_table(report: &Report) -> String {
     let mut table = Table::new();
     table.set_content_arrangement(ContentArrangement::Dynamic).set_width(TABLE_WIDTH);
     table.set_header(["#", "scenario", "expected", "observed", "ok", "s"]);
-    for result in &report.rows {
-        let cells = [result.id.to_string(), result.what.clone(), result.expected.clone(), result.got.clone()];
+    for result in &report.scenarios {
+        let cells = [result.id.to_string(), result.title.clone(), result.expected.clone(), result.observed.clone()];
         let verdict = if result.ok { "yes" } else { "NO" };
         table.add_row(cells.into_iter().chain([verdict.into(), format!("{:.1}", result.seconds)]).map(Cell::new));
     }
-    let passed = report.rows.iter().filter(|result| result.ok).count();
-    format!("{table}\n{passed} of {} scenarios passed with {} guests", report.rows.len(), report.guest)
+    let passed = report.scenarios.iter().filter(|result| result.ok).count();
+    format!("{table}\n{passed} of {} scenarios passed with {} guests", report.scenarios.len(), report.guest)
 }
 
 /// Prints example commands for a node that was left running.

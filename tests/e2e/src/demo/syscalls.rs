@@ -30,14 +30,14 @@ const EXEC_MEMFD: &str = r#"
 try:
     os.memfd_create("program", 0x10)
 except OSError as error:
-    say(error.strerror)
+    emit(error.strerror)
 "#;
 
 fn profile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
     let rejection = profiling::place_without_profile(node)?;
     checks.record(format!("without a profile: {rejection:.40}..."), rejection.contains("nova-policy profile propose"));
     profiling::record(node)?;
-    let responses = (profiling::request(node, None)?, profiling::request(node, Some("say('hello')"))?);
+    let responses = (profiling::request(node, None)?, profiling::request(node, Some("emit('hello')"))?);
     checks.record(
         format!("while recording: {} and {}", responses.0.status, responses.1.body),
         is_directory_listing(&responses.0.body) && responses.1.body == "hello",
@@ -78,11 +78,11 @@ const HOSTILE_CODE: &str = r#"
 libc = ctypes.CDLL(None, use_errno=True)
 def call(name, function, *arguments):
     failed = getattr(libc, function)(*arguments) < 0
-    say(f"{name} {ctypes.get_errno() if failed else 0}")
+    emit(f"{name} {ctypes.get_errno() if failed else 0}")
 try:
     os.execv("/bin/sh", ["sh", "-c", "true"])
 except OSError as error:
-    say(f"execve {error.errno}")
+    emit(f"execve {error.errno}")
 call("mount", "mount", b"none", b"/tmp", b"tmpfs", 0, None)
 call("socket", "socket", 2, 3, 1)
 call("io_uring_setup", "syscall", 425, 8, ctypes.create_string_buffer(256))

@@ -24,16 +24,16 @@ pub const RULE: &str = r#"  - id: x-to-web
     http: { methods: [GET, POST], paths: ["/**"] }
 "#;
 
-/// The server's source. Posted code calls `say` to add a line to the response.
+/// The server's source. Posted code calls `emit` to add a line to the response.
 const APP_SOURCE: &str = r#"
 import ctypes, http.server, os, socket, time
 class App(http.server.SimpleHTTPRequestHandler):
     def do_POST(self):
-        said = []
-        exec(self.rfile.read(int(self.headers["Content-Length"])), {"say": said.append, **globals()})
+        lines = []
+        exec(self.rfile.read(int(self.headers["Content-Length"])), {"emit": lines.append, **globals()})
         self.send_response(200)
         self.end_headers()
-        self.wfile.write("\n".join(said).encode())
+        self.wfile.write("\n".join(lines).encode())
 http.server.ThreadingHTTPServer(("127.0.0.1", PORT), App).serve_forever()
 "#;
 

@@ -22,7 +22,7 @@ pub struct Args {
     connections: usize,
     /// Maximum number of concurrent connections
     #[arg(long, default_value_t = 500)]
-    at_once: usize,
+    concurrency: usize,
     /// Bytes to send first on each connection, base64
     #[arg(long, default_value = "")]
     first_b64: String,
@@ -41,7 +41,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     block_on(async move {
         let (mut running, mut established, mut refused, mut started) = (JoinSet::new(), 0, 0, 0);
         while started < args.connections || !running.is_empty() {
-            while started < args.connections && running.len() < args.at_once {
+            while started < args.connections && running.len() < args.concurrency {
                 started += 1;
                 running.spawn(attack(
                     args.to.clone(),
@@ -55,7 +55,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 _ => refused += 1,
             }
         }
-        println!("{}", json!({"connections": args.connections, "made": established, "refused": refused}));
+        println!("{}", json!({"connections": args.connections, "established": established, "refused": refused}));
         Ok(())
     })
 }

@@ -31,7 +31,7 @@ const FAILURE_DELAY: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum ConnectionMode {
     /// HTTP/1.1 with keep-alive
-    Kept,
+    KeepAlive,
     /// HTTP/1.1 with a new connection per request
     New,
     /// HTTP/2
@@ -46,7 +46,7 @@ pub struct Args {
     to: SocketAddress,
     /// HTTP version and connection reuse
     #[arg(long, value_enum)]
-    way: ConnectionMode,
+    mode: ConnectionMode,
     /// URL to GET (sent in absolute form to a proxy)
     #[arg(long)]
     url: hyper::Uri,
@@ -61,7 +61,7 @@ pub struct Args {
     identity_fd: Option<u32>,
     /// Number of concurrent clients
     #[arg(long, default_value_t = 1)]
-    callers: usize,
+    clients: usize,
     /// Stop starting requests after this many seconds
     #[arg(long, default_value_t = 5)]
     seconds: u64,
@@ -82,7 +82,7 @@ pub struct Args {
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadOutcome {
     /// Requests that received a complete 200 response.
-    pub answered: u64,
+    pub succeeded: u64,
     /// Requests whose connection was reset or closed mid-response.
     pub resets: u64,
     /// Requests that failed for any other reason.
@@ -100,11 +100,11 @@ pub struct RequestResult {
     /// Request path, unique within the run.
     pub path: String,
     /// Start time in Unix milliseconds.
-    pub began_ms: u64,
+    pub started_ms: u64,
     /// End time in Unix milliseconds.
     pub ended_ms: u64,
     /// Whether the request timed out.
-    pub is_late: bool,
+    pub timed_out: bool,
     /// Error message if the request failed.
     pub error: Option<String>,
 }
@@ -112,7 +112,7 @@ pub struct RequestResult {
 impl LoadOutcome {
     /// Adds the results of `other` to this outcome.
     pub fn merge(&mut self, other: Self) {
-        self.answered += other.answered;
+        self.succeeded += other.succeeded;
         self.resets += other.resets;
         self.failed += other.failed;
         self.examples.extend(other.examples);
@@ -152,14 +152,14 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let tls = args.roots.as_deref().map(|roots| client::config(roots, args.identity_fd)).transpose()?;
     let tls = tls.map(|mut config| {
         config.alpn_protocols =
-            vec![if args.way == ConnectionMode::Http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+            vec![if args.mode == ConnectionMode::Http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         TlsConnector::from(Arc::new(config))
     });
-    let (callers, duration) = (args.callers, Duration::from_secs(args.seconds));
+    let (clients, duration) = (args.clients, Duration::from_secs(args.seconds));
     let generator = Arc::new(LoadGenerator { args, tls, started: AtomicU64::new(0) });
     block_on(async move {
         let (mut tasks, deadline) = (JoinSet::new(), Instant::now() + duration);
-        for _ in 0..callers {
+        for _ in 0..clients {
             tasks.spawn(run_client(Arc::clone(&generator), deadline));
         }
         let mut total = LoadOutcome::default();
@@ -187,7 +187,7 @@ enum Connection {
 async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOutcome {
     let (mut outcome, mut idle_connection) = (LoadOutcome::default(), None);
     while Instant::now() < deadline {
-        let (number, began_ms) = (generator.started.fetch_add(1, Ordering::Relaxed), now_ms());
+        let (number, started_ms) = (generator.started.fetch_add(1, Ordering::Relaxed), now_ms());
         let number = if generator.args.each { number.to_string() } else { String::new() };
         let response = timeout(REQUEST_TIMEOUT, generator.send_one(&mut idle_connection, &number)).await;
         let timed_out = response.is_err();
@@ -195,10 +195,10 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
         if generator.args.each {
             let (path, error) =
                 (generator.args.url.path().to_owned() + &number, error.as_ref().map(|error| format!("{error:#}")));
-            outcome.calls.push(RequestResult { path, began_ms, ended_ms: now_ms(), is_late: timed_out, error });
+            outcome.calls.push(RequestResult { path, started_ms, ended_ms: now_ms(), timed_out, error });
         }
         match error {
-            None => outcome.answered += 1,
+            None => outcome.succeeded += 1,
             Some(error) => {
                 outcome.record_error(&error);
                 sleep(FAILURE_DELAY).await;
@@ -242,20 +242,20 @@ impl LoadGenerator {
             "unexpected response length: {} bytes",
             body.len()
         );
-        *idle_connection = (self.args.way != ConnectionMode::New).then_some(connection);
+        *idle_connection = (self.args.mode != ConnectionMode::New).then_some(connection);
         Ok(())
     }
 
     fn request(&self, number: &str) -> anyhow::Result<Request<Empty<Bytes>>> {
         let url = &self.args.url;
         let host = url.authority().context("URL has no host")?.as_str();
-        let absolute_form = self.args.proxy || self.args.way == ConnectionMode::Http2;
+        let absolute_form = self.args.proxy || self.args.mode == ConnectionMode::Http2;
         let target = if absolute_form { url.to_string() } else { url.path().to_owned() + &query(url) };
         let mut request = Request::get(target + number);
-        if self.args.way != ConnectionMode::Http2 {
+        if self.args.mode != ConnectionMode::Http2 {
             request = request.header(header::HOST, host);
         }
-        if self.args.way == ConnectionMode::New {
+        if self.args.mode == ConnectionMode::New {
             request = request.header(header::CONNECTION, "close");
         }
         Ok(request.body(Empty::new())?)
@@ -269,7 +269,7 @@ impl LoadGenerator {
         }
         let stream = TokioIo::new(stream);
         // Connection errors surface through the in-flight request.
-        Ok(if self.args.way == ConnectionMode::Http2 {
+        Ok(if self.args.mode == ConnectionMode::Http2 {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
             tokio::spawn(connection);
             Connection::Http2(sender)

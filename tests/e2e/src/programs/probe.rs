@@ -55,8 +55,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
 
 fn attempt(name: &str, action: impl FnOnce() -> std::io::Result<()>) -> Value {
     match action() {
-        Ok(()) => json!({"what": name, "out": true}),
-        Err(error) => json!({"what": name, "out": false, "errno": error.raw_os_error(), "error": error.to_string()}),
+        Ok(()) => json!({"name": name, "out": true}),
+        Err(error) => json!({"name": name, "out": false, "errno": error.raw_os_error(), "error": error.to_string()}),
     }
 }
 

@@ -66,16 +66,16 @@ impl BackgroundLoad {
                 })
             };
         let requests = vec![
-            spawn_clients(&outside, "kept", "4", SHORT_PATH),
+            spawn_clients(&outside, "keep-alive", "4", SHORT_PATH),
             spawn_clients(&outside, "http2", "2", SHORT_PATH),
             spawn_clients(&outside, "new", "2", SHORT_PATH),
-            spawn_clients(&guest, "kept", "3", SHORT_PATH),
+            spawn_clients(&guest, "keep-alive", "3", SHORT_PATH),
             spawn_clients(&guest, "new", "2", SHORT_PATH),
         ];
         let streams = vec![
-            spawn_clients(&outside, "kept", "2", STREAM_PATH),
+            spawn_clients(&outside, "keep-alive", "2", STREAM_PATH),
             spawn_clients(&outside, "http2", "2", STREAM_PATH),
-            spawn_clients(&guest, "kept", "2", STREAM_PATH),
+            spawn_clients(&guest, "keep-alive", "2", STREAM_PATH),
         ];
         Ok(Self { stop, requests, streams })
     }
@@ -98,7 +98,7 @@ impl ClientLocation {
     /// Runs one load round.
     fn run_round(&self, mode: &str, clients: &str, path: &str) -> anyhow::Result<LoadOutcome> {
         let round = ROUND_SECS.to_string();
-        let mut argv = vec!["load", "--way", mode, "--callers", clients, "--seconds", &round];
+        let mut argv = vec!["load", "--mode", mode, "--clients", clients, "--seconds", &round];
         if path == STREAM_PATH {
             argv.extend(["--length", STREAM_LEN]);
         }

@@ -86,7 +86,7 @@ fn run_upgrades(node: &mut LabNode, args: &Args, current: &Path) -> anyhow::Resu
     // From here on, a new process must get its policy from its own store and its endpoints from the
     // node agent.
     fs::remove_file(node.run_dir.join("node/bundle.tar.gz"))?;
-    while report.from_current.requests.answered < args.requests {
+    while report.from_current.requests.succeeded < args.requests {
         step("upgrade from this build", || upgrade(node, args, current, &mut report.from_current))?;
     }
     Ok(report)
@@ -99,7 +99,7 @@ fn upgrade(node: &mut LabNode, args: &Args, to: &Path, stats: &mut UpgradeStats)
     let (requests, streams) = load.finish()?;
     result?;
     ensure!(
-        requests.answered > 0 && streams.answered > 0,
+        requests.succeeded > 0 && streams.succeeded > 0,
         "no successful requests or streams: {requests:?} {streams:?}"
     );
     stats.upgrades += 1;

@@ -197,7 +197,7 @@ fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
     restarted?;
     let outcome = outcome.map_err(|_| anyhow::anyhow!("client thread panicked"))??;
     println!("load during two driver replacements and a kubelet restart: {outcome:?}");
-    ensure!(outcome.answered > 100 && outcome.lost() == 0, "{outcome:?}");
+    ensure!(outcome.succeeded > 100 && outcome.lost() == 0, "{outcome:?}");
     // The restarted kubelet has republished the existing volume. A second mount stacked on the
     // first would block the pod's termination.
     let (uid, table) = (uid(&pod)?, mounts(node, "1")?);

@@ -114,7 +114,19 @@ impl Supervisor {
         while !stop.load(Ordering::Relaxed) {
             let handover = SecretPipe::new(&self.client_identity)?;
             let mut load = node.command(self.bins.join("nova-lab"));
-            load.args(["load", "--way", "kept", "--callers", "2", "--seconds", ROUND_SECS, "--to", &to, "--url", &url]);
+            load.args([
+                "load",
+                "--mode",
+                "keep-alive",
+                "--clients",
+                "2",
+                "--seconds",
+                ROUND_SECS,
+                "--to",
+                &to,
+                "--url",
+                &url,
+            ]);
             let output = run(self.with_identity(&mut load, &handover))?;
             total.merge(serde_json::from_slice(&output.stdout)?);
         }

@@ -79,31 +79,31 @@ fn parse_sha256(text: &str) -> Result<String, String> {
     if is_sha256(text) { Ok(text.to_owned()) } else { Err(remedy.to_owned()) }
 }
 
-pub(super) fn approve(approve: &ApproveArgs) -> anyhow::Result<ExitCode> {
-    let profile = read_profile(&approve.file)?;
-    let role = match approve.role {
+pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
+    let profile = read_profile(&args.file)?;
+    let role = match args.role {
         RoleArg::Owner => Role::Owner,
         RoleArg::Security => Role::Security,
     };
-    let approval = nova_profile::approve(&profile, role, &SigningKey::from_file(&approve.key)?, &approve.key_id)?;
-    files::write(&approve.output, serde_json::to_string_pretty(&approval)?.as_bytes())?;
+    let approval = nova_profile::approve(&profile, role, &SigningKey::from_file(&args.key)?, &args.key_id)?;
+    files::write(&args.output, serde_json::to_string_pretty(&approval)?.as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn sign(sign: &SignArgs) -> anyhow::Result<ExitCode> {
-    let profile = read_profile(&sign.file)?;
-    let live = match &sign.from {
-        Some(from) => Some(nova_profile::verify(&files::read(from)?, &read_keys(sign.keys.as_deref())?)?),
+pub(super) fn sign(args: &SignArgs) -> anyhow::Result<ExitCode> {
+    let profile = read_profile(&args.file)?;
+    let live = match &args.from {
+        Some(from) => Some(nova_profile::verify(&files::read(from)?, &read_keys(args.keys.as_deref())?)?),
         None => None,
     };
-    check_not_revoked(live.as_ref(), &sign.revoked)?;
+    check_not_revoked(live.as_ref(), &args.revoked)?;
     let approvals: Vec<Approval> =
-        sign.approval.iter().map(|path| read_approval(path)).collect::<anyhow::Result<_>>()?;
-    let (owners, security) = (read_keys(sign.owners.as_deref())?, read_keys(sign.security.as_deref())?);
+        args.approval.iter().map(|path| read_approval(path)).collect::<anyhow::Result<_>>()?;
+    let (owners, security) = (read_keys(args.owners.as_deref())?, read_keys(args.security.as_deref())?);
     let approvers = ApproverKeys { owners: &owners, security: &security };
-    let key = SigningKey::from_file(&sign.key)?;
-    let file = nova_profile::sign(&profile, live.as_ref(), &approvals, approvers, &key, &sign.key_id)?;
-    files::write(&sign.output, file.as_bytes())?;
+    let key = SigningKey::from_file(&args.key)?;
+    let file = nova_profile::sign(&profile, live.as_ref(), &approvals, approvers, &key, &args.key_id)?;
+    files::write(&args.output, file.as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -83,41 +83,41 @@ enum ExportFormat {
     Spo,
 }
 
-pub(super) fn propose(propose: ProposeArgs) -> anyhow::Result<ExitCode> {
-    let from = propose.from.as_deref().map(read_profile).transpose()?;
-    let options = ProposalOptions { tenant: propose.tenant, workload: propose.workload, image: propose.image, from };
-    let Proposal { mut profile, skipped, warnings } = nova_profile::propose(&files::read_text(&propose.log)?, options)?;
-    profile.serial = propose.serial.unwrap_or(profile.serial);
+pub(super) fn propose(args: ProposeArgs) -> anyhow::Result<ExitCode> {
+    let from = args.from.as_deref().map(read_profile).transpose()?;
+    let options = ProposalOptions { tenant: args.tenant, workload: args.workload, image: args.image, from };
+    let Proposal { mut profile, skipped, warnings } = nova_profile::propose(&files::read_text(&args.log)?, options)?;
+    profile.serial = args.serial.unwrap_or(profile.serial);
     for warning in warnings {
         eprintln!("nova-policy: warning: {}", warning.replace('\n', "\n  "));
     }
-    write_profile(&propose.output, &profile, &skipped)
+    write_profile(&args.output, &profile, &skipped)
 }
 
-pub(super) fn import(import: ImportArgs) -> anyhow::Result<ExitCode> {
-    let name = import.file.display().to_string();
+pub(super) fn import(args: ImportArgs) -> anyhow::Result<ExitCode> {
+    let name = args.file.display().to_string();
     let ImportedSeccomp { seccomp, skipped } =
-        nova_profile::import(&name, &files::read_text(&import.file)?, import.name.as_deref())?;
-    let ImportArgs { tenant, workload, image, .. } = import;
+        nova_profile::import(&name, &files::read_text(&args.file)?, args.name.as_deref())?;
+    let ImportArgs { tenant, workload, image, .. } = args;
     let nova = NovaExtension::default();
     let profile = nova_profile::Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova };
     eprintln!(
         "nova-policy: the profile allows no programs yet: record the app, then add them with `profile \
          propose --from`"
     );
-    write_profile(&import.output, &profile, &skipped)
+    write_profile(&args.output, &profile, &skipped)
 }
 
-pub(super) fn export(export: &ExportArgs) -> anyhow::Result<ExitCode> {
-    let profile = read_profile(&export.file)?;
-    let text = match export.format {
+pub(super) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
+    let profile = read_profile(&args.file)?;
+    let text = match args.format {
         ExportFormat::Oci | ExportFormat::Docker => nova_profile::export_oci(&profile)?,
         ExportFormat::Spo => nova_profile::export_spo(&profile)?,
     };
     // Without no-new-privileges, runtimes install the filter early and then make syscalls that the
     // profile does not allow.
     eprintln!("nova-policy: run the container with no-new-privileges, or it will fail to start under this profile");
-    files::write(&export.output, text.as_bytes())?;
+    files::write(&args.output, text.as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 

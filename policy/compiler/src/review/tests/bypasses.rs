@@ -237,7 +237,7 @@ fn derives_usage_from_pairs_and_allowed_calls() {
     ] {
         let findings = risks(&unchanged(), &next, Some(&in_use));
         assert_eq!(!findings.is_empty(), expect_held, "{in_use}: {findings:?}");
-        assert!(findings.iter().all(|risk| risk.kind == Kind::RuleRemoved), "{findings:?}");
+        assert!(findings.iter().all(|risk| risk.kind == RiskKind::RuleRemoved), "{findings:?}");
     }
     assert!(InUse::parse("nonsense").is_err());
 }
@@ -249,7 +249,7 @@ fn counts_remote_callers_in_any_trust_domain() {
     let call = r#"{"verdict":"allow","rule":"x-to-a","input":{"direction":"ingress","phase":"request","target":"service-a","port":"https","peer":"spiffe://prod.example/t/t/w/x","peer_ca":"spiffe","src_ip":"10.64.3.11","method":"GET","path":"/v1/orders"}}"#;
     let findings = risks(&live, &next, Some(call));
     let shown: Vec<_> = findings.iter().map(|risk| (risk.kind, risk.pair.as_str(), risk.rule.as_str())).collect();
-    assert_eq!(shown, [(Kind::RuleRemoved, "x -> service-a:https", "x-to-a")]);
+    assert_eq!(shown, [(RiskKind::RuleRemoved, "x -> service-a:https", "x-to-a")]);
     // An identity issued by an external CA is not evidence that one of our workloads uses the rule.
     let foreign = call.replace(r#""peer_ca":"spiffe""#, r#""peer_ca":"partner-ca""#);
     assert!(risks(&live, &next, Some(&foreign)).is_empty());
@@ -296,7 +296,7 @@ fn flags_unknown_members() {
         let mut findings = nova_engine::risk::RiskSet::default();
         compare_data(&before, &after, None, &mut findings);
         let kinds: Vec<_> = findings.into_risks().into_iter().map(|risk| risk.kind).collect();
-        assert_eq!(kinds, [Kind::UnknownDifference], "{pointer}");
+        assert_eq!(kinds, [RiskKind::UnknownDifference], "{pointer}");
     }
 }
 

@@ -4,7 +4,7 @@
 use super::*;
 
 struct Case {
-    kind: Kind,
+    kind: RiskKind,
     description: &'static str,
     live: BundleSpec,
     risky: BundleSpec,
@@ -15,7 +15,7 @@ struct Case {
     in_use: Option<&'static str>,
 }
 
-fn case(kind: Kind, description: &'static str, risky: BundleSpec, near_miss: BundleSpec) -> Case {
+fn case(kind: RiskKind, description: &'static str, risky: BundleSpec, near_miss: BundleSpec) -> Case {
     Case { kind, description, live: unchanged(), risky, near_miss_live: unchanged(), near_miss, in_use: None }
 }
 
@@ -91,90 +91,90 @@ fn requests() -> Vec<Case> {
     };
     let open = || edit(", http: {methods: [GET], paths: [/v1/orders]}}", "}");
     vec![
-        case(Kind::WildcardHost, "an exact host under the wildcard", with_rule(&x_to(wildcard, STATUS)), with_rule(&x_to("www.example.org", STATUS))),
+        case(RiskKind::WildcardHost, "an exact host under the wildcard", with_rule(&x_to(wildcard, STATUS)), with_rule(&x_to("www.example.org", STATUS))),
         case(
-            Kind::WildcardPath,
+            RiskKind::WildcardPath,
             "one more path",
             edit(ORDERS, "paths: [/v1/orders, '/v1/orders/**']}}"),
             edit(ORDERS, "paths: [/v1/orders, /v1/items]}}"),
         ),
         case(
-            Kind::WildcardPath,
+            RiskKind::WildcardPath,
             "a wildcard covered by an existing one",
             edit(ORDERS, "paths: ['/v1/*/detail', '/v2/**']}}"),
             edit(ORDERS, "paths: ['/v1/*/detail', '/v1/**']}}"),
         )
         .with_live(edit(ORDERS, "paths: ['/v1/**']}}")),
         case(
-            Kind::WildcardPath,
+            RiskKind::WildcardPath,
             "an existing wildcard extended to a read method",
             edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [POST], paths: [/v1/a, '/v1/**']")),
             edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [HEAD], paths: ['/v1/**']")),
         )
         .with_live(edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [POST], paths: [/v1/a]"))),
         case(
-            Kind::NewWriteMethod,
+            RiskKind::NewWriteMethod,
             "an additional read method",
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, DELETE], paths: [/v1/orders]"),
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, HEAD], paths: [/v1/orders]"),
         ),
-        case(Kind::NewTcpPeer, "a peer of an http port", with_rule(&y_to("raw", "")), with_rule(&y_to("https", STATUS))),
+        case(RiskKind::NewTcpPeer, "a peer of an http port", with_rule(&y_to("raw", "")), with_rule(&y_to("https", STATUS))),
         case(
-            Kind::UpgradeAdded,
+            RiskKind::UpgradeAdded,
             "another path instead",
             with_rule_options(WEBSOCKET),
             edit("paths: [/status]", "paths: [/status, /other]"),
         ),
         case(
-            Kind::UpgradeAdded,
+            RiskKind::UpgradeAdded,
             "a removed upgrade",
             with_rule_options(WEBSOCKET).with_rule(&x_to("www.example.org", &format!("{STATUS}{WEBSOCKET}"))),
             unchanged(),
         )
         .with_live(with_rule_options(WEBSOCKET)),
         case(
-            Kind::EncodedSlashAdded,
+            RiskKind::EncodedSlashAdded,
             "another path instead",
             edit(ORDERS, "paths: [/v1/orders], encoded_slash: true}}"),
             edit(ORDERS, "paths: [/v1/orders, /v1/items], encoded_slash: false}}"),
         ),
         case(
-            Kind::EncodedSlashAdded,
+            RiskKind::EncodedSlashAdded,
             "a removed option",
             with_rule(&y_to("https", ENCODED_SLASH)),
             unchanged(),
         )
         .with_near_miss_live(edit(ORDERS, "paths: [/v1/orders], encoded_slash: true}}")),
         case(
-            Kind::EncodedPercentAdded,
+            RiskKind::EncodedPercentAdded,
             "the option set to false",
             edit(ORDERS, "paths: [/v1/orders], encoded_percent: true}}"),
             edit(ORDERS, "paths: [/v1/orders], encoded_percent: false}}"),
         ),
         case(
-            Kind::EmptySegmentsAdded,
+            RiskKind::EmptySegmentsAdded,
             "the option set to false",
             edit(ORDERS, "paths: [/v1/orders], empty_segments: true}}"),
             edit(ORDERS, "paths: [/v1/orders], empty_segments: false}}"),
         ),
         case(
-            Kind::LiteralPathsAdded,
+            RiskKind::LiteralPathsAdded,
             "the implied options, unchanged",
             edit("paths: [/status]", "paths: [/status], literal_paths: true"),
             ambiguous_paths(),
         )
         .with_live(ambiguous_paths()),
         case(
-            Kind::HttpBlockDropped,
+            RiskKind::HttpBlockDropped,
             "an http block on a pair that is already open",
             open(),
             open().with_rule(&x_to_a("methods: [POST], paths: ['/**']")),
         )
         .with_near_miss_live(open()),
-        case(Kind::RuleRemoved, "a rule of another pair", unchanged().without_rule("x-to-raw"), unchanged().without_rule("by-label"))
+        case(RiskKind::RuleRemoved, "a rule of another pair", unchanged().without_rule("x-to-raw"), unchanged().without_rule("by-label"))
             .in_use("x -> service-a:raw"),
         case(
-            Kind::RuleRemoved,
+            RiskKind::RuleRemoved,
             "a rule without recorded calls",
             unchanged().without_rule("x-to-raw"),
             unchanged().without_rule("lb"),
@@ -192,30 +192,30 @@ fn audit_and_credentials() -> Vec<Case> {
         || unchanged().with_first_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
     vec![
         case(
-            Kind::NewExternalCredential,
+            RiskKind::NewExternalCredential,
             "the same without the credential",
             with_rule(&x_to("api.stripe.com", &format!("{CHARGES}, credential: stripe-live"))),
             with_rule(&x_to("api.stripe.com", CHARGES)),
         ),
-        case(Kind::AuditOn, "one more rule, enforced", audit(), edit(ORDERS, "paths: [/v1/orders, /a]}}")),
-        case(Kind::AuditOff, "still audit", unchanged(), audit().edit("/v1/orders]", "/v1/orders, /a]")).with_live(audit()),
+        case(RiskKind::AuditOn, "one more rule, enforced", audit(), edit(ORDERS, "paths: [/v1/orders, /a]}}")),
+        case(RiskKind::AuditOff, "still audit", unchanged(), audit().edit("/v1/orders]", "/v1/orders, /a]")).with_live(audit()),
         case(
-            Kind::NewAuditPair,
+            RiskKind::NewAuditPair,
             "a new pair that is enforced",
             with_rule(&y_to("https", &format!("{STATUS}, audit: true"))),
             with_rule(&y_to("https", STATUS)),
         ),
-        case(Kind::CredentialChanged, "one more path with the same credential", with_credential("stripe-test"), with_credential("stripe-live").edit("[/status]", "[/status, /b]"))
+        case(RiskKind::CredentialChanged, "one more path with the same credential", with_credential("stripe-test"), with_credential("stripe-live").edit("[/status]", "[/status, /b]"))
             .with_live(with_credential("stripe-live")),
         case(
-            Kind::CredentialDefinition,
+            RiskKind::CredentialDefinition,
             "an unreferenced credential",
             with_credential("stripe-live").edit("owner: security", "owner: payments"),
             with_credential("stripe-live").edit("stripe-test, form: bearer", "stripe-test, form: basic"),
         )
         .with_live(with_credential("stripe-live")),
         case(
-            Kind::RuleOrder,
+            RiskKind::RuleOrder,
             "reordered rules with the same effect",
             swapped(),
             plain().without_rule("x-to-far").with_rule("{id: x-to-far, tenant: t, from: {workload: x}, to: {workload: far, port: https}, http: {methods: [GET], paths: [/f]}}"),
@@ -227,59 +227,59 @@ fn audit_and_credentials() -> Vec<Case> {
 fn destinations() -> Vec<Case> {
     vec![
         case(
-            Kind::TlsChanged,
+            RiskKind::TlsChanged,
             "a new host without TLS",
             with_rule_options(", tls: none"),
             with_rule(&x_to("www.example.org", &format!("{STATUS}, tls: none"))),
         ),
         case(
-            Kind::TlsChanged,
+            RiskKind::TlsChanged,
             "another path",
             with_rule_options(", tls: intercept"),
             edit("[/status]", "[/status, /b]"),
         ),
         case(
-            Kind::CaChanged,
+            RiskKind::CaChanged,
             "a new host with that CA",
             with_host_options(", ca: partner-ca"),
             with_rule(&format!("{OTHER_HOST_RULE}, ca: partner-ca}}{STATUS}}}")),
         ),
         case(
-            Kind::CaChanged,
+            RiskKind::CaChanged,
             "one certificate less",
             edit_data(|nova| nova["external_cas"]["partner-ca"][0] = json!("AAAA")),
             unchanged(),
         )
         .with_live(edit_data(|nova| nova["external_cas"]["partner-ca"].as_array_mut().unwrap().push(json!("QUJD")))),
         case(
-            Kind::RouteChanged,
+            RiskKind::RouteChanged,
             "a new host through that proxy",
             with_host_options(", via: other"),
             with_host_options(", via: corp").with_rule(&format!("{OTHER_HOST_RULE}, via: other}}{STATUS}}}")),
         )
         .with_live(with_host_options(", via: corp")),
         case(
-            Kind::RouteChanged,
+            RiskKind::RouteChanged,
             "one more path through the same proxy",
             unchanged(),
             with_host_options(", via: corp").edit("[/status]", "[/status, /b]"),
         )
         .with_live(with_host_options(", via: corp")),
         case(
-            Kind::WiderRange,
+            RiskKind::WiderRange,
             "a range covered by an existing one",
             with_host_options(", addresses: [10.0.0.0/8]"),
             with_host_options(", addresses: [10.1.2.0/24]"),
         )
         .with_live(with_host_options(", addresses: [10.1.0.0/16]")),
         case(
-            Kind::PortChanged,
+            RiskKind::PortChanged,
             "another target port",
             edit_workloads("name: spare, port: 9000, mode: mtls", "name: spare, port: 9000, mode: tcp"),
             edit_workloads("target_port: 8080", "target_port: 8090"),
         ),
         case(
-            Kind::PortChanged,
+            RiskKind::PortChanged,
             "a new port",
             edit_workloads(
                 "name: spare, port: 9000, mode: mtls, protocol: tcp",
@@ -291,7 +291,7 @@ fn destinations() -> Vec<Case> {
             ),
         ),
         case(
-            Kind::IdentityChanged,
+            RiskKind::IdentityChanged,
             "another address of the same callee",
             edit_data(|nova| {
                 let moved = nova.to_string().replace("spiffe://n/t/t/w/far", "spiffe://n/t/t/w/other");
@@ -306,7 +306,7 @@ fn workloads_and_callers() -> Vec<Case> {
     let token = || with_rule(TOKEN_RULE);
     vec![
         case(
-            Kind::LabelsChanged,
+            RiskKind::LabelsChanged,
             "a new workload with labels",
             edit_workloads("labels: {app: y}", "labels: {app: other}"),
             edit_workloads(
@@ -315,42 +315,42 @@ fn workloads_and_callers() -> Vec<Case> {
             ),
         ),
         case(
-            Kind::IdentityChanged,
+            RiskKind::IdentityChanged,
             "a new workload with its own identity",
             edit_data(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/x"})),
             edit_data(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/w"})),
         ),
         case(
-            Kind::WiderRange,
+            RiskKind::WiderRange,
             "a narrower range that is not in use",
             edit("10.64.0.0/16", "10.0.0.0/8"),
             edit("10.64.0.0/16", "10.64.3.0/24"),
         )
         .in_use(""),
-        case(Kind::WiderRange, "a narrower condition", unchanged(), with_source_cidr("10.64.3.0/24"))
+        case(RiskKind::WiderRange, "a narrower condition", unchanged(), with_source_cidr("10.64.3.0/24"))
             .with_live(with_source_cidr("10.64.0.0/16")),
         case(
-            Kind::WiderPeer,
+            RiskKind::WiderPeer,
             "a narrower prefix that is not in use",
             edit("partner/a/*", "partner/*"),
             edit("partner/a/*", "partner/a/b/*"),
         )
         .in_use(""),
         case(
-            Kind::WiderPeer,
+            RiskKind::WiderPeer,
             "one more path for the same token",
             token().edit("subject: s", "subject: z"),
             token().edit("[/t]", "[/t, /b]"),
         )
         .with_live(token()),
         case(
-            Kind::PolicyCode,
+            RiskKind::PolicyCode,
             "the same code again",
             BundleSpec { rego: format!("{REGO}\n# other\n"), ..unchanged() },
             unchanged(),
         ),
         case(
-            Kind::SchemaChanged,
+            RiskKind::SchemaChanged,
             "an unreferenced definition under the same schema",
             unchanged(),
             edit_data(|nova| {
@@ -359,7 +359,7 @@ fn workloads_and_callers() -> Vec<Case> {
         )
         .with_live(edit_data(|nova| nova["schema"] = json!(0)))
         .with_near_miss_live(unchanged()),
-        case(Kind::UnknownDifference, "a member that narrows", unchanged(), with_source_cidr("10.64.0.0/16"))
+        case(RiskKind::UnknownDifference, "a member that narrows", unchanged(), with_source_cidr("10.64.0.0/16"))
             .with_live(edit_data(|nova| {
                 nova["egress"]["x"]["exact"]["api.example.com:443"][0]["surprise"] = json!(true)
             }))
@@ -380,7 +380,7 @@ fn flags_each_risk_but_not_its_near_miss() {
 #[test]
 fn covers_every_risk_kind() {
     let cases = cases();
-    for kind in Kind::ALL {
+    for kind in RiskKind::ALL {
         assert!(cases.iter().any(|case| case.kind == *kind), "{kind} has no fixture");
     }
 }

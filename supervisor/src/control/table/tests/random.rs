@@ -74,9 +74,9 @@ struct Model {
 }
 
 impl Model {
-    fn apply(&mut self, act: Op) {
+    fn apply(&mut self, op: Op) {
         let key = |pod: usize, generation| EndpointKey { pod: PODS[pod].parse().unwrap(), generation };
-        let actions = match act {
+        let actions = match op {
             Op::Upsert(spec) => {
                 let actions = self.table.apply(Update::Upsert(Box::new(Ok(EndpointSpec::clone(&spec)))));
                 self.record_spec(*spec, &actions);

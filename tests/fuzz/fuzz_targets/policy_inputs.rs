@@ -24,12 +24,12 @@ const NOW: u64 = 1_800_000_000;
 fuzz_target!(|text: &str| {
     let policy = policy();
     if let Ok(input) = serde_json::from_str::<Input>(text) {
-        ask(policy, &input);
+        check_decision(policy, &input);
     }
     if let Ok(inputs) =
-        text.parse::<Query>().map_err(drop).and_then(|pair| pair.inputs(policy, &|_| Vec::new()).map_err(drop))
+        text.parse::<Query>().map_err(drop).and_then(|query| query.inputs(policy, &|_| Vec::new()).map_err(drop))
     {
-        inputs.iter().for_each(|input| ask(policy, input));
+        inputs.iter().for_each(|input| check_decision(policy, input));
     }
     let _ = InUse::parse(text);
     let _ = serde_json::from_str::<Approval>(text);
@@ -39,7 +39,7 @@ fuzz_target!(|text: &str| {
     }
 });
 
-fn ask(policy: &Policy, input: &Input) {
+fn check_decision(policy: &Policy, input: &Input) {
     let decision = Evaluator::new().decide(policy, input);
     // An input with thousands of names exhausts the engine's budget, which results in a denial.
     assert!(decision.reason == DecisionReason::EngineError || explain(policy, input).decision == decision);
