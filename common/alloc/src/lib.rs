@@ -322,6 +322,9 @@ unsafe impl GlobalAlloc for AccountingAllocator {
 mod tests {
     use super::*;
 
+    #[global_allocator]
+    static ALLOCATOR: AccountingAllocator = AccountingAllocator;
+
     /// Returns `true` if `owner` holds `bytes` plus a small allowance for headers.
     fn holds_about(owner: &MemoryOwner, bytes: usize) -> bool {
         (bytes..bytes + 200).contains(&owner.bytes())

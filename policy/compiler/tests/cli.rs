@@ -201,7 +201,7 @@ fn rejects_empty_or_invalid_in_use_file() {
         ("\n\n", "is empty"),
         // OPA decision log events have a different layout and must not be read as evidence that a
         // rule is unused.
-        (event, "line 1: neither an audit line"),
+        (event, "line 1: expected an audit record"),
     ] {
         std::fs::write(dir.join("in-use"), text).unwrap();
         let output =

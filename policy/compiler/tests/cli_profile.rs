@@ -42,7 +42,7 @@ fn signing_requires_both_approvals() {
     let dir = dir.path();
     let proposed = run_line(dir, "profile propose --log log --workload web -o web.json");
     assert_eq!(exit_code(&proposed), Some(0), "{proposed:?}");
-    assert!(String::from_utf8_lossy(&proposed.stderr).contains("left out: mount"), "{proposed:?}");
+    assert!(String::from_utf8_lossy(&proposed.stderr).contains("skipped: mount"), "{proposed:?}");
 
     let diff = run_line(dir, "profile diff web.json");
     let text = String::from_utf8_lossy(&diff.stdout).into_owned();

@@ -108,12 +108,12 @@ fn parse_vault(section: &mut Section<'_>, dev: bool) -> Option<VaultConfig> {
         section.reject("vault", "is plaintext", "use https://host:port or unix:///run/x.sock");
     }
     if ca.is_some() && !matches!(url.transport, ServiceTransport::Tls { .. }) {
-        section.reject("ca", "has no meaning without https://", "remove it, or set vault to an https:// address");
+        section.reject("ca", "has no effect without https://", "remove it, or set vault to an https:// address");
     }
     if uid.is_some() && !matches!(url.transport, ServiceTransport::Unix(_)) {
         section.reject(
             "vault_uid",
-            "has no meaning without unix://",
+            "has no effect without unix://",
             "remove it: the store is authenticated by its certificate",
         );
     }
@@ -189,9 +189,9 @@ mod tests {
             (format!("{token}path = \"secret/{{tenant}}/{{workload}}/{{name}}\""), "has no \"data\""),
             (format!("{token}path = \"secret/data/../{{tenant}}/{{workload}}/{{name}}\""), "is not a path"),
             (format!("{token}max_stale = \"59s\""), "shorter than twice refresh"),
-            ("vault = \"unix:///run/x.sock\"\nca = \"ca.pem\"".to_owned(), "no meaning without https://"),
-            (format!("{token}vault_uid = 100"), "no meaning without unix://"),
-            ("dir = \"secrets\"\nlogin = \"jwt/x\"".to_owned(), "no meaning without vault"),
+            ("vault = \"unix:///run/x.sock\"\nca = \"ca.pem\"".to_owned(), "no effect without https://"),
+            (format!("{token}vault_uid = 100"), "no effect without unix://"),
+            ("dir = \"secrets\"\nlogin = \"jwt/x\"".to_owned(), "no effect without vault"),
         ] {
             let report = read(&section).expect_err(&section);
             assert!(report.contains(expected) && !report.contains("hunter2"), "{section}: {report}");

@@ -92,7 +92,7 @@ fn parse_proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
         let ca = section.optional_file("ca");
         let credential = section.optional_file("credential");
         if ca.is_some() && url.as_ref().is_some_and(|url| !url.tls) {
-            section.reject("ca", "has no meaning without https://", "remove it, or use an https:// address");
+            section.reject("ca", "has no effect without https://", "remove it, or use an https:// address");
         }
         if let Some(name) = name.as_ref().filter(|name| !names.insert((*name).clone())) {
             section.reject("name", format!("{name:?} is defined twice"), "rename one");

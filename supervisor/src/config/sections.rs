@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use nova_daemon::config::{Document, Section, admin_socket, audit_file, run_as, sandbox};
+use nova_daemon::config::{Document, Section, admin_socket, audit_file, metrics_address, run_as, sandbox};
 use nova_daemon::report::Report;
 use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::identity::IdentityConfig;
 
-const SECTIONS: [&str; 19] = [
+const SECTIONS: [&str; 20] = [
     "node",
     "endpoints",
     "policy",
@@ -28,6 +28,7 @@ const SECTIONS: [&str; 19] = [
     "resolver",
     "audit",
     "admin",
+    "metrics",
     "sandbox",
     "lab",
     "certificates",
@@ -80,6 +81,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let resolver = parse_resolver(document);
     let audit = parse_audit(document);
     let admin_socket = admin_socket(document);
+    let metrics = metrics_address(document, context.slot, routes.as_ref().map_or(&[], RouteConfig::subnets));
     let sandbox = sandbox(document, context.dev);
     let lab_destinations = parse_lab(document, context);
     let certificates = tables::parse_certificates(document);
@@ -102,6 +104,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
         resolver,
         audit: audit?,
         admin_socket: admin_socket?,
+        metrics,
         sandbox,
         lab_destinations,
         certificates,
@@ -208,7 +211,7 @@ fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
     }
     let tls = url.as_ref().is_none_or(|url| matches!(url.transport, ServiceTransport::Tls { .. }));
     if section.has("ca") && !tls {
-        section.reject("ca", "has no meaning without https://", "remove it, or set url to an https:// address");
+        section.reject("ca", "has no effect without https://", "remove it, or set url to an https:// address");
     }
     url.map(|url| BundleSource::Http(HttpSource { url, ca, poll_wait }))
 }
@@ -291,7 +294,7 @@ fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {
         .unwrap_or(DEFAULT_DENIALS_PER_SECOND);
     let bytes_per_hour = section.optional("bytes_per_hour", value::number(BYTES_PER_HOUR_RANGE));
     section.finish();
-    Some(AuditConfig { file: file?, required, opa_file, denials_per_second: denials_per_second, bytes_per_hour })
+    Some(AuditConfig { file: file?, required, opa_file, denials_per_second, bytes_per_hour })
 }
 
 fn parse_lab(document: &Document<'_>, context: NodeContext) -> Vec<IpNet> {

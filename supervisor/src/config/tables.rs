@@ -123,7 +123,7 @@ fn parse_key_source(section: &mut Section<'_>, dev: bool) -> Option<KeySource> {
             section.reject("jwks_url", "is plaintext", "use https://host/path or unix:///run/x.sock:/path");
         }
         if ca.is_some() && !matches!(url.transport, ServiceTransport::Tls { .. }) {
-            section.reject("ca", "has no meaning without https://", "remove it, or use an https:// address");
+            section.reject("ca", "has no effect without https://", "remove it, or use an https:// address");
         }
     }
     url.map(|url| KeySource::Url { url, ca })

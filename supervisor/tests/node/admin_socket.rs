@@ -171,9 +171,9 @@ fn rejects_oversized_request() {
     let response = exchange(&fixture.socket, &vec![b'x'; MAX_REQUEST_LEN + 1]);
     assert_eq!(response["error"]["code"], "bad_input", "{response}");
     assert_eq!(
-        fixture.request(&json!({"op": "ready"}))["result"]["other clients should still be served"],
+        fixture.request(&json!({"op": "ready"}))["result"]["ready"],
         false,
-        "others are served"
+        "other clients should still be served"
     );
 }
 
@@ -503,7 +503,7 @@ fn explain_rejects_forbidden_methods() {
     for call in calls {
         let output = fixture.cli(&["explain", call]);
         assert_eq!(output.status.code(), Some(2), "{call}");
-        assert!(stderr_text(&output).contains("before rules are evaluated"), "{}", stderr_text(&output));
+        assert!(stderr_text(&output).contains("regardless of the rules"), "{}", stderr_text(&output));
     }
     let options = ["--direction", "egress", "--source", "x", "--dest-host", "service-a.t.nova", "--dest-port", "443"];
     let output = fixture.cli(&[&["explain"][..], &options, &["--method", "TRACE", "--path", "/v1/orders/1"]].concat());

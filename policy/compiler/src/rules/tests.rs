@@ -275,7 +275,8 @@ fn rejects_encoded_slash_pattern_without_opt_in() {
         for slash in ["", ", encoded_slash: false"] {
             let message = rule(&format!("paths: ['{paths}']{slash}")).expect_err(paths).to_string();
             assert!(
-                message.contains("rule r: path: no request with %2F") && message.contains("add `encoded_slash: true`"),
+                message.contains("rule r: path: contains %2F, which this rule never matches")
+                    && message.contains("add `encoded_slash: true`"),
                 "{message}"
             );
         }
