@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq;
 
 /// The error returned when a string is not a valid identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +22,7 @@ fn invalid_id(kind: &'static str, value: &str, rule: &'static str) -> InvalidIdE
 }
 
 macro_rules! name_type {
-    ($(#[$doc:meta])* $name:ident, $what:literal, $check:ident, $rule:literal) => {
+    ($(#[$doc:meta])* $name:ident, $kind:literal, $check:ident, $rule:literal) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
@@ -34,7 +35,7 @@ macro_rules! name_type {
             /// Fails if `text` does not match this identifier's syntax.
             pub fn new(text: impl Into<String>) -> Result<Self, InvalidIdError> {
                 let text = text.into();
-                if $check(&text) { Ok(Self(text)) } else { Err(invalid_id($what, &text, $rule)) }
+                if $check(&text) { Ok(Self(text)) } else { Err(invalid_id($kind, &text, $rule)) }
             }
 
             /// Returns the identifier as a string slice.
@@ -94,20 +95,13 @@ pub fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// Validates against section 2 of the SPIFFE ID specification: no port, userinfo, query or
-/// fragment, and no empty or dot segments.
+/// Validates against section 2 of the SPIFFE ID specification.
+///
+/// IDs are compared as strings, so only the canonical form is accepted. The `spiffe` crate alone
+/// would also accept upper case in the scheme and trust domain, an empty path, and any length.
 fn is_spiffe_id(text: &str) -> bool {
-    let Some(rest) = text.strip_prefix("spiffe://") else { return false };
-    let Some((domain, path)) = rest.split_once('/') else { return false };
-    text.len() <= 2048
-        && (1..=255).contains(&domain.len())
-        && domain.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'.' | b'_'))
-        && path.split('/').all(|segment| {
-            !segment.is_empty()
-                && segment != "."
-                && segment != ".."
-                && segment.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
-        })
+    const MAX_LEN: usize = 2048;
+    text.len() <= MAX_LEN && spiffe::SpiffeId::new(text).is_ok_and(|id| !id.path().is_empty() && id.to_string() == text)
 }
 
 name_type!(
@@ -159,8 +153,7 @@ impl BootToken {
 
     /// Compares in constant time, so that timing does not leak the token to a guest.
     pub fn matches(&self, other: &[u8; 16]) -> bool {
-        let is_same = self.0.iter().zip(other).fold(0u8, |acc, (a, b)| acc | (a ^ b)) == 0;
-        is_same && *other != Self::NONE.0
+        bool::from(self.0.ct_eq(other)) && *other != Self::NONE.0
     }
 }
 
@@ -187,6 +180,9 @@ mod tests {
             "spiffe://td/../b",
             "spiffe://td/./b",
             "spiffe://TD/a",
+            "SPIFFE://td/a",
+            &format!("spiffe://td/{}", "a".repeat(2037)),
+            &format!("spiffe://{}/a", "d".repeat(256)),
             "spiffe://td:1/a",
             "spiffe://u@td/a",
             "spiffe://td/a?b",

@@ -62,8 +62,8 @@ pub mod node {
 
 /// SPIRE's Delegated Identity API, generated from `delegated_identity.proto`.
 ///
-/// It lets a trusted process fetch SVIDs on behalf of other workloads, from the SPIRE agent or a
-/// compatible server.
+/// The node agent's proxy and the test doubles implement this service. The supervisor uses the
+/// client from `spire-api`, which has no server.
 #[cfg(feature = "grpc")]
 pub mod delegated_identity {
     #![allow(missing_docs, unreachable_pub, reason = "generated code")]

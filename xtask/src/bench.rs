@@ -16,7 +16,7 @@ const DEFAULT_ROUNDS: usize = 3;
 pub(crate) struct Args {
     /// Benchmark to run
     #[arg(value_enum)]
-    what: Benchmark,
+    benchmark: Benchmark,
     /// Duration of each measurement in seconds
     #[arg(long, default_value_t = DEFAULT_SECONDS)]
     seconds: u64,
@@ -44,10 +44,10 @@ enum Benchmark {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    if matches!(args.what, Benchmark::Isolation) {
+    if matches!(args.benchmark, Benchmark::Isolation) {
         return isolation(args);
     }
-    let tools = if matches!(args.what, Benchmark::Syscalls) { ToolSet::Microvm } else { ToolSet::Bench };
+    let tools = if matches!(args.benchmark, Benchmark::Syscalls) { ToolSet::Microvm } else { ToolSet::Bench };
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
     let mut build = paths::cargo();
     build.args([
@@ -62,12 +62,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         "-p",
         "nova-relay",
     ]);
-    build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e"]);
+    build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e", lint::WASM]);
     report::command("building with the production profile (takes minutes the first time)", &mut build)?;
     let bins = paths::target_dir()?.join("production");
     let mut bench = Command::new(bins.join("nova-lab"));
     bench.arg("bench");
-    match args.what {
+    match args.benchmark {
         Benchmark::Isolation => unreachable!("handled above"),
         Benchmark::Ingress => bench.arg("ingress"),
         Benchmark::Egress => bench.arg("egress").arg("--envoy").arg(pinned::ENVOY.program()?),

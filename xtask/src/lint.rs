@@ -22,9 +22,9 @@ pub(crate) const CHECKS: [(&str, Check); 5] = [
 ];
 
 /// Crates that may be linked into `nova-uds-csi`, which runs as root on every node.
-const CSI_DEPENDENCIES: [&str; 7] = [
+const CSI_DEPENDENCIES: [&str; 8] = [
     // Workspace crates.
-    "nova-daemon nova-proto nova-uds-csi",
+    "nova-alloc nova-daemon nova-proto nova-uds-csi",
     // Syscalls.
     "bitflags errno libc linux-raw-sys memoffset nix rustix socket2",
     // Async runtime.
@@ -39,9 +39,11 @@ const CSI_DEPENDENCIES: [&str; 7] = [
     // Logging.
     "lazy_static log matchers nu-ansi-term once_cell regex-automata regex-syntax sharded-slab smallvec thread_local tracing \
      tracing-core tracing-log tracing-serde tracing-subscriber",
+    // Metrics encoding.
+    "dtoa lock_api parking_lot parking_lot_core prometheus-client scopeguard",
     // Shared by all of the project's daemons.
-    "arc-swap cfg-if ipnet memchr serde serde_core serde_json serde_spanned thiserror toml toml_datetime toml_parser toml_writer \
-     winnow zeroize zmij",
+    "arc-swap cfg-if humantime ipnet memchr serde serde_core serde_json serde_spanned spiffe subtle thiserror toml \
+     toml_datetime toml_parser toml_writer winnow zeroize zmij",
 ];
 
 pub(crate) fn run() -> anyhow::Result<ExitCode> {

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use rustix::net::{Shutdown, SocketAddrUnix, SocketType};
+use rustix::net::{Shutdown, SocketAddrUnix, SocketFlags, SocketType, accept_with};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::unix::UCred;
@@ -59,7 +59,8 @@ impl UnixListener {
     pub fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Socket>> {
         loop {
             let mut ready = ready!(self.0.poll_read_ready(cx))?;
-            if let Ok(accepted) = ready.try_io(|listener| sys::accept_nonblocking(listener.get_ref())) {
+            let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+            if let Ok(accepted) = ready.try_io(|listener| Ok(accept_with(listener.get_ref(), flags)?)) {
                 return Poll::Ready(accepted.map(Socket::from));
             }
         }

@@ -115,14 +115,7 @@ fn is_override_parameter(name: &str) -> bool {
 
 /// Percent-decodes once, leaving invalid escapes unchanged.
 fn percent_decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        let escape = after.get(..2).filter(|_| byte == b'%').and_then(|digits| hex::decode(digits).ok());
-        rest = if escape.is_some() { &after[2..] } else { after };
-        bytes.push(escape.map_or(byte, |escape| escape[0]));
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]

@@ -12,6 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, thread};
 
+use landlock::{
+    AccessFs, CompatLevel, Compatible, PathBeneath, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError,
+};
 use nix::sys::prctl;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
@@ -20,7 +23,6 @@ use rustix::fs::{Access, Mode, OFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use super::socket::{ACK, abstract_address};
-use super::sys::landlock;
 use super::sys::notify::ARCH;
 use super::sys::start::{LaunchError, LaunchState, Program, exec_filtered};
 
@@ -109,13 +111,14 @@ pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, E
 }
 
 fn prepare(command: &[OsString]) -> Result<Program, ExecError> {
-    let text = |text: &OsStr| CString::new(text.as_bytes()).map_err(setup_error("convert an argument to a C string"));
+    let to_c_string =
+        |text: &OsStr| CString::new(text.as_bytes()).map_err(setup_error("convert an argument to a C string"));
     let name = command.first().cloned().unwrap_or_default();
     let path = find_in_path(&name).ok_or(ExecError::NotFound(name))?;
-    let variable = |(name, value): (OsString, OsString)| text(&[name, value].join(OsStr::new("=")));
+    let variable = |(name, value): (OsString, OsString)| to_c_string(&[name, value].join(OsStr::new("=")));
     Ok(Program {
-        path: text(path.as_os_str())?,
-        arguments: command.iter().map(|argument| text(argument)).collect::<Result<_, _>>()?,
+        path: to_c_string(path.as_os_str())?,
+        arguments: command.iter().map(|argument| to_c_string(argument)).collect::<Result<_, _>>()?,
         environment: env::vars_os().map(variable).collect::<Result<_, _>>()?,
     })
 }
@@ -178,11 +181,29 @@ fn restrict_execution(paths: &[Vec<u8>]) -> Result<(), ExecError> {
     };
     let paths: Vec<OwnedFd> =
         paths.iter().filter_map(open).collect::<Result<_, _>>().map_err(setup_error("open an executable path"))?;
-    match landlock::restrict_execute(&paths) {
+    let root = rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(setup_error("open /"))?;
+    match apply_landlock(&paths, &root).map_err(io::Error::other) {
         // The kernel lacks Landlock, but the plan requested no restriction.
         Err(_) if !is_restricted => Ok(()),
         result => result.map_err(setup_error("restrict execution; the guest needs Landlock (Linux 5.13)")),
     }
+}
+
+/// Restricts this thread and its descendants to executing files at or beneath `paths`.
+fn apply_landlock(paths: &[OwnedFd], root: &OwnedFd) -> Result<(), RulesetError> {
+    Ruleset::default()
+        .set_compatibility(CompatLevel::HardRequirement)
+        .handle_access(AccessFs::Execute)?
+        // Every ruleset denies moving files between directories unless a rule grants `Refer`, which
+        // needs Linux 5.19. Landlock still denies a move that would give the file more rights.
+        .set_compatibility(CompatLevel::BestEffort)
+        .handle_access(AccessFs::Refer)?
+        .create()?
+        .add_rule(PathBeneath::new(root, AccessFs::Refer))?
+        .set_compatibility(CompatLevel::HardRequirement)
+        .add_rules(paths.iter().map(|path| Ok::<_, RulesetError>(PathBeneath::new(path, AccessFs::Execute))))?
+        .restrict_self()
+        .map(drop)
 }
 
 /// Runs the unfiltered helper thread. A successful exec destroys it; on failure it exits the

@@ -49,7 +49,7 @@ pub(super) fn policy(response: &Value) -> Rendered {
         Value::Null => String::new(),
         other => other.to_string(),
     };
-    let names = ["revision", "serial", "activated", "expires", "denies_at", "stale"];
+    let names = ["revision", "serial", "engine", "activated", "expires", "denies_at", "stale"];
     let mut rows: Vec<[String; 2]> = names.map(|name| [name.to_owned(), field(name)]).into();
     if response["serial"].is_null() {
         rows = vec![["revision".to_owned(), "none: everything is denied".to_owned()]];

@@ -1,13 +1,15 @@
 //! Encodes credential values for headers, queries and bodies.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 use http::HeaderValue;
 use nova_engine::data::BodyKind;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use zeroize::Zeroizing;
 
 use super::error::InjectionError;
+
+/// Every byte except the unreserved characters of RFC 3986.
+pub(super) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Encodes `value` for a body of the given kind.
 pub(super) fn for_body(kind: BodyKind, value: &[u8]) -> Zeroizing<Vec<u8>> {
@@ -29,22 +31,12 @@ pub(super) fn secret_header(scheme: &[u8], text: &[u8]) -> Result<HeaderValue, I
     Ok(value)
 }
 
-/// Percent-encodes every byte except the unreserved characters of RFC 3986.
+/// Percent-encodes `value` for a query string or form.
 pub(super) fn for_query(value: &[u8]) -> Zeroizing<Vec<u8>> {
     // Allocate for the worst case, because a reallocation would leave copies of the secret behind.
-    let mut text = Zeroizing::new(String::with_capacity(value.len() * 3));
-    for &byte in value {
-        percent_encode_byte(byte, &mut text);
-    }
-    Zeroizing::new(std::mem::take(&mut *text).into_bytes())
-}
-
-pub(super) fn percent_encode_byte(byte: u8, text: &mut String) {
-    match byte {
-        b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => text.push(char::from(byte)),
-        // Writing to a string cannot fail.
-        _ => _ = write!(text, "%{byte:02X}"),
-    }
+    let mut text = Zeroizing::new(Vec::with_capacity(value.len() * 3));
+    text.extend(percent_encode(value, ESCAPED).flat_map(str::bytes));
+    text
 }
 
 /// Escapes `value` for a JSON string. Values contain no control characters, so only `"` and `\`

@@ -7,6 +7,7 @@
 //! log. Bodies may quote placeholders, as LLM prompts do, and are left alone unless the credential
 //! declares their media type.
 
+use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use base64::Engine as _;
@@ -14,6 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use memchr::memmem;
+use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
 
 /// The prefix of every placeholder.
@@ -82,7 +84,7 @@ pub fn find_in_head(head: &Parts) -> Option<String> {
     find_in_headers(&head.headers).or_else(|| {
         let target = head.uri.path_and_query().map_or("", |target| target.as_str());
         find_name(target.as_bytes())
-            .or_else(|| target.contains('%').then(|| find_name(&percent_decode(target.as_bytes())))?)
+            .or_else(|| target.contains('%').then(|| find_name(&Cow::from(percent_decode_str(target))))?)
     })
 }
 
@@ -104,18 +106,6 @@ pub(super) fn decode_basic(name: &HeaderName, value: &HeaderValue) -> Option<Vec
     let (scheme, encoded) = value.as_bytes().split_at_checked("Basic ".len())?;
     let is_basic = name == header::AUTHORIZATION && scheme.eq_ignore_ascii_case(b"Basic ");
     is_basic.then(|| STANDARD.decode(encoded.trim_ascii()).ok()).flatten()
-}
-
-/// Percent-decodes `text` once, leaving invalid escapes unchanged.
-pub(super) fn percent_decode(text: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((&byte, after)) = rest.split_first() {
-        let escape = after.get(..2).filter(|_| byte == b'%').and_then(|digits| hex::decode(digits).ok());
-        rest = if escape.is_some() { &after[2..] } else { after };
-        bytes.push(escape.map_or(byte, |escape| escape[0]));
-    }
-    bytes
 }
 
 #[cfg(test)]

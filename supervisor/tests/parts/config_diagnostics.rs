@@ -62,7 +62,7 @@ file = "endpoints.yaml"
 bundel = "bundle.tar.gz"
 keys = "keys.json"
 store = "store"
-stale_grace = "24 hours"
+stale_grace = "all day"
 [identity]
 source = "files"
 [guests]
@@ -90,7 +90,7 @@ socket = "admin.sock"
         (located("7:1: endpoints.file: conflicts with control"), "exactly one"),
         (located("8:2: policy.bundle: is missing"), "bundle.tar.gz"),
         (located("9:1: policy.bundel: unknown key"), "did you mean bundle?"),
-        (located("12:15: policy.stale_grace: \"24 hours\""), "\"24h\""),
+        (located("12:15: policy.stale_grace: \"all day\""), "\"24h\""),
         (located("13:2: identity.dir: is missing"), "directory"),
         (located("13:2: identity.trust_domain: is missing"), "without spiffe://"),
         (located("17:13: guests.host_port: 1025 is out of range"), "15000"),
@@ -450,4 +450,25 @@ fn rejects_dns_port_0_and_loopback_subnet() {
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(lines[0].contains("resolver.servers: \"127.0.0.1:0\" is not an address"), "{lines:?}");
     assert!(lines[1].contains("routes.subnet: is the machine's own loopback network"), "{lines:?}");
+}
+
+#[test]
+fn validates_metrics_address() {
+    assert_eq!(parse(VALID).unwrap().metrics, None);
+    let routes = "[routes]\nmode = \"managed\"\nsubnet = \"10.64.3.0/24\"\n";
+    let with = |listen: &str| format!("{VALID}{routes}[metrics]\nlisten = \"{listen}\"\n");
+    assert_eq!(parse(&with("10.64.4.1:9464")).unwrap().metrics, "10.64.4.1:9464".parse().ok());
+    for (listen, message) in [
+        ("0.0.0.0:9464", "wildcard"),
+        ("[::]:9464", "wildcard"),
+        ("[::ffff:0.0.0.0]:9464", "wildcard"),
+        ("10.64.3.1:9464", "workload subnet"),
+        ("[::ffff:10.64.3.1]:9464", "workload subnet"),
+        ("127.0.0.1:0", "port from"),
+        ("127.0.0.1:65535", "port from"),
+        ("localhost:9464", "not an IP address"),
+    ] {
+        let reported = diagnostics(&with(listen));
+        assert!(reported.len() == 1 && reported[0].contains(message), "{reported:?}");
+    }
 }

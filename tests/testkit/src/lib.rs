@@ -20,6 +20,7 @@ mod hpack;
 mod http;
 pub mod kernel;
 pub mod latency;
+pub mod metrics;
 pub mod muxer;
 pub mod namespaces;
 pub mod no_verifier;
@@ -50,7 +51,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
 use nova_engine::data::NodeData;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
-use nova_policy::publish::{self, PublishOptions};
+use nova_policy::publish::{self, EngineKind, PublishOptions};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use serde_json::{Value, json};
@@ -60,7 +61,7 @@ use self::audit_log::AuditLog;
 pub use client::{TlsClient, TlsError, client_config, client_config_with_cert, client_config_with_versions, dial};
 pub use free_port::free_port;
 pub use guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_ok};
-pub use hpack::encode as hpack_of;
+pub use hpack::encode as hpack_encode;
 pub use http::{HttpResponse, header, read_head, read_raw_head, read_request, read_response, read_response_with};
 use options::render_config;
 pub use options::{EndpointSource, NodeOptions, RULES};
@@ -244,6 +245,12 @@ impl Node {
     /// Builds a signed bundle that expires in `expires_in` seconds.
     pub fn bundle_with_ttl(&self, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
         publish::build_bundle(&self.compile(rules), &self.publish_options(serial, expires_in)).unwrap()
+    }
+
+    /// Builds a signed bundle as `nova-policy bundle build --engine wasm` does.
+    pub fn wasm_bundle(&self, serial: u64, rules: &str) -> Vec<u8> {
+        let options = self.publish_options(serial, 3600);
+        publish::build_bundle_with_engine(&self.compile(rules), EngineKind::Wasm, &options).unwrap()
     }
 
     fn compile(&self, rules: &str) -> NodeData {

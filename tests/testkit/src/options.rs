@@ -128,6 +128,8 @@ pub struct NodeOptions {
     /// Whether guest links support half-close. If not, connections are framed.
     pub half_close: bool,
     pub lab: bool,
+    /// The supervisor's `[node] mode`.
+    pub mode: &'static str,
     /// The supervisor's `RLIMIT_NOFILE`.
     pub max_fds: Option<u64>,
     /// The supervisor's `RLIMIT_AS`, in bytes.
@@ -162,6 +164,7 @@ impl Default for NodeOptions {
             hosts: Vec::new(),
             half_close: true,
             lab: true,
+            mode: "dev",
             max_fds: None,
             max_address_space: None,
             identity: String::new(),
@@ -248,10 +251,10 @@ fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
             format!("control = \"novalet.sock\"\nnovalet_uid = {}", nix::unistd::getuid())
         }
     };
-    let workers = options.workers;
+    let (mode, workers) = (options.mode, options.workers);
     let lab = if options.lab { "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n" } else { "" };
     format!(
-        "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = {workers}\n{node}[endpoints]\n{source}\n\
+        "[node]\nid = \"node-1\"\nmode = \"{mode}\"\nworkers = {workers}\n{node}[endpoints]\n{source}\n\
          [policy]\nbundle = \"bundle.tar.gz\"\nkeys = \"keys.json\"\nstore = \"store\"\n{policy}\n\
          [identity]\n{identity}[guests]\nroot = \"guests\"\n[routes]\nmode = \"none\"\n\
          [resolver]\nhosts = {{ {} }}\n{resolver}\n[audit]\nfile = \"audit.jsonl\"\n{audit}\n[admin]\nsocket = \"admin.sock\"\n{lab}{sections}",

@@ -127,28 +127,19 @@ pub fn check_socket_path(path: &std::path::Path) -> ParseResult<()> {
     Ok(())
 }
 
-/// Parses a duration such as `"10s"`, from one millisecond to one year.
+/// Parses a duration such as `"10s"` or `"1h30m"`, from one millisecond to one year.
 pub fn duration(value: &DeValue<'_>) -> ParseResult<Duration> {
     let remedy = "write a number and a unit in quotes: \"500ms\", \"10s\", \"15m\", \"24h\" or \"7d\"";
     let text = value
         .as_str()
         .ok_or_else(|| InvalidValueError::new(format!("{} is not a duration", describe(value)), remedy))?;
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let factor = match unit {
-        "ms" => Some(1),
-        "s" => Some(1_000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        "d" => Some(86_400_000),
-        _ => None,
-    };
-    let millis = factor.and_then(|factor: u64| number.parse::<u64>().ok()?.checked_mul(factor));
     // A year exceeds every timeout we need and keeps sums of durations far from overflow.
-    match millis.filter(|millis| (1..=365 * 86_400_000).contains(millis)) {
-        Some(millis) => Ok(Duration::from_millis(millis)),
-        None => Err(InvalidValueError::new(format!("{text:?} is not a duration between 1ms and 365d"), remedy)),
-    }
+    let range = Duration::from_millis(1)..=Duration::from_hours(365 * 24);
+    // humantime reads `M` as months, which is too easily mistaken for minutes.
+    humantime::parse_duration(text)
+        .ok()
+        .filter(|duration| range.contains(duration) && !text.contains('M'))
+        .ok_or_else(|| InvalidValueError::new(format!("{text:?} is not a duration between 1ms and 365d"), remedy))
 }
 
 /// Parses an IPv4 or IPv6 address.
@@ -156,6 +147,19 @@ pub fn ip(value: &DeValue<'_>) -> ParseResult<IpAddr> {
     let text = text(value)?;
     text.parse().map_err(|_| {
         InvalidValueError::new(format!("{text:?} is not an IP address"), "use an address such as \"10.0.0.2\"")
+    })
+}
+
+/// Parses an IP address and an unprivileged port. An IPv4-mapped address is returned as IPv4.
+pub fn listen_address(value: &DeValue<'_>) -> ParseResult<SocketAddr> {
+    let text = text(value)?;
+    // The highest port is excluded to leave room for the instance in slot 1.
+    let address = text.parse().ok().filter(|address: &SocketAddr| (1024..u16::MAX).contains(&address.port()));
+    address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port())).ok_or_else(|| {
+        InvalidValueError::new(
+            format!("{text:?} is not an IP address with a port from 1024 to 65534"),
+            "write \"127.0.0.1:9464\" or \"[::1]:9464\"",
+        )
     })
 }
 
@@ -197,11 +201,12 @@ mod tests {
     #[test]
     fn rejects_invalid_durations() {
         for bad in
-            ["10", "\"10\"", "\"\"", "\"s\"", "\"-1s\"", "\"1 s\"", "\"0s\"", "\"366d\"", "\"99999999999999999999s\""]
+            ["10", "\"10\"", "\"\"", "\"s\"", "\"-1s\"", "\"1M\"", "\"0s\"", "\"366d\"", "\"99999999999999999999s\""]
         {
             assert!(duration(&toml_value(bad)).is_err(), "{bad}");
         }
         assert_eq!(duration(&toml_value("\"24h\"")), Ok(Duration::from_secs(86_400)));
+        assert_eq!(duration(&toml_value("\"1h30m\"")), Ok(Duration::from_mins(90)));
         assert_eq!(duration(&toml_value("\"500ms\"")), Ok(Duration::from_millis(500)));
     }
 

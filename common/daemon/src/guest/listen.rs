@@ -8,16 +8,13 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, VsockAddr};
-use tokio::io::unix::AsyncFd;
-
 use super::GuestSocket;
 use crate::peer;
 use crate::sys::unix_socket;
 use crate::unix::UnixListener;
 
 /// Large enough to hold a burst of connections from an entire VM.
-const BACKLOG: i32 = 4096;
+pub(super) const BACKLOG: i32 = 4096;
 
 /// The hybrid vsock listener of one VM, at `<socket>_<port>`. The path identifies the guest.
 pub struct HybridListener {
@@ -94,37 +91,5 @@ fn remove_stale_socket(path: &Path) -> io::Result<()> {
         Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "path exists and is not a socket")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
-    }
-}
-
-/// The `AF_VSOCK` listener shared by all guests. The peer CID identifies the guest.
-pub struct VsockListener {
-    socket: AsyncFd<OwnedFd>,
-}
-
-impl VsockListener {
-    /// Listens on `port` for connections from any CID.
-    ///
-    /// # Errors
-    /// Fails if the kernel lacks vsock support or the port is in use.
-    pub fn bind(port: u32) -> io::Result<Self> {
-        let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
-        let socket = socket::socket(AddressFamily::Vsock, SockType::Stream, flags, None)?;
-        crate::sys::set_vsock_buffer_size(&socket, super::VSOCK_BUFFER_SIZE)?;
-        socket::bind(socket.as_raw_fd(), &VsockAddr::new(nix::libc::VMADDR_CID_ANY, port))?;
-        socket::listen(&socket, Backlog::new(BACKLOG)?)?;
-        Ok(Self { socket: crate::sys::register(socket)? })
-    }
-
-    /// Accepts a connection and returns it with the peer CID reported by the host kernel.
-    pub async fn accept(&self) -> io::Result<(u32, GuestSocket)> {
-        loop {
-            let mut ready = self.socket.readable().await?;
-            let accepted = ready.try_io(|socket| crate::sys::accept_nonblocking(socket.get_ref()));
-            let Ok(accepted) = accepted else { continue };
-            let stream: OwnedFd = accepted?;
-            let peer = socket::getpeername::<VsockAddr>(stream.as_raw_fd())?;
-            return Ok((peer.cid(), stream.into()));
-        }
     }
 }

@@ -13,6 +13,8 @@ mod hello;
 mod hybrid;
 mod listen;
 mod unknown_guests;
+#[cfg(feature = "vsock")]
+mod vsock;
 
 use nova_proto::framed::Channel;
 
@@ -21,8 +23,10 @@ use crate::unix::UnixStream;
 
 pub use connect::{DialError, GuestAddress, Transport, connect, is_gone, open};
 pub use hello::{ReceiveHelloError, receive};
-pub use listen::{AcceptOutcome, HybridListener, VsockListener};
+pub use listen::{AcceptOutcome, HybridListener};
 pub use unknown_guests::UnknownGuests;
+#[cfg(feature = "vsock")]
+pub use vsock::VsockListener;
 
 /// Kernel buffer size of an `AF_VSOCK` connection, in bytes, equal to one read of the copy loop.
 /// With the kernel's default of 256 KiB, 10,000 unread connections could pin 2.5 GiB.

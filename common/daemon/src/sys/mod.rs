@@ -5,7 +5,7 @@ mod memory;
 mod socket;
 
 use std::io;
-use std::os::fd::{AsFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
 pub use self::memory::SecretBytes;
 pub(crate) use self::socket::recv_without_descriptors;
@@ -38,16 +38,6 @@ pub fn take_inherited_fd(fd: RawFd) -> io::Result<OwnedFd> {
 pub fn is_resource_exhausted(error: &io::Error) -> bool {
     use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
     error.raw_os_error().is_some_and(|code| [EMFILE, ENFILE, ENOMEM, ENOBUFS, EAGAIN].contains(&code))
-}
-
-/// Calls `accept4` with `SOCK_CLOEXEC` and `SOCK_NONBLOCK`.
-pub fn accept_nonblocking(listener: impl AsFd) -> io::Result<OwnedFd> {
-    use std::os::fd::AsRawFd;
-
-    use nix::sys::socket::{SockFlag, accept4};
-    let fd = accept4(listener.as_fd().as_raw_fd(), SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC)?;
-    // SAFETY: `accept4` just returned this descriptor, so it is open and has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// Limits the unread data that the kernel buffers for an `AF_VSOCK` socket. Accepted connections

@@ -8,7 +8,7 @@
 //!   otherwise:         RegoEngine  compiled and run by regorus
 //! ```
 //! The bundle selects the engine, and includes test vectors with which each node checks that
-//! engine's decisions.
+//! engine's decisions. A build without the selected engine rejects the bundle.
 
 mod evaluator;
 mod rego;
@@ -119,6 +119,12 @@ pub enum LoadError {
     /// The Rego or Wasm policy failed to compile.
     #[error("the policy does not compile: {0}")]
     Compile(String),
+    /// The bundle selects the Wasm engine, which this build does not include.
+    #[error(
+        "the bundle needs the opa-wasm engine, which this program lacks; rebuild the program with \
+         `--features wasm`, or the bundle with `--engine rego`"
+    )]
+    WasmUnsupported,
     /// The test vectors are malformed or too numerous.
     #[error("invalid {VECTORS_FILE}: {0}")]
     Vectors(String),
@@ -152,6 +158,7 @@ impl LoadError {
             Self::Schema(_) => "other_schema",
             Self::TrustDomain { .. } => "other_trust_domain",
             Self::Compile(_) => "does_not_compile",
+            Self::WasmUnsupported => "wasm_unsupported",
             Self::Vectors(_) => "bad_vectors",
             Self::SelfTest { .. } | Self::SelfTestEngineError { .. } => "self_test_failed",
         }
@@ -188,11 +195,8 @@ impl Policy {
             #[cfg(feature = "wasm")]
             Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, bundle.manifest(), text)?),
             #[cfg(not(feature = "wasm"))]
-            Some(_) if bundle.modules().is_empty() => {
-                let why = "bundle contains only policy.wasm, which this build cannot run; rebuild with --features wasm";
-                return Err(LoadError::Compile(why.into()));
-            }
-            _ => Box::new(rego::RegoEngine::new(bundle.modules(), &text)?),
+            Some(_) => return Err(LoadError::WasmUnsupported),
+            None => Box::new(rego::RegoEngine::new(bundle.modules(), &text)?),
         };
         let sha256 = bundle.sha256().to_owned();
         let manifest = bundle.manifest().clone();

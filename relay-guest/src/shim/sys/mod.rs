@@ -1,6 +1,5 @@
-//! Unsafe wrappers for seccomp user notification, Landlock and exec under a filter.
+//! Unsafe wrappers for seccomp user notification and exec under a filter.
 #![allow(unsafe_code, reason = "these calls have no safe wrapper; see each block")]
 
-pub(super) mod landlock;
 pub(super) mod notify;
 pub(super) mod start;

@@ -16,6 +16,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Uri, header};
 use nova_engine::data::{BodyKind, CredentialForm};
+use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
 
 use super::error::InjectionError;
@@ -219,12 +220,12 @@ fn replace_parameter(head: &mut Parts, parameter: &str, text: &[u8]) -> Result<B
 
 fn is_parameter(pair: &str, parameter: &str) -> bool {
     let name = pair.split('=').next().unwrap_or_default();
-    placeholder::percent_decode(name.as_bytes()) == parameter.as_bytes()
+    percent_decode_str(name).eq(parameter.bytes())
 }
 
 fn contains_placeholder(text: &str) -> bool {
     placeholder::first_name(text.as_bytes()).is_some()
-        || (text.contains('%') && placeholder::first_name(&placeholder::percent_decode(text.as_bytes())).is_some())
+        || (text.contains('%') && placeholder::first_name(&percent_decode_str(text).collect::<Vec<_>>()).is_some())
 }
 
 /// Sets the request target. Like secret header values, it is zeroized when the request is dropped.

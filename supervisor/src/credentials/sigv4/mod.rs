@@ -17,12 +17,12 @@ use http::header::GetAll;
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+use percent_encoding::{AsciiSet, percent_decode_str, percent_encode};
 use zeroize::Zeroizing;
 
 pub use self::chunks::ChunkSigner;
 use super::encode;
 use super::error::InjectionError;
-use super::placeholder::percent_decode;
 use super::value::AwsKeys;
 use crate::protocol::framing::unescape_target;
 
@@ -194,25 +194,17 @@ fn push_values(values: GetAll<'_, HeaderValue>, text: &mut String) {
 }
 
 fn canonical_path(path: &str, encode_once: bool) -> String {
-    let mut bytes = if encode_once { percent_decode(path.as_bytes()) } else { path.as_bytes().to_vec() };
+    const ESCAPED_IN_PATH: &AsciiSet = &encode::ESCAPED.remove(b'/');
+    let mut bytes = if encode_once { percent_decode_str(path).collect() } else { path.as_bytes().to_vec() };
     // Services other than S3 merge repeated slashes before they verify.
     bytes.dedup_by(|next, previous| !encode_once && (*previous, *next) == (b'/', b'/'));
-    bytes.into_iter().fold(String::with_capacity(path.len()), |mut text, byte| {
-        if byte == b'/' {
-            text.push('/')
-        } else {
-            encode::percent_encode_byte(byte, &mut text)
-        }
-        text
-    })
+    percent_encode(&bytes, ESCAPED_IN_PATH).collect()
 }
 
 fn canonical_query(query: &str) -> String {
     let encode = |text: &str| {
-        percent_decode(text.replace('+', " ").as_bytes()).into_iter().fold(String::new(), |mut text, byte| {
-            encode::percent_encode_byte(byte, &mut text);
-            text
-        })
+        let decoded: Vec<u8> = percent_decode_str(&text.replace('+', " ")).collect();
+        percent_encode(&decoded, encode::ESCAPED).to_string()
     };
     let params = query.split('&').filter(|param| !param.is_empty());
     let pairs: BTreeSet<(String, String, usize)> = params

@@ -156,7 +156,7 @@ proptest! {
     #[test]
     fn fuzz_smoke_query_is_canonical(pairs in prop::collection::vec(("[a-c %&=]{0,4}", "[a-c /+=&]{0,4}"), 0..5), rotation in 0..5usize) {
         let write = |pairs: &[(String, String)]| {
-            let encode = |text: &str| text.bytes().fold(String::new(), |mut text, byte| { encode::percent_encode_byte(byte, &mut text); text });
+            let encode = |text: &str| percent_encode(text.as_bytes(), encode::ESCAPED).to_string();
             pairs.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect::<Vec<_>>().join("&")
         };
         let mut rotated = pairs.clone();

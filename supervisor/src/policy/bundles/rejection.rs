@@ -55,6 +55,9 @@ pub enum BundleRejection {
         /// The serial in the manifest.
         found: u64,
     },
+    /// The bundle selects an engine that this build does not include.
+    #[error(transparent)]
+    MissingEngine(LoadError),
     /// The engine could not load the bundle, or failed its test vectors.
     #[error("{0}; build it with the nova-policy of this release")]
     Load(LoadError),
@@ -82,7 +85,7 @@ impl BundleRejection {
             Self::NoSerial => "no_serial",
             Self::Serial { .. } => "older_serial",
             Self::Misnamed { .. } => "misnamed",
-            Self::Load(error) => error.reason(),
+            Self::MissingEngine(error) | Self::Load(error) => error.reason(),
             Self::Store(_) => "store_failed",
         }
     }

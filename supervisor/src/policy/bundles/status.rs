@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use nova_daemon::metrics::MetricsSnapshot;
 use serde::Serialize;
 
 use super::rejection::BundleRejection;
@@ -11,6 +12,7 @@ use super::rejection::BundleRejection;
 pub(super) struct ActiveBundle {
     pub(super) serial: u64,
     pub(super) revision: String,
+    pub(super) engine: &'static str,
     pub(super) sha256: String,
     pub(super) expires: Option<SystemTime>,
     pub(super) grace: Duration,
@@ -50,6 +52,31 @@ impl FeedState {
         self.stale_warned.replace(serial) != Some(serial)
     }
 
+    /// Reports 0 instead of omitting the gauges when no bundle is active, so that an alert on the
+    /// expiry time keeps firing once traffic has stopped.
+    pub(super) fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
+        let (serial, expiry, grace_end) = self.active.as_ref().map_or((0, 0, 0), |active| {
+            let since_epoch = active.expires.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+            let expiry = since_epoch.unwrap_or(Duration::MAX).as_secs();
+            (active.serial, expiry, expiry.saturating_add(active.grace.as_secs()))
+        });
+        metrics.gauge("nova_bundle_serial", "Serial of the active bundle.", &[], serial);
+        metrics.gauge(
+            "nova_bundle_expiry_timestamp_seconds",
+            "Unix time at which the active bundle expires.",
+            &[],
+            expiry,
+        );
+        let help = "Unix time at which the active bundle's grace period ends and all new calls are denied.";
+        metrics.gauge("nova_bundle_grace_end_timestamp_seconds", help, &[], grace_end);
+        let help = "Whether the latest attempt to load a bundle failed.";
+        metrics.gauge("nova_bundle_last_load_failed", help, &[], self.last_error.is_some().into());
+        for (reason, count) in &self.failures {
+            let help = "Bundles that were rejected or could not be read.";
+            metrics.counter("nova_bundle_rejections_total", help, &[("reason", reason)], *count);
+        }
+    }
+
     pub(super) fn status(&self, now: SystemTime) -> FeedStatus {
         let active = self.active.as_ref();
         let expires = active.and_then(|active| active.expires);
@@ -57,6 +84,7 @@ impl FeedState {
         FeedStatus {
             revision: active.map(|active| active.revision.clone()),
             serial: active.map(|active| active.serial),
+            engine: active.map(|active| active.engine),
             activated: active.map(|active| rfc3339(active.activated)),
             expires: expires.map(rfc3339),
             denies_at: denies_at.map(rfc3339),
@@ -73,6 +101,8 @@ pub struct FeedStatus {
     /// Revision of the active bundle. If `None`, everything is denied.
     pub revision: Option<String>,
     pub serial: Option<u64>,
+    /// The engine that evaluates the active bundle: `regorus` or `opa-wasm`.
+    pub engine: Option<&'static str>,
     /// Activation time, in RFC 3339 format.
     pub activated: Option<String>,
     /// Expiry time, or `None` if the bundle never expires.

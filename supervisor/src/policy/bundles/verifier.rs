@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nova_bundle::{VerifiedBundle, VerifyKeys, VerifyOptions};
 use nova_daemon::file_watch;
-use nova_engine::engine::Policy;
+use nova_engine::engine::{LoadError, Policy};
 use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::ids::WorkloadId;
 
@@ -38,7 +38,10 @@ impl Verifier {
     }
 
     pub(super) fn load(&self, bundle: VerifiedBundle) -> Result<Policy, BundleRejection> {
-        Policy::load_for_trust_domain(bundle, &self.trust_domain).map_err(BundleRejection::Load)
+        Policy::load_for_trust_domain(bundle, &self.trust_domain).map_err(|error| match error {
+            LoadError::WasmUnsupported => BundleRejection::MissingEngine(error),
+            _ => BundleRejection::Load(error),
+        })
     }
 
     /// Loads the policy and runs the test vectors that the bundle contains.

@@ -1,14 +1,18 @@
 //! A gRPC client for the SPIRE agent. All calls share one connection.
+//!
+//! This wraps the generated client of `spire-api`. That crate's high-level client returns only the
+//! first SVID of a response and omits `federates_with`.
 
 use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
 use nova_daemon::grpc::UnixConnector;
-use nova_proto::delegated_identity::delegated_identity_client::DelegatedIdentityClient;
-use nova_proto::delegated_identity::{
-    FetchJwtsviDsRequest, JwtSvid, Selector, SubscribeToJwtBundlesRequest, SubscribeToX509BundlesRequest,
-    SubscribeToX509sviDsRequest, SubscribeToX509sviDsResponse,
+use spire_api::pb::spire::api::agent::delegatedidentity::v1::delegated_identity_client::DelegatedIdentityClient;
+use spire_api::pb::spire::api::agent::delegatedidentity::v1::{
+    FetchJwtsviDsRequest, SubscribeToJwtBundlesRequest, SubscribeToJwtBundlesResponse, SubscribeToX509BundlesRequest,
+    SubscribeToX509BundlesResponse, SubscribeToX509sviDsRequest, SubscribeToX509sviDsResponse,
 };
+use spire_api::pb::spire::api::types::{Jwtsvid, Selector};
 use tokio::sync::Semaphore;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
@@ -72,25 +76,21 @@ impl AgentClient {
         tokio::time::timeout(timeout, subscribing).await.map_err(timed_out)?
     }
 
-    pub(super) async fn subscribe_x509_bundles(&self) -> Result<Streaming<BundlesOfCas>, Status> {
+    pub(super) async fn subscribe_x509_bundles(&self) -> Result<Streaming<SubscribeToX509BundlesResponse>, Status> {
         Ok(self.client.clone().subscribe_to_x509_bundles(SubscribeToX509BundlesRequest {}).await?.into_inner())
     }
 
-    pub(super) async fn subscribe_jwt_bundles(&self) -> Result<Streaming<BundlesOfKeys>, Status> {
+    pub(super) async fn subscribe_jwt_bundles(&self) -> Result<Streaming<SubscribeToJwtBundlesResponse>, Status> {
         Ok(self.client.clone().subscribe_to_jwt_bundles(SubscribeToJwtBundlesRequest {}).await?.into_inner())
     }
 
     /// Fetches the supervisor's own JWT-SVIDs.
-    pub(super) async fn fetch_own_tokens(&self, audience: &str) -> Result<Vec<JwtSvid>, Status> {
+    pub(super) async fn fetch_own_tokens(&self, audience: &str) -> Result<Vec<Jwtsvid>, Status> {
         let pid = i32::try_from(std::process::id()).unwrap_or_default();
         let request = FetchJwtsviDsRequest { audience: vec![audience.to_owned()], selectors: Vec::new(), pid };
         Ok(self.client.clone().fetch_jwtsvi_ds(request).await?.into_inner().svids)
     }
 }
-
-pub(super) use nova_proto::delegated_identity::{
-    SubscribeToJwtBundlesResponse as BundlesOfKeys, SubscribeToX509BundlesResponse as BundlesOfCas,
-};
 
 /// A stream of SVID updates for one set of selectors.
 pub(super) struct SvidStream {

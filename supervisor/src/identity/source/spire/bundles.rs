@@ -10,8 +10,12 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use nova_daemon::error_chain;
 use rustls::pki_types::CertificateDer;
+use spire_api::pb::spire::api::agent::delegatedidentity::v1::{
+    SubscribeToJwtBundlesResponse, SubscribeToX509BundlesResponse,
+};
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
 use x509_parser::asn1_rs::{FromDer, Sequence};
@@ -100,7 +104,7 @@ impl BundleStore {
 
     /// Replaces the roots of all trust domains. An unusable certificate is skipped: keeping the previous bundle instead
     /// would keep trusting the roots that this one withdraws.
-    fn update(&self, message: BTreeMap<String, Vec<u8>>) {
+    fn update(&self, message: BTreeMap<String, Bytes>) {
         let mut state = self.lock_state();
         let (mut roots, mut bundle_warnings) = (BTreeMap::new(), Vec::new());
         for (domain, der) in message {
@@ -169,7 +173,7 @@ impl Drop for FederationGuard {
 
 /// Watches the X.509 bundles of all trust domains. Never returns.
 pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<SpireConfig>, bundles: Arc<BundleStore>) {
-    let on_message = |message: super::agent::BundlesOfCas| {
+    let on_message = |message: SubscribeToX509BundlesResponse| {
         bundles.update(
             message.ca_certificates.into_iter().map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect(),
         );
@@ -188,9 +192,9 @@ pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<Spir
 /// Watches the JWT-SVID signing keys. Never returns, and leaves error reporting to
 /// [`watch_x509_bundles`].
 pub(super) async fn watch_jwt_bundles(agent: Arc<AgentClient>, bundles: Arc<BundleStore>) {
-    let on_message = |mut message: super::agent::BundlesOfKeys| {
+    let on_message = |message: SubscribeToJwtBundlesResponse| {
         let domain_id = format!("spiffe://{}", bundles.local_domain);
-        let keys: Arc<[u8]> = message.bundles.remove(&domain_id).unwrap_or_default().into();
+        let keys = message.bundles.get(&domain_id).map(|keys| Arc::from(&keys[..])).unwrap_or_default();
         // Send even if unchanged, because consumers track the time since the last update.
         bundles.token_keys.send_replace(keys);
     };

@@ -4,7 +4,7 @@
 //! such as the supervisor can obtain SVIDs registered with them.
 
 use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
-use nova_proto::delegated_identity::Selector;
+use spire_api::pb::spire::api::types::Selector;
 use toml::de::DeValue;
 
 use crate::identity::IdentityRequest;
@@ -14,18 +14,18 @@ const PLACEHOLDERS: [&str; 3] = ["{pod_uid}", "{workload}", "{tenant}"];
 
 /// A selector type and a value with placeholders, such as `nova:pod_uid:{pod_uid}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Template {
+pub struct SelectorTemplate {
     kind: String,
     value: String,
 }
 
-impl Default for Template {
+impl Default for SelectorTemplate {
     fn default() -> Self {
         Self { kind: "nova".to_owned(), value: "pod_uid:{pod_uid}".to_owned() }
     }
 }
 
-impl Template {
+impl SelectorTemplate {
     /// Parses a template from the configuration.
     pub(super) fn parse(value: &DeValue<'_>) -> ParseResult<Self> {
         let remedy = "use a type and a value with a placeholder, such as \"nova:pod_uid:{pod_uid}\" or \

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use nova_daemon::error_chain;
-use nova_proto::delegated_identity::{Selector, SubscribeToX509sviDsResponse, X509SvidWithKey};
 use rustls::pki_types::CertificateDer;
+use spire_api::pb::spire::api::agent::delegatedidentity::v1::{SubscribeToX509sviDsResponse, X509svidWithKey};
+use spire_api::pb::spire::api::types::Selector;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
-use zeroize::Zeroizing;
 
 use super::SpireConfig;
 use super::agent::{AgentClient, SvidStream, describe_status};
@@ -245,7 +245,6 @@ fn evaluate(
     message: SubscribeToX509sviDsResponse,
     local_roots: &RootSet,
 ) -> SvidOutcome {
-    // Unused keys are wiped by this thread's allocator when they are freed.
     let (mut matching, others): (Vec<_>, Vec<_>) =
         message.x509_svids.into_iter().partition(|svid| matches_request(request, svid));
     if matching.is_empty() {
@@ -277,19 +276,20 @@ fn missing_entry_message(request: &IdentityRequest, selectors: &[Selector], regi
     format!("SPIRE's entries for {selectors} are for {listed}{more}; create one for {id}, or correct the endpoint")
 }
 
-fn load_svid(request: &IdentityRequest, svid: X509SvidWithKey, local_roots: &RootSet) -> Result<Svid, IdentityError> {
-    let key = Zeroizing::new(svid.x509_svid_key);
+fn load_svid(request: &IdentityRequest, svid: X509svidWithKey, local_roots: &RootSet) -> Result<Svid, IdentityError> {
+    // The certificates and keys of a message are slices of one buffer, which is wiped only if this
+    // thread frees it. Copy the certificates, so that the SVID does not keep that buffer alive.
     let chain = svid.x509_svid.map(|svid| svid.cert_chain).unwrap_or_default();
-    let chain = chain.into_iter().map(CertificateDer::from).collect();
-    Svid::load("the SVID from SPIRE", chain, &key, &request.spiffe_id, local_roots)
+    let chain = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
+    Svid::load("the SVID from SPIRE", chain, &svid.x509_svid_key, &request.spiffe_id, local_roots)
 }
 
 /// Returns whether the agent reports `svid` under the requested SPIFFE ID.
-fn matches_request(request: &IdentityRequest, svid: &X509SvidWithKey) -> bool {
+fn matches_request(request: &IdentityRequest, svid: &X509svidWithKey) -> bool {
     reported_id(svid).as_deref() == Some(request.spiffe_id.as_str())
 }
 
-fn reported_id(svid: &X509SvidWithKey) -> Option<String> {
+fn reported_id(svid: &X509svidWithKey) -> Option<String> {
     let id = svid.x509_svid.as_ref()?.id.as_ref()?;
     Some(format!("spiffe://{}{}", id.trust_domain, id.path))
 }

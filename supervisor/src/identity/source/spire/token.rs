@@ -5,28 +5,30 @@
 
 use std::time::Duration;
 
-use nova_proto::delegated_identity::JwtSvid;
 use nova_proto::ids::SpiffeId;
+use spire_api::pb::spire::api::types::Jwtsvid;
 use zeroize::Zeroizing;
 
 use super::SpireConfig;
 use super::agent::{AgentClient, describe_status};
+use crate::identity::OwnTokenError;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fetches a token for `audience`. Error messages include a remedy.
+/// Fetches a token for `audience`.
 pub(super) async fn fetch(
     agent: &AgentClient,
     config: &SpireConfig,
     audience: &str,
-) -> Result<Zeroizing<String>, String> {
+) -> Result<Zeroizing<String>, OwnTokenError> {
     let response = tokio::time::timeout(FETCH_TIMEOUT, agent.fetch_own_tokens(audience)).await;
-    let svids = response.map_err(|_| "the SPIRE agent did not respond; check its log".to_owned())?;
-    select_token(svids.map_err(|status| describe_status(&status, config))?, config.supervisor_id.as_ref())
+    let svids = response.map_err(|_| OwnTokenError::Timeout)?;
+    let svids = svids.map_err(|status| OwnTokenError::Agent(describe_status(&status, config)))?;
+    select_token(svids, config.supervisor_id.as_ref())
 }
 
 /// Selects the token for `expected`, or if that is `None`, the first token with a non-workload ID.
-fn select_token(svids: Vec<JwtSvid>, expected: Option<&SpiffeId>) -> Result<Zeroizing<String>, String> {
+fn select_token(svids: Vec<Jwtsvid>, expected: Option<&SpiffeId>) -> Result<Zeroizing<String>, OwnTokenError> {
     let mut other = None;
     for svid in svids {
         let id = svid.id.map(|id| format!("spiffe://{}{}", id.trust_domain, id.path)).unwrap_or_default();
@@ -36,11 +38,7 @@ fn select_token(svids: Vec<JwtSvid>, expected: Option<&SpiffeId>) -> Result<Zero
         }
         other = Some(id);
     }
-    let Some(other) = other else { return Err("SPIRE has no JWT-SVID for the supervisor; register it".to_owned()) };
-    Err(format!(
-        "the SPIRE agent identifies the supervisor as {other:?}; run both in one PID namespace, or correct \
-         [identity] supervisor_id"
-    ))
+    Err(other.map_or(OwnTokenError::NotRegistered, OwnTokenError::WrongIdentity))
 }
 
 /// Returns whether `id` has the workload form `spiffe://<trust domain>/t/<tenant>/w/<workload>`.
@@ -50,13 +48,13 @@ fn is_workload(id: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use nova_proto::delegated_identity;
+    use spire_api::pb::spire::api::types::Spiffeid;
 
     use super::*;
 
-    fn svid(path: &str) -> JwtSvid {
-        let id = delegated_identity::SpiffeId { trust_domain: "nova.test".to_owned(), path: path.to_owned() };
-        JwtSvid { token: path.to_owned(), id: Some(id), ..JwtSvid::default() }
+    fn svid(path: &str) -> Jwtsvid {
+        let id = Spiffeid { trust_domain: "nova.test".to_owned(), path: path.to_owned() };
+        Jwtsvid { token: path.to_owned(), id: Some(id), ..Jwtsvid::default() }
     }
 
     #[test]
@@ -70,10 +68,10 @@ mod tests {
         assert_eq!(select(&[workload, supervisor], None).as_deref(), Ok(supervisor));
         assert_eq!(select(&[workload, other, supervisor], Some(supervisor)).as_deref(), Ok(supervisor));
         for (paths, expected) in [(&[workload][..], None), (&[other, workload][..], Some(supervisor))] {
-            let error = select(paths, expected).expect_err("another identity's token should be rejected");
+            let error = select(paths, expected).unwrap_err().to_string();
             assert!(error.contains(workload) && error.contains("supervisor_id"), "{error}");
         }
-        assert!(select_token(vec![JwtSvid::default()], None).is_err(), "a token without an ID should be rejected");
-        assert!(select(&[], None).expect_err("an empty list should be an error").contains("register it"));
+        assert!(select_token(vec![Jwtsvid::default()], None).is_err(), "a token without an ID should be rejected");
+        assert_eq!(select(&[], None), Err(OwnTokenError::NotRegistered));
     }
 }

@@ -19,6 +19,7 @@ use aws_lc_rs::digest;
 use nova_daemon::component::Component;
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::{Fingerprint, fingerprint};
+use nova_daemon::metrics::MetricsSnapshot;
 use nova_engine::engine::Policy;
 use nova_proto::ids::WorkloadId;
 
@@ -273,12 +274,13 @@ impl BundleFeed {
     }
 
     fn activate(&self, policy: Policy, now: SystemTime) {
-        let (serial, revision) = (policy.serial(), policy.revision().to_owned());
-        tracing::info!(serial, revision, "policy bundle active");
+        let (serial, revision, engine) = (policy.serial(), policy.revision().to_owned(), policy.engine_name());
+        tracing::info!(serial, revision, engine, "policy bundle active");
         (self.on_activate)(&policy);
         let live = ActiveBundle {
             serial,
             revision,
+            engine,
             sha256: policy.sha256().to_owned(),
             expires: UNIX_EPOCH.checked_add(Duration::from_secs(policy.expires_at())),
             grace: self.grace,
@@ -330,6 +332,10 @@ impl Component for BundleFeed {
         let rejected =
             rejected.map(|error| format!("the last bundle was rejected ({}): {}", error.reason, error.message));
         stale.into_iter().chain(rejected).collect()
+    }
+
+    fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
+        lock(&self.state).collect_metrics(metrics);
     }
 }
 
