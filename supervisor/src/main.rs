@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Parser;
-use nova_daemon::process;
+use nova_daemon::logging;
 use nova_daemon::terminal::CliError;
 use nova_supervisor::app::{AppError, preflight};
 use nova_supervisor::net::routes::{HELPER_COMMAND, run_helper};
@@ -29,8 +29,8 @@ fn main() -> ExitCode {
 }
 
 fn run(config: &Path) -> anyhow::Result<ExitCode> {
+    logging::init().map_err(|error| CliError::BadInput(error.to_string()))?;
     let config = cli::load(config)?;
-    process::log_to_stderr().map_err(|error| anyhow::anyhow!("failed to initialize logging: {error}"))?;
     match nova_supervisor::app::run(config) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(AppError::Diagnostics(diagnostics)) => Err(CliError::BadInput(diagnostics.join("\n")).into()),

@@ -9,9 +9,8 @@ use nova_daemon::admin;
 use nova_daemon::admin::AdminSocket;
 use nova_daemon::audit::{self, AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::{Component, ComponentRegistry};
-use nova_daemon::error_chain::BoxError;
 use nova_daemon::guest::VsockListener;
-use nova_daemon::metrics::MetricsSnapshot;
+use nova_daemon::metrics::{MetricsServer, MetricsSnapshot};
 use nova_daemon::pressure::AcceptPressure;
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
@@ -81,7 +80,7 @@ pub(crate) fn check_files(config: &Config) -> Vec<String> {
     let sandbox_check = sandbox::check(&config.sandbox, privileges::final_uid(config.run_as));
     diagnostics.extend(sandbox_check.err().map(|error| error.to_string()));
     match endpoints::read(&config.endpoints, &config.node) {
-        Ok((_, row_errors)) => diagnostics.extend(row_errors.iter().map(ToString::to_string)),
+        Ok(file) => diagnostics.extend(file.errors.iter().map(ToString::to_string)),
         Err(error) => diagnostics.push(error.to_string()),
     }
     for (key, path) in
@@ -140,7 +139,21 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
     let audit_component = AuditComponent { log: log.clone(), required: config.audit.required };
     let components: [Arc<dyn Component>; 5] =
         [profiles, Arc::clone(&guests) as _, Arc::new(audit_component), Arc::new(pressure), Arc::new(confinement)];
-    let registry = ComponentRegistry::new(components.into());
+    let metrics = config.metrics.map(|address| {
+        let guests = Arc::clone(&guests);
+        // The server shares its runtime with the guests' tasks, so any response proves liveness.
+        MetricsServer::new(address, move |ip| guests.is_workload_address(ip), || async { true })
+    });
+    let registry =
+        ComponentRegistry::new(components.into_iter().chain(metrics.clone().map(|server| server as _)).collect());
+    if let Some(server) = metrics {
+        let (guests, registry) = (Arc::clone(&guests), Arc::clone(&registry));
+        tokio::spawn(async move {
+            // Until then, the server could not tell workloads from other clients.
+            guests.until_loaded().await;
+            server.run(registry).await;
+        });
+    }
     tokio::spawn(Arc::clone(&registry).watch());
     tokio::spawn(Arc::clone(&guests).flush_journals());
     let socket = AdminSocket::bind(&config.socket)?;

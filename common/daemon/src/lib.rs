@@ -8,11 +8,12 @@
 //! | [`audit`] | An audit log that survives rotation and reports when it is not writable |
 //! | [`admin`], [`terminal`] | The admin socket, its command-line client, and table output |
 //! | [`component`] | A registry of components for reloads, warnings and metrics |
-//! | [`metrics`] | Labeled counters and the Prometheus text format |
+//! | [`metrics`] | Per-thread counters, and their export to Prometheus over HTTP |
 //! | [`token_bucket`] | Rate limiting |
 //! | [`clock`] | Wall-clock timestamps that are unaffected by clock steps |
 //! | [`backoff`], [`grpc`], [`peer`] | Retried, authenticated connections to other processes on the node |
-//! | [`privileges`], [`process`], [`watchdog`] | Resource limits, capabilities, signals, logging and liveness |
+//! | [`privileges`], [`process`], [`watchdog`] | Resource limits, capabilities, signals and liveness |
+//! | [`logging`] | Text or JSON logs on stderr |
 //! | [`sandbox`] | Landlock and seccomp restrictions for the daemon itself |
 //! | [`unix`] | Unix sockets whose peer cannot block a thread by passing descriptors |
 //! | [`secrets`] | A dedicated thread for clients of secret stores |
@@ -50,6 +51,8 @@ pub mod file_watch;
 pub mod grpc;
 #[cfg(feature = "runtime")]
 pub mod guest;
+#[cfg(feature = "runtime")]
+pub mod logging;
 #[cfg(feature = "runtime")]
 pub mod metrics;
 #[cfg(feature = "runtime")]

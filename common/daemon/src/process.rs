@@ -1,27 +1,8 @@
-//! Process-wide setup: logging and shutdown signals.
+//! Shutdown signals.
 
-use std::io::{self, IsTerminal};
+use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tracing_subscriber::EnvFilter;
-
-/// Installs a `tracing` subscriber that writes to stderr, filtered by `RUST_LOG` (default `info`).
-/// Audit records are separate.
-///
-/// # Errors
-/// Fails if a global subscriber is already installed.
-pub fn log_to_stderr() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(io::stderr)
-        // Use colors only on a terminal.
-        .with_ansi(io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()))
-        // `tracing_subscriber` would report a failed write to stderr as well, and panic if that
-        // fails too.
-        .log_internal_errors(false)
-        .try_init()
-}
 
 /// A listener for the signals that shut down the process.
 pub struct ShutdownSignal {

@@ -1,6 +1,6 @@
 //! Entry point of `nova-agent`, the node agent.
 
-use std::io::{IsTerminal, Write, stderr};
+use std::io::{Write, stderr};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -13,6 +13,7 @@ use nova_agent::launch::{Launch, kill_user_processes};
 use nova_agent::mux::Mux;
 use nova_agent::{app, conform, load};
 use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
+use nova_daemon::logging;
 use nova_daemon::terminal::print;
 
 #[global_allocator]
@@ -34,14 +35,14 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Launch { launch } => return Launch::run(&launch),
         Command::Vacate { user } => kill_user_processes(user)?,
         Command::Run(options) => {
-            init_logging();
+            logging::init()?;
             // Keys and credentials of dedicated pods pass through HTTP and gRPC buffers that are
             // not otherwise zeroed.
             enable_wipe_on_free();
             runtime()?.block_on(app::run(*options))?;
         }
         Command::Mux { socket, guest, host_port } => {
-            init_logging();
+            logging::init()?;
             runtime()?.block_on(Mux { socket, guest, host_ports: host_port }.run())?;
         }
         Command::Conform(options) => return runtime()?.block_on(conform::run(&options)),
@@ -73,21 +74,14 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("failed to start the Tokio runtime")
 }
 
-fn init_logging() {
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
-    let use_color = stderr().is_terminal();
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
-    subscriber.with_ansi(use_color).with_target(false).init();
-}
-
 fn check(placements: &Path) -> anyhow::Result<ExitCode> {
     match load::load(placements, None, None) {
         Ok(loaded) => {
             print(&format!("{} placements, no errors\n", loaded.len()))?;
             Ok(ExitCode::SUCCESS)
         }
-        Err(diagnostics) => {
-            let _ = writeln!(stderr(), "{}", diagnostics.join("\n"));
+        Err(report) => {
+            let _ = writeln!(stderr(), "{report}");
             Ok(ExitCode::FAILURE)
         }
     }

@@ -18,8 +18,9 @@ use nova_admission::watch::PolicyWatcher;
 use nova_alloc::enable_wipe_on_free;
 use nova_daemon::component::ComponentRegistry;
 use nova_daemon::config::SandboxConfig;
+use nova_daemon::logging;
 use nova_daemon::privileges::{self, CapabilitySet};
-use nova_daemon::process::{self, ShutdownSignal};
+use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{Sandbox, SandboxError};
 
 #[global_allocator]
@@ -95,7 +96,7 @@ fn main() -> ExitCode {
 fn run(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
     privileges::drop(CapabilitySet::empty(), None)?;
     enable_wipe_on_free();
-    process::log_to_stderr().map_err(|error| anyhow::anyhow!("failed to initialize logging: {error}"))?;
+    logging::init()?;
     confine(&command, allow_no_landlock)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {

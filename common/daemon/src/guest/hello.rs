@@ -1,5 +1,6 @@
 //! Reads and authenticates the hello of a guest-initiated connection.
 
+use std::io;
 use std::time::Duration;
 
 use nova_proto::framed::Channel;
@@ -29,8 +30,9 @@ pub enum ReceiveHelloError {
 /// On error, the caller should close the connection without responding.
 pub async fn receive(mut stream: UnixStream, token: BootToken) -> Result<(Hello, GuestStream), ReceiveHelloError> {
     let reading = tokio::time::timeout(HELLO_TIMEOUT, read_hello(&mut stream));
-    let hello =
-        reading.await.ok().flatten().filter(|hello| hello.kind.is_from_guest()).ok_or(ReceiveHelloError::Invalid)?;
+    let hello = reading.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let hello = hello.inspect_err(|error| tracing::debug!(error = error.to_string(), "failed to read hello"));
+    let hello = hello.ok().filter(|hello| hello.kind.is_from_guest()).ok_or(ReceiveHelloError::Invalid)?;
     if !token.matches(&hello.token) {
         return Err(ReceiveHelloError::TokenMismatch);
     }
@@ -38,11 +40,11 @@ pub async fn receive(mut stream: UnixStream, token: BootToken) -> Result<(Hello,
     Ok((hello, Channel::new(stream, framed)))
 }
 
-async fn read_hello(stream: &mut UnixStream) -> Option<Hello> {
+async fn read_hello(stream: &mut UnixStream) -> io::Result<Hello> {
     let mut header = [0; HEADER_LEN];
-    stream.read_exact(&mut header).await.ok()?;
-    let header = parse_header(&header).ok()?;
+    stream.read_exact(&mut header).await?;
+    let header = parse_header(&header).map_err(io::Error::other)?;
     let mut target = vec![0; header.target_len];
-    stream.read_exact(&mut target).await.ok()?;
-    header.with_target(&target).ok()
+    stream.read_exact(&mut target).await?;
+    header.with_target(&target).map_err(io::Error::other)
 }
