@@ -7,9 +7,12 @@ use std::time::{Instant, SystemTime};
 
 use nova_engine::input::Direction;
 use nova_proto::ids::PodUid;
+use tracing::Span;
+use tracing::field::display;
 
 use super::event::{AuditEvent, RecordKind, Verdict};
 use super::sink::{AuditSink, next_decision_id};
+use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
@@ -18,6 +21,7 @@ pub struct Entry {
     pub(super) sink: Arc<AuditSink>,
     started: Instant,
     served: Cell<bool>,
+    span: RecordSpan,
     pub(super) event: Box<AuditEvent>,
 }
 
@@ -29,12 +33,23 @@ impl Entry {
         endpoint: &Arc<EndpointSpec>,
     ) -> Self {
         let event = AuditEvent { decision_id: next_decision_id(), ..AuditEvent::new(kind, direction, endpoint) };
-        Self { sink: Arc::clone(sink), started: Instant::now(), served: Cell::new(false), event: Box::new(event) }
+        Self {
+            sink: Arc::clone(sink),
+            started: Instant::now(),
+            served: Cell::new(false),
+            span: RecordSpan::open(&event),
+            event: Box::new(event),
+        }
     }
 
     /// Returns the decision ID that is reported to the client.
     pub fn decision_id(&self) -> &str {
         &self.event.decision_id
+    }
+
+    /// Returns the debug span in which to do the work that this record describes.
+    pub fn span(&self) -> Span {
+        self.span.get()
     }
 
     /// Returns the endpoint's spec as of the time the record was opened.
@@ -48,7 +63,9 @@ impl Entry {
 
     /// Sets the client's address.
     pub fn set_src(&mut self, src: SocketAddr) {
-        self.event.src = Some(src);
+        if self.event.src.replace(src).is_none() {
+            self.span.record("src", display(src));
+        }
     }
 
     /// Backdates the start time, for a call that waited before its record was opened.
@@ -58,6 +75,7 @@ impl Entry {
 
     /// Sets the peer's identity and the CA that issued it.
     pub fn set_peer(&mut self, id: &str, ca: Option<&str>) {
+        self.span.record("peer", id);
         id.clone_into(&mut self.event.peer);
         ca.unwrap_or_default().clone_into(&mut self.event.peer_ca);
     }
@@ -170,21 +188,27 @@ impl Entry {
     pub(super) fn write_open(&mut self) {
         self.event.kind = RecordKind::Open;
         self.event.close = None;
+        self.stamp();
         self.write(true);
         self.event.kind = RecordKind::Close;
         self.event.close = Some(Reason::Aborted);
     }
 
-    fn write(&mut self, immediate: bool) {
+    fn stamp(&mut self) {
         self.event.time = SystemTime::now();
         self.event.served = self.served.get();
         self.event.duration_us = u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX);
+    }
+
+    fn write(&self, immediate: bool) {
         self.sink.write(&self.event, immediate || self.event.verdict == Verdict::Deny);
     }
 }
 
 impl Drop for Entry {
     fn drop(&mut self) {
+        self.span.finish(&self.event);
+        self.stamp();
         self.sink.count_completed(&self.event);
         self.write(self.event.kind == RecordKind::Close);
     }

@@ -18,6 +18,7 @@ mod opa;
 mod record;
 mod recovery;
 mod sink;
+mod span;
 
 pub use entry::Entry;
 pub use event::{AuditEvent, Dest, RecordKind, Verdict};

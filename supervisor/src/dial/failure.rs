@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use crate::cause::log_cause;
 pub use crate::limits::circuit_breaker::DialFailure;
 use crate::net::outbound::ConnectError;
 use crate::net::ssrf_guard::ForbiddenReason;
@@ -36,7 +37,7 @@ impl DialFailure {
     }
 
     pub(super) fn from_connect_error(error: &ConnectError, addr: SocketAddr) -> Self {
-        tracing::debug!(%addr, %error, "dial failed");
+        log_cause!(error, %addr, "dial failed");
         match error {
             ConnectError::TimedOut => Self::for_addr(Reason::UpstreamTimeout, addr),
             ConnectError::PortsExhausted => Self::for_addr(Reason::LimitPorts, addr),

@@ -10,7 +10,9 @@ use h2::SendStream;
 use h2::client::SendRequest;
 use http::{HeaderMap, Request, Response, StatusCode};
 use hyper::body::Body;
+use tracing::Instrument;
 
+use crate::cause::log_cause;
 use crate::conn::body::{H2ResponseBody, RequestBody, UploadTask, UpstreamBody};
 use crate::limits::memory;
 use crate::protocol::framing::OpenedStreams;
@@ -38,7 +40,8 @@ pub(super) async fn send_request(
     request: Request<RequestBody>,
     on_interim: &impl InterimHandler,
 ) -> Result<Response<UpstreamBody>, Http2SendError> {
-    let Ok(mut sender) = sender.ready().await else { return Err(Http2SendError::Unsent(Box::new(request))) };
+    let ready = sender.ready().await.inspect_err(|error| log_cause!(error, "upstream HTTP/2 connection has closed"));
+    let Ok(mut sender) = ready else { return Err(Http2SendError::Unsent(Box::new(request))) };
     let (mut head, body) = request.into_parts();
     head.extensions.clear();
     let end_stream = body.is_end_stream();
@@ -66,7 +69,7 @@ async fn start_upload(body: RequestBody, stream: SendStream<Bytes>) -> UploadTas
     let mut sending = Box::pin(send_body(body, stream));
     match poll_immediate(sending.as_mut()).await {
         Some(()) => UploadTask::done(),
-        None => UploadTask::running(tokio::task::spawn_local(memory::with_current_account(sending))),
+        None => UploadTask::running(tokio::task::spawn_local(memory::with_current_account(sending.in_current_span()))),
     }
 }
 
@@ -87,6 +90,7 @@ async fn send_next_frame(mut body: Pin<&mut RequestBody>, stream: &mut SendStrea
     let frame = match frame.await? {
         Some(Ok(frame)) => frame,
         Some(Err(error)) => {
+            log_cause!(&error, "request body failed");
             stream.send_reset(error.code());
             return Ok(false);
         }

@@ -36,8 +36,9 @@ use self::http1_fallback::Http1FallbackCache;
 use self::resolve::SourceAddrs;
 use crate::audit::Record;
 use crate::authz::Permit;
+use crate::cause::log_cause;
 use crate::endpoint::table::EndpointTable;
-use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
+use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};
 use crate::limits::circuit_breaker::DialAttempt;
 use crate::limits::links::LinkPermit;
 use crate::net::dns::Resolver;
@@ -172,7 +173,7 @@ impl Dialer {
         let link = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
         let link = link.map_err(|_| DialFailure::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;
         let stream = self.links.open(spec, &port.target).await.map_err(|error| {
-            tracing::debug!(workload = %spec.workload.id, %error, "guest dial failed");
+            log_cause!(&error, "guest dial failed");
             let (reason, detail) = guest::audit_reason(&error);
             DialFailure::from_detail(reason, detail)
         })?;
@@ -196,6 +197,7 @@ impl Dialer {
         if let Some(canonical) = &canonical {
             record.set_canonical_name(canonical);
         }
+        let result = result.inspect_err(|error| log_cause!(error, timeout = ?DIAL_TIMEOUT, "dial timed out"));
         match result.unwrap_or(Err(DialFailure::new(Reason::UpstreamTimeout))) {
             Ok((stream, addr)) => {
                 record.set_dialed_addr(addr);
@@ -216,7 +218,9 @@ impl Dialer {
     ) -> Result<(Stream, SocketAddr), DialFailure> {
         let (host, port) = destination(permit)?;
         let key = format!("{} {host}:{port}", permit.rule());
-        let mut attempt = caller.circuit_breakers.begin_attempt(&key).await?;
+        let mut attempt = caller.circuit_breakers.begin_attempt(&key).await.inspect_err(|_| {
+            tracing::debug!("circuit breaker is open; reporting the failure of an earlier dial");
+        })?;
         let result = self.dial(permit, caller, (host, port), &mut attempt, canonical).await;
         result.inspect_err(|failure| {
             if failure.is_destination_down() {
@@ -274,8 +278,9 @@ impl Dialer {
         let fallback = self.http1_fallbacks.entry(&caller.spec().pod_uid, host, port);
         let only_http1 = fallback.is_active();
         let alpn = protocol::alpn_for_permit(permit, only_http1);
-        match permit.target() {
-            None => Err(DialFailure::new(Reason::NoGrant)),
+        let _in_flight = permit.originates_tls().then(|| caller.handshake_stats.start(HandshakeKind::Egress));
+        let result = match permit.target() {
+            None => return Err(DialFailure::new(Reason::NoGrant)),
             Some(_) if !permit.originates_tls() => Ok(stream),
             Some(EgressTarget::Workload { spiffe_id, .. }) => {
                 self.tls.connect_workload(stream, caller, spiffe_id, alpn, addr).await
@@ -289,7 +294,11 @@ impl Dialer {
                     }
                 })
             }
-        }
+        };
+        result.inspect_err(|failure| {
+            let reason = if failure.detail.is_empty() { failure.reason.as_str() } else { failure.detail };
+            caller.handshake_stats.record_failure(HandshakeKind::Egress, reason);
+        })
     }
 }
 

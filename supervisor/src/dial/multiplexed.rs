@@ -15,6 +15,7 @@ use http::uri::Scheme;
 use http::{Request, Response};
 
 use super::http2::{Http2SendError, InterimHandler, send_request};
+use crate::cause::log_cause;
 use crate::conn::body::{RequestBody, UpstreamBody};
 use crate::endpoint::quota::Lease;
 use crate::limits::memory;
@@ -99,7 +100,10 @@ impl Http2Connection {
             .data_frame_budget(usize::MAX)
             .max_header_list_size(MAX_HEADER_LIST_SIZE)
             .handshake(stream);
-        let (sender, connection) = handshake.await.map_err(|_| Reason::UpstreamClosed)?;
+        let (sender, connection) = handshake.await.map_err(|error| {
+            log_cause!(&error, "upstream HTTP/2 handshake failed");
+            Reason::UpstreamClosed
+        })?;
         let state = Rc::new(ConnectionState {
             connection: RefCell::new(Some(connection)),
             streams,

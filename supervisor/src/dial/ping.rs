@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use super::{DialFailure, Dialer};
 use crate::authz::Permit;
+use crate::cause::log_cause;
 use crate::endpoint::Endpoint;
 use crate::net::ping::{self, Ping, PingError};
 use crate::reason::Reason;
@@ -49,6 +50,6 @@ impl PendingPing {
 }
 
 fn failure_reason(error: &io::Error) -> Reason {
-    tracing::debug!(%error, "ping failed");
+    log_cause!(error, "ping failed");
     if error.kind() == io::ErrorKind::TimedOut { Reason::UpstreamTimeout } else { Reason::UpstreamRefused }
 }

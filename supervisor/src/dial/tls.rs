@@ -15,6 +15,7 @@ use tokio_rustls::TlsConnector;
 use super::DialFailure;
 use super::protocol::Alpn;
 use crate::authz::Permit;
+use crate::cause::log_cause;
 use crate::endpoint::Endpoint;
 use crate::identity::RootSet;
 use crate::net::stream::Stream;
@@ -123,8 +124,8 @@ impl TlsOriginator {
             configs.clear();
         }
         let svid = Arc::clone(&caller.svid);
-        let config = client_config_for_workload(svid, Arc::clone(&self.trust), callee.clone(), alpn)
-            .map_err(|_| DialFailure::new(Reason::UpstreamIdentity))?;
+        let config =
+            client_config_for_workload(svid, Arc::clone(&self.trust), callee.clone(), alpn).map_err(config_failure)?;
         configs.insert(key, (caller.weak(), Arc::clone(&config)));
         Ok(config)
     }
@@ -138,20 +139,19 @@ impl TlsOriginator {
         {
             return Ok(Arc::clone(config));
         }
-        let identity_error = |_| DialFailure::new(Reason::UpstreamIdentity);
         let (roots, valid_until) = match ca {
             None => (ExternalRoots::Web, None),
             Some(name) => {
                 let certificates = permit.policy().external_cas().get(name);
                 let certificates = certificates.ok_or(DialFailure::new(Reason::UpstreamIdentity))?;
                 let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
-                let set = RootSet::from_policy(name, certificates).map_err(identity_error)?;
+                let set = RootSet::from_policy(name, certificates).map_err(config_failure)?;
                 let valid_until = set.next_change(now);
                 (ExternalRoots::Custom(Arc::new(set)), valid_until)
             }
         };
         let config = client_config_for_external(&roots, alpn, self.versions)
-            .map_err(|_| DialFailure::from_detail(Reason::UpstreamIdentity, CA_EXPIRED))?;
+            .map_err(|error| config_failure(error).with_detail(CA_EXPIRED))?;
         let mut configs = self.external.borrow_mut();
         if configs.len() >= 64 {
             configs.clear();
@@ -171,7 +171,10 @@ async fn handshake(
     let needs_http2 = config.alpn_protocols == [ALPN_HTTP2];
     let connecting = TlsConnector::from(config).connect(name, stream);
     let failure = match tokio::time::timeout(timeout, connecting).await {
-        Err(_) => HandshakeError::Timeout,
+        Err(error) => {
+            log_cause!(&error, %addr, ?timeout, "upstream TLS handshake timed out");
+            HandshakeError::Timeout
+        }
         Ok(Ok(tls)) => {
             let stream = Stream::TlsClient(Box::new(tls), None);
             if needs_http2 && stream.alpn() != Some(ALPN_HTTP2) {
@@ -180,11 +183,16 @@ async fn handshake(
             return Ok(stream);
         }
         Ok(Err(error)) => {
-            tracing::debug!(%addr, %error, "upstream TLS handshake failed");
+            log_cause!(&error, %addr, "upstream TLS handshake failed");
             HandshakeError::from_io(&error)
         }
     };
     Err(DialFailure::for_addr(failure_reason(failure), addr).with_detail(failure.as_str()))
+}
+
+fn config_failure(error: impl std::error::Error + 'static) -> DialFailure {
+    log_cause!(&error, "failed to configure upstream TLS");
+    DialFailure::new(Reason::UpstreamIdentity)
 }
 
 fn failure_reason(failure: HandshakeError) -> Reason {

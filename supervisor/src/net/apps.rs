@@ -17,6 +17,7 @@ use nova_proto::ids::PodUid;
 use nova_proto::uds::{SocketFile, UdsRejectReason, socket_path};
 
 use super::backlog::BacklogQueues;
+use crate::cause::log_cause;
 use crate::config::SocketConfig;
 
 /// Connector for apps' Unix sockets, with per-outcome dial counters.
@@ -105,7 +106,7 @@ impl AppSockets {
         response.map_err(|error| match error {
             BrokerClientError::Rejected(error) => error,
             BrokerClientError::Unreachable(error) => {
-                tracing::debug!(%error, "socket broker is unreachable");
+                log_cause!(&error, "socket broker is unreachable");
                 BrokerError::Failed
             }
         })
@@ -114,7 +115,7 @@ impl AppSockets {
 
 fn into_async_stream(socket: OwnedFd) -> Result<UnixStream, BrokerError> {
     UnixStream::new(socket.into()).map_err(|error| {
-        tracing::debug!(%error, "failed to register app connection");
+        log_cause!(&error, "failed to register app connection");
         BrokerError::Failed
     })
 }

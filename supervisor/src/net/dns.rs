@@ -14,6 +14,7 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::{Name, RData, RecordType};
 
+use crate::cause::log_cause;
 use crate::config::ResolverConfig;
 
 /// How long to wait for the second address family once the first has resolved.
@@ -164,7 +165,7 @@ async fn query_server(dns: &TokioResolver, name: &str, record_type: RecordType) 
     // another.
     let absolute = Name::from_ascii(format!("{name}.")).map_err(|_| LookupError::NoName)?;
     let lookup = dns.lookup(absolute, record_type).await.map_err(|error| {
-        tracing::debug!(name, %record_type, %error, "DNS lookup failed");
+        log_cause!(&error, name, %record_type, "DNS lookup failed");
         classify_error(&error)
     })?;
     let addresses: Vec<_> = lookup.answers().iter().filter_map(|record| record.data.ip_addr()).collect();

@@ -8,7 +8,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nova_daemon::guest::{self, GuestSocket, GuestStream, ReceiveHelloError};
 use nova_daemon::token_bucket::TokenBucket;
@@ -18,6 +18,7 @@ use nova_proto::syscalls::{HEADER_LEN, LOADER_SUPPORTED, PendingCall, SyscallReq
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tracing::{Instrument, Span};
 
 use crate::counters::SyscallCounters;
 use crate::decider::{LaunchError, SyscallDecider, denial, reason};
@@ -78,16 +79,20 @@ impl GuestHandler {
     /// Serves the newest authenticated connection until `incoming` is closed.
     pub(super) async fn run(self: Arc<Self>, mut incoming: mpsc::Receiver<GuestSocket>) {
         let (mut handshakes, mut session) = (JoinSet::new(), JoinSet::new());
+        let mut connection_id = 0;
         loop {
             tokio::select! {
                 // A panic ends only the affected connection.
-                Some(handshake) = handshakes.join_next() => if let Ok(Some(stream)) = handshake {
+                Some(handshake) = handshakes.join_next() => if let Ok(Some((stream, span))) = handshake {
                     session.abort_all();
-                    session.spawn(Arc::clone(&self).run_session(stream));
+                    session.spawn(Arc::clone(&self).run_session(stream).instrument(span));
                 },
                 Some(_) = session.join_next() => {}
                 accepted = incoming.recv(), if handshakes.len() < MAX_PENDING_HELLOS => match accepted {
-                    Some(socket) => drop(handshakes.spawn(Arc::clone(&self).authenticate(socket))),
+                    Some(socket) => {
+                        connection_id += 1;
+                        handshakes.spawn(Arc::clone(&self).authenticate(socket).instrument(self.span(connection_id)));
+                    }
                     None => return,
                 },
             }
@@ -96,15 +101,23 @@ impl GuestHandler {
 
     /// Audits a rejected connection.
     pub(super) fn audit_rejection(&self, reason: &'static str) {
+        tracing::debug!(reason, "rejected guest connection");
+        self.counters.count_rejected_connection(self.endpoint.app.workload.as_str(), reason);
         let subject = EventKey::new("connection", denial(reason));
         self.journal.record(subject, 1, |event| event);
     }
 
-    async fn authenticate(self: Arc<Self>, socket: GuestSocket) -> Option<GuestStream> {
+    fn span(&self, connection_id: u64) -> Span {
+        let (workload, pod_uid) = (&self.endpoint.app.workload, self.endpoint.pod_uid.as_str());
+        tracing::debug_span!("connection", connection_id, workload = workload.to_string(), pod_uid)
+    }
+
+    /// Returns the stream together with the connection's span, in which its session runs.
+    async fn authenticate(self: Arc<Self>, socket: GuestSocket) -> Option<(GuestStream, Span)> {
         tokio::time::sleep(self.rate_limit.acquire(CONNECTION_COST, REQUESTS_PER_SECOND)).await;
         let stream = UnixStream::new(socket).ok()?;
         match guest::receive(stream, self.endpoint.guest.boot_token).await {
-            Ok((hello, stream)) if hello.kind == HelloKind::Syscalls => return Some(stream),
+            Ok((hello, stream)) if hello.kind == HelloKind::Syscalls => return Some((stream, Span::current())),
             Ok(_) | Err(ReceiveHelloError::Invalid) => self.audit_rejection(reason::BAD_HELLO),
             Err(ReceiveHelloError::TokenMismatch) => self.audit_rejection(reason::WRONG_TOKEN),
         }
@@ -113,7 +126,9 @@ impl GuestHandler {
 
     async fn run_session(self: Arc<Self>, stream: GuestStream) {
         let _guard = ConnectionGuard::new(&self.connections);
+        tracing::debug!("guest connected");
         let result = Arc::clone(&self).serve_requests(stream).await;
+        tracing::debug!(error = result.as_ref().err().map(ToString::to_string), "guest disconnected");
         // Any other error means that the guest has exited or will reconnect.
         if result.is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
             self.audit_rejection(reason::BAD_MESSAGE);
@@ -156,9 +171,11 @@ impl GuestHandler {
             let response = match request {
                 SyscallRequest::Start { id, arch } => Some(self.handle_start(id, arch)),
                 SyscallRequest::Call(call) => {
+                    let started = Instant::now();
                     let outcome = self.decider.decide(&self.endpoint.app, &call);
+                    self.counters.observe_decision(started.elapsed());
                     if self.decider.should_hold(&call, &outcome) && held.len() < MAX_HELD_SYSCALLS {
-                        held.spawn(Arc::clone(self).hold(call, outcome, responses.clone()));
+                        held.spawn(Arc::clone(self).hold(call, outcome, responses.clone()).in_current_span());
                         None
                     } else {
                         Some(self.respond(&call, outcome))

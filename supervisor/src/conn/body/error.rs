@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::io;
 
+use crate::cause::{causes, describe};
 use crate::protocol::framing::RejectReason;
 
 /// An error that aborts a body. Its source carries the HTTP/2 error code, if any, with which the
@@ -18,6 +19,10 @@ pub enum BodyError {
     /// The client aborted its request body, or was disconnected.
     #[error("the request body was interrupted")]
     ClientAborted(#[source] h2::Error),
+    /// An HTTP/1 request body failed. The error is not exposed as a source, because
+    /// [`is_out_of_memory`] would attribute it to the upstream connection.
+    #[error("the request body was interrupted: {}", describe(.0))]
+    ClientHttp1(hyper::Error),
     /// The body stalled, or arrived too slowly.
     #[error("the body timed out")]
     TimedOut,
@@ -28,10 +33,10 @@ pub enum BodyError {
     #[error("the response echoes the request's credential")]
     CredentialEchoed,
     /// The trailers failed validation.
-    #[error("invalid trailers: {}", .refusal.as_str())]
+    #[error("invalid trailers: {}", .reason.as_str())]
     InvalidTrailers {
         /// The rule that they violate.
-        refusal: RejectReason,
+        reason: RejectReason,
         /// The error code with which the stream is reset.
         source: h2::Error,
     },
@@ -43,12 +48,15 @@ impl BodyError {
         Self::ClientAborted(code.unwrap_or(h2::Reason::CANCEL).into())
     }
 
-    pub(super) fn invalid_trailers(refusal: RejectReason) -> Self {
-        Self::InvalidTrailers { refusal, source: h2::Reason::PROTOCOL_ERROR.into() }
+    pub(super) fn invalid_trailers(reason: RejectReason) -> Self {
+        Self::InvalidTrailers { reason, source: h2::Reason::PROTOCOL_ERROR.into() }
     }
 
     /// Returns the HTTP/2 error code with which to reset the stream.
     pub fn code(&self) -> h2::Reason {
+        if matches!(self, Self::ClientHttp1(_)) {
+            return h2::Reason::CANCEL;
+        }
         let code = |error: &(dyn Error + 'static)| error.downcast_ref::<h2::Error>().and_then(h2::Error::reason);
         causes(self).find_map(code).unwrap_or(h2::Reason::INTERNAL_ERROR)
     }
@@ -61,9 +69,4 @@ pub fn is_out_of_memory(error: &(dyn Error + 'static)) -> bool {
         let error = h2_io_error.or_else(|| error.downcast_ref::<io::Error>());
         error.is_some_and(|error| error.kind() == io::ErrorKind::OutOfMemory)
     })
-}
-
-/// Iterates over an error and its sources.
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |error| Error::source(*error))
 }

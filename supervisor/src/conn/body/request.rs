@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::expect::{ContinueSignal, ContinueWaiter};
 use super::{BodyError, StreamDrain, content_length};
+use crate::cause::log_cause;
 use crate::conn::paced::{BodyRules, PacedBody};
 use crate::credentials::sigv4::ChunkSigner;
 use crate::protocol::framing::{MessageLimits, RejectReason, check_trailers};
@@ -165,7 +166,7 @@ impl InboundBody {
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self {
-            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(|_| BodyError::client_aborted(None)),
+            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(BodyError::ClientHttp1),
             Self::Http2(body) => body.poll_frame(cx),
             Self::Empty => Poll::Ready(None),
             Self::Buffered(remaining, _) if remaining.is_empty() => Poll::Ready(None),
@@ -281,7 +282,8 @@ impl RequestBody {
         }
         let mut buffer = Vec::new();
         while let Some(frame) = self.frame().await {
-            let frame = frame.map_err(|_| {
+            let frame = frame.map_err(|error| {
+                log_cause!(&error, "request body failed");
                 if self.meter.is_timed_out() { BufferBodyError::TimedOut } else { BufferBodyError::Aborted }
             })?;
             let data = frame.into_data().unwrap_or_default();
@@ -336,7 +338,7 @@ impl RequestBody {
                     strip_trailers(trailers);
                 }
             }
-            Some(Err(BodyError::InvalidTrailers { refusal: rejection, .. })) => {
+            Some(Err(BodyError::InvalidTrailers { reason: rejection, .. })) => {
                 self.meter.rejection.set(Some(*rejection))
             }
             Some(Err(BodyError::TimedOut)) => self.meter.timed_out.set(true),

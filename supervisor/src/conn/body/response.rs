@@ -14,6 +14,7 @@ use hyper::body::{Body, Frame, SizeHint};
 
 use super::{BodyError, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::audit::SentRecord;
+use crate::cause::log_cause;
 use crate::conn::interim::InterimResponses;
 use crate::conn::paced::{BodyRules, PacedBody};
 use crate::credentials::{EchoError, EchoScanner, Secret};
@@ -212,12 +213,14 @@ impl ForwardedBody {
         let (reason, detail) = match (error, &self.upstream) {
             (BodyError::TimedOut, _) => (Reason::UpstreamTimeout, ""),
             (BodyError::CredentialEchoed, _) => (Reason::CredentialEchoed, ""),
-            (BodyError::InvalidTrailers { refusal, .. }, _) => (Reason::UpstreamMalformed, refusal.as_str()),
+            (BodyError::InvalidTrailers { reason, .. }, _) => (Reason::UpstreamMalformed, reason.as_str()),
             (error, _) if is_out_of_memory(error) => (Reason::LimitMemory, ""),
             (_, Some(upstream)) => upstream.failure_reason(),
             (_, None) => (Reason::UpstreamClosed, ""),
         };
         if let Some(record) = &mut self.record {
+            // The body is polled outside of the request's future.
+            record.span().in_scope(|| log_cause!(error, "response body failed"));
             record.fail(reason);
             record.set_detail(detail);
         }

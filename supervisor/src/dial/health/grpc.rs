@@ -10,6 +10,7 @@ use http::{HeaderMap, Request, StatusCode, Version};
 use nova_daemon::guest::GuestStream;
 use nova_proto::health;
 
+use super::check_failed;
 use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 
@@ -28,7 +29,7 @@ pub(super) async fn check(stream: GuestStream, authority: &str) -> Result<(), Re
         .initial_window_size(WINDOW_SIZE)
         .initial_connection_window_size(WINDOW_SIZE)
         .max_header_list_size(u32::try_from(MessageLimits::default().head_bytes).unwrap_or(u32::MAX));
-    let (sender, connection) = builder.handshake::<_, Bytes>(stream).await.map_err(|_| Reason::GuestRefused)?;
+    let (sender, connection) = builder.handshake::<_, Bytes>(stream).await.map_err(check_failed)?;
     let drive_connection = async {
         // If the connection ends, `call_check` fails too and reports the error.
         let _ = connection.await;
@@ -36,7 +37,7 @@ pub(super) async fn check(stream: GuestStream, authority: &str) -> Result<(), Re
     };
     tokio::select! {
         biased;
-        result = call_check(sender, authority) => result.unwrap_or(Err(Reason::GuestRefused)),
+        result = call_check(sender, authority) => result.map_err(check_failed)?,
         () = drive_connection => Err(Reason::GuestRefused),
     }
 }

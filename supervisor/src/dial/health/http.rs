@@ -3,6 +3,7 @@
 use nova_daemon::guest::GuestStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::check_failed;
 use crate::reason::Reason;
 
 /// Length of `HTTP/1.1 200`.
@@ -13,11 +14,11 @@ const MAX_RESPONSE_LEN: usize = 16 * 1024;
 /// Succeeds if `path` returns 2xx. The caller applies the timeout.
 pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Result<(), Reason> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.map_err(|_| Reason::GuestRefused)?;
-    stream.flush().await.map_err(|_| Reason::GuestRefused)?;
+    stream.write_all(request.as_bytes()).await.map_err(check_failed)?;
+    stream.flush().await.map_err(check_failed)?;
     let mut response = Vec::with_capacity(256);
     while response.len() < MAX_RESPONSE_LEN {
-        let eof = stream.read_buf(&mut response).await.map_err(|_| Reason::GuestRefused)? == 0;
+        let eof = stream.read_buf(&mut response).await.map_err(check_failed)? == 0;
         match parse_status(&response, eof) {
             ParsedStatus::Final(200..=299) => return Ok(()),
             ParsedStatus::Incomplete if !eof => {}

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use nova_model::{Backend, HealthCheck, Port};
 use tokio::io::AsyncWriteExt;
+use tracing::Instrument;
 
+use crate::cause::log_cause;
 use crate::endpoint::EndpointSpec;
 use crate::net::guest::{AppConnector, HealthFailure};
 use crate::protocol::proxy_v2;
@@ -25,15 +27,19 @@ pub async fn check_health(
     port: &Port,
     timeout: Duration,
 ) -> Result<(), HealthFailure> {
-    tokio::time::timeout(timeout, check(links, spec, port)).await.unwrap_or(Err(Reason::UpstreamTimeout.into()))
+    let span = tracing::debug_span!("health_check", pod_uid = spec.pod_uid.as_str(), port = port.name.as_str());
+    tokio::time::timeout(timeout, check(links, spec, port).instrument(span))
+        .await
+        .unwrap_or(Err(Reason::UpstreamTimeout.into()))
 }
 
 async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result<(), HealthFailure> {
-    let mut stream = links.probe(spec, &port.target).await?;
+    let mut stream =
+        links.probe(spec, &port.target).await.inspect_err(|error| log_cause!(error, "guest dial failed"))?;
     if port.proxy_v2 {
         // An app that expects the PROXY protocol rejects connections without the header.
-        stream.write_all(&proxy_v2::LOCAL).await.map_err(|_| Reason::GuestRefused)?;
-        stream.flush().await.map_err(|_| Reason::GuestRefused)?;
+        stream.write_all(&proxy_v2::LOCAL).await.map_err(check_failed)?;
+        stream.flush().await.map_err(check_failed)?;
     }
     let host = match spec.guest.backend {
         // The conventional host name for HTTP over a Unix socket.
@@ -46,4 +52,9 @@ async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result
         HealthCheck::Grpc => grpc::check(stream, host).await?,
     }
     Ok(())
+}
+
+fn check_failed(error: impl std::error::Error + 'static) -> Reason {
+    log_cause!(&error, "health check failed");
+    Reason::GuestRefused
 }

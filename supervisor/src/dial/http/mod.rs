@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 use http::{Request, Response};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use tracing::Instrument;
 
 use super::http2::{Http2SendError, InterimHandler};
 use super::multiplexed::{Http2Connection, StreamReservation, ZERO_STREAMS_TIMEOUT};
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
 use super::send_marker::SendMarker;
 use super::version;
+use crate::cause::log_cause;
 use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
 use crate::limits::memory;
@@ -60,18 +62,26 @@ impl HttpUpstream {
         // which some servers require.
         builder.max_buf_size(limits.buffer_bytes()).preserve_header_case(true).title_case_headers(true);
         let handshake = builder.handshake(TokioIo::new(io));
-        let (sender, connection) = handshake.await.map_err(|_| Reason::UpstreamClosed)?;
+        let (sender, connection) = handshake.await.map_err(|error| {
+            log_cause!(&error, "upstream HTTP/1 handshake failed");
+            Reason::UpstreamClosed
+        })?;
         // The task ends when the sender is dropped, the upstream closes or upgrades, or its
-        // certificate is no longer trusted. Errors surface through the exchange in progress.
+        // certificate is no longer trusted. hyper returns only the errors that it could not pass to
+        // an exchange.
         let (task_lease, watched_callee) = (lease.clone(), callee.clone());
-        tokio::task::spawn_local(memory::with_new_account(async move {
+        let task = async move {
             tokio::select! {
                 biased;
-                _ = connection.with_upgrades() => {}
+                result = connection.with_upgrades() => if let Err(error) = result {
+                    log_cause!(&error, "upstream connection failed");
+                },
                 () = until_distrusted(watched_callee.as_deref()) => {}
             }
             drop(task_lease);
-        }));
+        };
+        let span = tracing::debug_span!("upstream", addr = addr.map(tracing::field::display));
+        tokio::task::spawn_local(memory::with_new_account(task.instrument(span)));
         Ok(Self { kind: UpstreamKind::Http1 { sender, gate, lease, callee }, pinned_to: None, addr, expires_at })
     }
 
@@ -238,6 +248,7 @@ async fn send_http1(
         Some(Err(error)) => error,
         None => return Err(SendFailure::Failed(Reason::UpstreamTimeout, "")),
     };
+    log_cause!(error.error(), "upstream HTTP/1 request failed");
     if let Some(request) = error.take_message() {
         return Err(SendFailure::Unsent(Box::new(request)));
     }
@@ -267,11 +278,17 @@ async fn send_http2(
         Err(_) => tokio::select! {
             biased;
             response = with_progress_timeout(response, meter, timeout) => response,
-            () = connection.wait_until_stalled(last_stream_id) => None,
+            () = connection.wait_until_stalled(last_stream_id) => {
+                tracing::debug!("upstream allows no concurrent HTTP/2 streams");
+                None
+            }
         },
     };
     if response.is_some() {
         connection.on_response();
+    }
+    if let Some(Err(Http2SendError::Failed(error))) = &response {
+        log_cause!(error, "upstream HTTP/2 request failed");
     }
     match response {
         Some(Ok(response)) => Ok(response),
@@ -320,7 +337,10 @@ async fn with_progress_timeout<T>(
 ) -> Option<T> {
     let mut response = std::pin::pin!(response);
     loop {
-        let remaining = timeout.checked_sub(meter.idle_time())?;
+        let Some(remaining) = timeout.checked_sub(meter.idle_time()) else {
+            tracing::debug!(?timeout, "timed out waiting for the response head");
+            return None;
+        };
         if let Ok(response) = tokio::time::timeout(remaining, response.as_mut()).await {
             return Some(response);
         }

@@ -11,6 +11,7 @@ use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use super::{ParentProxy, ProxyFiles};
+use crate::cause::log_cause;
 use crate::dial::DialFailure;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
@@ -38,7 +39,7 @@ pub(in crate::dial) async fn open_tunnel(
     };
     let result = tokio::time::timeout(TUNNEL_TIMEOUT, handshake).await.unwrap_or(Err(TunnelError::Timeout));
     result.map_err(|error| {
-        tracing::debug!(proxy = parent.name(), %addr, why = error.detail(), "failed to open a tunnel through the proxy");
+        tracing::debug!(proxy = parent.name(), %addr, detail = error.detail(), "failed to open a tunnel through the proxy");
         DialFailure::for_addr(error.reason(), addr).with_detail(error.detail())
     })
 }
@@ -86,7 +87,8 @@ impl TunnelError {
 async fn connect_tls(parent: &ParentProxy, files: &ProxyFiles, stream: Stream) -> Result<Stream, TunnelError> {
     let Some(config) = &files.tls else { return Ok(stream) };
     let name = ServerName::try_from(parent.url().host.as_str().to_owned()).map_err(|_| TunnelError::Identity)?;
-    match TlsConnector::from(Arc::clone(config)).connect(name, stream).await {
+    let connected = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
+    match connected.inspect_err(|error| log_cause!(error, "TLS handshake with the proxy failed")) {
         Ok(tls) => Ok(Stream::TlsClient(Box::new(tls), None)),
         Err(error) if HandshakeError::from_io(&error) == HandshakeError::Closed => Err(TunnelError::Closed),
         Err(_) => Err(TunnelError::Identity),
@@ -99,7 +101,7 @@ async fn send_connect(stream: &mut Stream, files: &ProxyFiles, host: &str, port:
         stream.write_all(&request).await?;
         stream.flush().await
     };
-    sent.await.map_err(|_| TunnelError::Closed)?;
+    sent.await.inspect_err(|error| log_cause!(error, "failed to send CONNECT")).map_err(|_| TunnelError::Closed)?;
     let head = read_head(stream).await?;
     match parse_status(&head).ok_or(TunnelError::Malformed)? {
         200..=299 => Ok(()),
@@ -137,7 +139,7 @@ async fn read_head(stream: &mut Stream) -> Result<Vec<u8>, TunnelError> {
         if head.len() == MAX_HEAD_LEN {
             return Err(TunnelError::Malformed);
         }
-        match stream.read_u8().await {
+        match stream.read_u8().await.inspect_err(|error| log_cause!(error, "failed to read CONNECT response")) {
             Ok(byte) => head.push(byte),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(TunnelError::Malformed),
             Err(_) => return Err(TunnelError::Closed),

@@ -7,6 +7,8 @@ use rustls::AlertDescription;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+use crate::cause::log_cause;
+
 pub use self::tracker::{ExpectedTls, SniTracker, SniViolation};
 
 /// Content type of a handshake record. No HTTP request starts with this byte.
@@ -42,7 +44,11 @@ pub(crate) async fn read_client_hello(stream: &mut (impl AsyncRead + Unpin), fir
         }
         match stream.read(&mut buffer).await {
             Ok(read @ 1..) => first.extend_from_slice(&buffer[..read]),
-            Ok(_) | Err(_) => return HelloOutcome::Closed,
+            Ok(_) => return HelloOutcome::Closed,
+            Err(error) => {
+                log_cause!(&error, "failed to read ClientHello");
+                return HelloOutcome::Closed;
+            }
         }
     }
 }
@@ -64,7 +70,8 @@ fn parse(mut records: &[u8]) -> Option<HelloOutcome> {
                     hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase()),
                 ));
             }
-            Err((_, mut alert)) => {
+            Err((error, mut alert)) => {
+                log_cause!(&error, "invalid ClientHello");
                 let mut bytes = Vec::new();
                 // Writing to memory cannot fail.
                 let _ = alert.write_all(&mut bytes);

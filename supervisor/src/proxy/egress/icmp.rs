@@ -17,10 +17,12 @@ use futures_util::stream::FuturesUnordered;
 use nova_engine::input::Input;
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tracing::Instrument;
 
 use super::GuestConnection;
 use crate::audit::Record;
 use crate::authz::{Permit, until_revoked};
+use crate::cause::log_cause;
 use crate::conn::CloseWatcher;
 use crate::dial::PendingPing;
 use crate::endpoint::{EndpointStage, MAX_OUTSTANDING_PINGS, PingPermit};
@@ -44,7 +46,8 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
             biased;
             _ = stage.wait_for(|stage| *stage >= EndpointStage::Draining) => break Reason::Draining,
             Some(reply) = in_flight.next(), if !in_flight.is_empty() => {
-                if let Some(echo) = reply && send_reply(&mut stream, echo).await.is_err() {
+                if let Some(echo) = reply && let Err(error) = send_reply(&mut stream, echo).await {
+                    log_cause!(&error, "failed to send echo reply");
                     break Reason::Reset;
                 }
             }
@@ -53,7 +56,10 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
                 Ok(Some(echo)) => in_flight.push(ping(&guest, echo)),
                 Ok(None) => break Reason::Done,
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => break Reason::Malformed,
-                Err(_) => break Reason::Reset,
+                Err(error) => {
+                    log_cause!(&error, "failed to read echo request");
+                    break Reason::Reset;
+                }
             },
             () = tokio::time::sleep(IDLE_TIMEOUT) => break Reason::IdleTimeout,
         }
@@ -65,7 +71,9 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
 /// Sends one ping and returns `echo` if a reply arrives.
 async fn ping(guest: &GuestConnection, echo: Echo) -> Option<Echo> {
     guest.wait_for_audit_budget().await;
-    if decide_and_ping(guest, echo, guest.open_record()).await.is_ok() {
+    let record = guest.open_record();
+    let span = record.span();
+    if decide_and_ping(guest, echo, record).instrument(span).await.is_ok() {
         return Some(echo);
     }
     guest.throttle_denial().await;

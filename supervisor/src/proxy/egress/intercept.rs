@@ -23,6 +23,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::{GuestConnection, trust, unless_drained};
 use crate::audit::Record;
+use crate::cause::log_cause;
+use crate::endpoint::HandshakeKind;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::client_hello;
 use crate::protocol::client_hello::HelloOutcome;
@@ -46,10 +48,10 @@ const ALPN: &[&[u8]] = &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0];
 
 /// Builds the audit detail for an app that rejects our certificate: the symptom, followed by the
 /// remedy.
-macro_rules! rejected {
-    ($sign:literal) => {
+macro_rules! rejection_detail {
+    ($symptom:literal) => {
         concat!(
-            $sign,
+            $symptom,
             ": the app pins its certificate or does not trust the pod's current CA; restart it if it loaded \
              its trust store before the CA was installed, otherwise use tls: passthrough or an http:// URL"
         )
@@ -80,6 +82,10 @@ pub(super) async fn terminate(
         Ok(client) => return Some(client),
         Err(error) => error,
     };
+    // These two end a tunnel whose handshake has succeeded.
+    if !matches!(error.reason, Reason::IdleTimeout | Reason::Draining) {
+        guest.endpoint.handshake_stats.record_failure(HandshakeKind::Intercept, error.reason.as_str());
+    }
     match error.reason {
         // Not a denial: the rule allows the tunnel, and the supervisor was willing to serve it.
         Reason::ClientRejectedCa | Reason::Reset => record.fail(error.reason),
@@ -101,6 +107,7 @@ async fn accept_tls(
     mut stream: Stream,
     host: &Host,
 ) -> Result<PrefixedStream, InterceptError> {
+    let in_flight = guest.endpoint.handshake_stats.start(HandshakeKind::Intercept);
     let timed_out = |_| failure(Reason::HandshakeTimeout);
     let hello = timeout(HANDSHAKE_TIMEOUT, client_hello::read_client_hello(&mut stream, &mut first))
         .await
@@ -116,6 +123,7 @@ async fn accept_tls(
         Ok(tls) => tls,
         Err(_) => handshaking.await,
     };
+    drop(in_flight);
     read_first_bytes(guest, tls.map_err(timed_out)??).await
 }
 
@@ -163,7 +171,8 @@ async fn handshake(
 }
 
 fn leaf_config(guest: &GuestConnection, host: &Host) -> Result<std::sync::Arc<rustls::ServerConfig>, InterceptError> {
-    let ca = trust::signing_ca(guest, host.as_str()).map_err(|(reason, detail)| detailed_failure(reason, detail))?;
+    let ca = trust::signing_ca(guest, host.as_str())
+        .map_err(|trust::NoCaError(reason, detail)| detailed_failure(reason, detail))?;
     guest.egress.leaves.config(&ca, host.as_str(), ALPN).map_err(|error| {
         tracing::error!(%error, "failed to issue leaf certificate");
         failure(Reason::InterceptNeedsRestart)
@@ -184,7 +193,7 @@ async fn read_first_bytes(
             return Ok(PrefixedStream::new(first.into(), Stream::Intercepted(tls)));
         }
         Some(Ok(Ok(_))) => {
-            return Err(detailed_failure(Reason::ClientRejectedCa, rejected!("closed without a request")));
+            return Err(detailed_failure(Reason::ClientRejectedCa, rejection_detail!("closed without a request")));
         }
         Some(Ok(Err(error))) => return Err(InterceptError::from_handshake(&error)),
         Some(Err(_)) => Reason::IdleTimeout,
@@ -205,20 +214,21 @@ fn detailed_failure(reason: Reason, detail: &'static str) -> InterceptError {
 impl InterceptError {
     /// Classifies a handshake error from a client that has seen our certificate.
     fn from_handshake(error: &io::Error) -> Self {
+        log_cause!(error, "TLS handshake with the app failed");
         let rejected = |detail| detailed_failure(Reason::ClientRejectedCa, detail);
         match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
             Some(Error::AlertReceived(alert)) => match alert {
-                AlertDescription::UnknownCA => rejected(rejected!("unknown_ca")),
-                AlertDescription::BadCertificate => rejected(rejected!("bad_certificate")),
-                AlertDescription::CertificateUnknown => rejected(rejected!("certificate_unknown")),
-                AlertDescription::UnsupportedCertificate => rejected(rejected!("unsupported_certificate")),
-                AlertDescription::CertificateExpired => rejected(rejected!("certificate_expired")),
-                AlertDescription::AccessDenied => rejected(rejected!("access_denied")),
+                AlertDescription::UnknownCA => rejected(rejection_detail!("unknown_ca")),
+                AlertDescription::BadCertificate => rejected(rejection_detail!("bad_certificate")),
+                AlertDescription::CertificateUnknown => rejected(rejection_detail!("certificate_unknown")),
+                AlertDescription::UnsupportedCertificate => rejected(rejection_detail!("unsupported_certificate")),
+                AlertDescription::CertificateExpired => rejected(rejection_detail!("certificate_expired")),
+                AlertDescription::AccessDenied => rejected(rejection_detail!("access_denied")),
                 _ => failure(Reason::HandshakeFailed),
             },
             Some(_) => failure(Reason::HandshakeFailed),
             // A transport error: the connection closed without any TLS error.
-            None => rejected(rejected!("closed after our certificate")),
+            None => rejected(rejection_detail!("closed after our certificate")),
         }
     }
 }

@@ -40,9 +40,11 @@ use nova_proto::hello::HelloKind;
 use nova_proto::ids::PodUid;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
+use tracing::Instrument;
 
 use crate::audit::{AuditSink, Record, RecordKind, Verdict};
 use crate::authz::Decider;
+use crate::cause::log_cause;
 use crate::conn::{Accepted, Caller, ConnectionInfo, ConnectionRegistry, RegistrationGuard, until_close_deadline};
 use crate::dial::Dialer;
 use crate::endpoint::{Admission, Endpoint, EndpointSpec, EndpointStage};
@@ -122,7 +124,12 @@ impl Egress {
     ) {
         let endpoint = Arc::clone(admission.endpoint());
         let account = MemoryAccount::open(&endpoint.memory, None);
-        let serving = pin!(self.serve_connection(admission, rate_delay, stream, app_socket));
+        let serving = pin!(async {
+            let accepted = Accepted::from_admission(admission, &self.audit, Direction::Egress);
+            let span = accepted.record.span();
+            span.record("peer", if app_socket.is_some() { "app" } else { "guest" });
+            self.serve_connection(accepted, rate_delay, stream, app_socket).instrument(span).await;
+        });
         tokio::select! {
             biased;
             () = account.run(serving) => {}
@@ -132,12 +139,11 @@ impl Egress {
 
     async fn serve_connection(
         self: Rc<Self>,
-        admission: Admission,
+        mut accepted: Accepted,
         rate_delay: Duration,
         stream: UnixStream,
         app_socket: Option<EgressSocket>,
     ) {
-        let mut accepted = Accepted::from_admission(admission, &self.audit, Direction::Egress);
         let endpoint = Arc::clone(&accepted.endpoint);
         let link = endpoint.link_from_guest();
         let (kind, target, stream) = match &app_socket {
@@ -354,7 +360,10 @@ async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: http:
     let read = match read {
         Ok(Ok(read @ 1..)) => read,
         Ok(Ok(_)) => return guest.set_close_reason(Reason::Done),
-        Ok(Err(_)) => return guest.set_close_reason(Reason::Reset),
+        Ok(Err(error)) => {
+            log_cause!(&error, "failed to read from the app");
+            return guest.set_close_reason(Reason::Reset);
+        }
         Err(_) => return guest.set_close_reason(Reason::IdleTimeout),
     };
     first.truncate(read);

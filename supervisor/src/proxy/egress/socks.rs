@@ -5,8 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tracing::Instrument;
 
 use super::{GuestConnection, http, tunnel};
+use crate::cause::log_cause;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::socks5::{COMMAND_NOT_SUPPORTED, GENERAL_FAILURE, ParseStatus, VERSION};
 use crate::reason::{PublicReason, Reason};
@@ -30,7 +32,8 @@ const TTL_EXPIRED: u8 = 6;
 pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream) {
     guest.wait_for_audit_budget().await;
     let mut record = guest.open_record();
-    let destination = tokio::time::timeout(NEGOTIATION_TIMEOUT, negotiate(&mut stream)).await.unwrap_or(Err(None));
+    let negotiation = negotiate(&mut stream).instrument(record.span());
+    let destination = tokio::time::timeout(NEGOTIATION_TIMEOUT, negotiation).await.unwrap_or(Err(None));
     let (host, port) = match destination {
         Ok(destination) => destination,
         Err(code) => {
@@ -66,8 +69,8 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream
 async fn negotiate(stream: &mut PrefixedStream) -> Result<(String, u16), Option<u8>> {
     let acceptable = read_message(stream, crate::protocol::socks5::parse_greeting).await?;
     let method = if acceptable { NO_AUTHENTICATION } else { NO_ACCEPTABLE_METHOD };
-    stream.write_all(&[VERSION, method]).await.map_err(|_| None)?;
-    stream.flush().await.map_err(|_| None)?;
+    stream.write_all(&[VERSION, method]).await.map_err(no_reply)?;
+    stream.flush().await.map_err(no_reply)?;
     if !acceptable {
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, stream.shutdown()).await;
         return Err(None);
@@ -88,10 +91,15 @@ async fn read_message<T>(
             ParseStatus::Incomplete(len) => {
                 let filled = bytes.len();
                 bytes.resize(len, 0);
-                stream.read_exact(&mut bytes[filled..]).await.map_err(|_| None)?;
+                stream.read_exact(&mut bytes[filled..]).await.map_err(no_reply)?;
             }
         }
     }
+}
+
+fn no_reply(error: std::io::Error) -> Option<u8> {
+    log_cause!(&error, "SOCKS5 negotiation failed");
+    None
 }
 
 /// Sends an error reply and shuts down gracefully, so that a reset cannot overtake the reply.

@@ -19,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
 use super::{Egress, GuestConnection};
+use crate::cause::log_cause;
 use crate::conn::Accepted;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::identity::{IdentityError, PodCa, TrustSnapshot};
@@ -111,7 +112,10 @@ async fn send_and_confirm(stream: &mut Stream, bytes: &[u8]) -> Result<bool, Rea
     };
     match tokio::time::timeout(WRITE_TIMEOUT, sending).await {
         Ok(Ok(())) => {}
-        Ok(Err(_)) => return Err(Reason::Reset),
+        Ok(Err(error)) => {
+            log_cause!(&error, "failed to send CA certificates");
+            return Err(Reason::Reset);
+        }
         Err(_) => return Err(Reason::IdleTimeout),
     }
     let mut ack = [0];
@@ -164,17 +168,21 @@ fn current_cas(egress: &Egress, endpoint: &Endpoint, spec: &EndpointSpec) -> Res
     Ok(endpoint.pod_ca.snapshot(SystemTime::now()))
 }
 
-/// Returns the pod CA that can sign for `host`, or the reason and audit detail if there is none.
+/// The audit reason and detail when no pod CA can sign for a host.
+pub(super) struct NoCaError(pub(super) Reason, pub(super) &'static str);
+
+/// Returns the pod CA that can sign for `host`.
 ///
 /// A self-signed CA is usable only if it was sent to the guest. Under an operator root that the
 /// guest already trusts, a CA can be issued at any time, such as when rules add names or after a
 /// supervisor restart.
-pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodCa>, (Reason, &'static str)> {
+pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodCa>, NoCaError> {
     let (cell, egress) = (&guest.endpoint.pod_ca, &guest.egress);
     let found = cell.signer(host, SystemTime::now());
     if egress.pod_cas.has_operator_root() && !(found.is_some() && cell.uses_current_intermediate(&egress.pod_cas)) {
-        let policy = egress.policy.load().ok_or((Reason::NoPolicy, ""))?;
-        renew(egress, &guest.endpoint, &policy, guest.spec.workload.id.as_str()).map_err(|reason| (reason, ""))?;
+        let policy = egress.policy.load().ok_or(NoCaError(Reason::NoPolicy, ""))?;
+        renew(egress, &guest.endpoint, &policy, guest.spec.workload.id.as_str())
+            .map_err(|reason| NoCaError(reason, ""))?;
     }
     let now = SystemTime::now();
     cell.signer(host, now).ok_or_else(|| {
@@ -183,7 +191,7 @@ pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodC
             Some(_) if cell.may_cover(host, now) => CA_NOT_INSTALLED,
             Some(_) => CA_NOT_COVERING,
         };
-        (Reason::InterceptNeedsRestart, detail)
+        NoCaError(Reason::InterceptNeedsRestart, detail)
     })
 }
 

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use nova_engine::input::{Direction, Input, Peer};
 use nova_model::Protocol;
 use tokio::net::TcpStream;
+use tracing::Instrument;
 
 use crate::audit::AuditSink;
 use crate::authz::Decider;
@@ -100,7 +101,8 @@ impl Ingress {
             return Stream::Tcp(tcp).abort().await;
         };
         let account = MemoryAccount::open(&endpoint.memory, Some(peer_addr.ip()));
-        account.run(Box::pin(self.serve_admitted(accepted, port, tcp, peer_addr))).await;
+        let span = accepted.record.span();
+        account.run(Box::pin(self.serve_admitted(accepted, port, tcp, peer_addr).instrument(span))).await;
     }
 
     async fn serve_admitted(

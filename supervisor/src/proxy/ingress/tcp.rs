@@ -9,6 +9,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::Ingress;
 use crate::authz::{Permit, until_revoked};
+use crate::cause::log_cause;
 use crate::conn::{Caller, Identified};
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::endpoint::port::OpenPort;
@@ -85,7 +86,10 @@ async fn send_proxy_header(
         guest.flush().await
     };
     let result = tokio::time::timeout(PROXY_HEADER_TIMEOUT, write).await;
-    result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|_| Reason::GuestUnreachable)
+    result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| {
+        log_cause!(&error, "failed to send PROXY protocol header");
+        Reason::GuestUnreachable
+    })
 }
 
 fn build_proxy_header(client: &Stream, peer_addr: SocketAddr, caller: &Caller) -> io::Result<Vec<u8>> {

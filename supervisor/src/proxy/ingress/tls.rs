@@ -23,7 +23,8 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use crate::audit::Record;
-use crate::endpoint::Endpoint;
+use crate::cause::log_cause;
+use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 use crate::tls::{
@@ -59,6 +60,7 @@ impl From<HandshakeError> for TlsAcceptError {
 
 impl From<io::Error> for TlsAcceptError {
     fn from(error: io::Error) -> Self {
+        log_cause!(&error, "TLS handshake with the client failed");
         Self::Failed(HandshakeError::from_io(&error))
     }
 }
@@ -114,11 +116,13 @@ impl TlsTerminator {
         {
             Ok(accepted) => Some(accepted),
             Err(TlsAcceptError::Failed(failure)) => {
+                endpoint.handshake_stats.record_failure(HandshakeKind::Ingress, failure.as_str());
                 record.deny(failure.reason());
                 record.set_detail(failure.as_str());
                 None
             }
             Err(TlsAcceptError::Limit(detail)) => {
+                endpoint.handshake_stats.record_failure(HandshakeKind::Ingress, Reason::LimitConnections.as_str());
                 record.deny(Reason::LimitConnections);
                 record.set_detail(detail);
                 None
@@ -134,6 +138,7 @@ impl TlsTerminator {
         tcp: TcpStream,
         source: IpAddr,
     ) -> Result<(Stream, Option<PeerIdentity>), TlsAcceptError> {
+        let _in_flight = endpoint.handshake_stats.start(HandshakeKind::Ingress);
         let hello = read_client_hello(endpoint, tcp, source).await?;
         let Ok(permit) = timeout(HANDSHAKE_QUEUE_TIMEOUT, endpoint.acquire_handshake(source)).await else {
             Stream::Tcp(hello.io).abort().await;

@@ -14,6 +14,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use super::graceful::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
 use super::{CallState, NoResponse, ProxySide, ServeOutcome, forward, still_allows, upgrade};
+use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::reply::raw_gate_error_response;
 use crate::conn::{CloseWatcher, ConnectionEvent};
@@ -80,7 +81,9 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
                     set_busy(call.in_flight.is_active());
                     result
                 }) => {
-                    break if result.is_ok() { (graceful_reason, Reason::Done) } else { (Reason::Reset, Reason::Reset) };
+                    let Err(error) = result else { break (graceful_reason, Reason::Done) };
+                    log_cause!(&error, "HTTP/1 client connection failed");
+                    break (Reason::Reset, Reason::Reset);
                 }
                 // Polled after `connection`, so that a request that has just arrived is picked up
                 // first.

@@ -13,14 +13,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use h2::server::{Builder, Connection as Frames, SendResponse};
-use h2::{Reason as Code, RecvStream};
+use h2::server::{Builder, Connection, SendResponse};
+use h2::{Reason as ErrorCode, RecvStream};
 use http::{Method, Request, StatusCode, header, request};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::graceful::drain_grace_period;
 use super::unserved::{self, UnservedGuard};
 use super::{CallState, ProxySide, ServeOutcome, sniff, still_allows, stream};
+use crate::cause::log_cause;
 use crate::conn::body::InboundBody;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::limits::memory;
@@ -56,7 +57,7 @@ type IncomingStream = (Request<RecvStream>, SendResponse<Bytes>);
 /// An HTTP/2 connection and its open streams.
 struct Http2Server<'a, S> {
     side: &'a S,
-    conn: Frames<CountedIo<PrefixedStream>, Bytes>,
+    conn: Connection<CountedIo<PrefixedStream>, Bytes>,
     flood_signal: FloodSignal,
     rejected: RejectedStreams,
     open_streams: FuturesUnordered<Pin<Box<dyn Future<Output = u32> + 'a>>>,
@@ -204,7 +205,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         if let Some(reason) = refuse_reason {
             // REFUSED_STREAM tells the client that the request was not processed and is safe to
             // retry.
-            respond.send_reset(Code::REFUSED_STREAM);
+            respond.send_reset(ErrorCode::REFUSED_STREAM);
             return unserved::record_unserved(self.side, reason, request.method().as_str());
         }
         let call = Rc::new(CallState::new(self.side, None));
@@ -237,7 +238,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
     fn record_rejected(&self, rejection: StreamRejection) {
         let mut record = self.side.new_record();
         let (reason, detail) = match rejection {
-            StreamRejection::Reset(code) if Code::from(code) == Code::REFUSED_STREAM => {
+            StreamRejection::Reset(code) if ErrorCode::from(code) == ErrorCode::REFUSED_STREAM => {
                 (Reason::LimitConnections, "h2_streams")
             }
             StreamRejection::Reset(_) => (Reason::Malformed, "h2_stream_error"),
@@ -270,14 +271,14 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
     ///
     /// Open streams end with the connection rather than being reset individually, so the client
     /// sees a server shutdown and retries elsewhere.
-    async fn end(mut self, end: &ServeOutcome) {
-        let abort_reason = if self.client_closed { Reason::Done } else { end.reason };
+    async fn end(mut self, outcome: &ServeOutcome) {
+        let abort_reason = if self.client_closed { Reason::Done } else { outcome.reason };
         for call in self.calls.values() {
             // Must precede dropping the bodies, whose audit records include the abort reason.
             call.in_flight.abort(abort_reason);
         }
         let flooded = self.flood_signal.get().is_some();
-        self.conn.abrupt_shutdown(if flooded { Code::ENHANCE_YOUR_CALM } else { Code::NO_ERROR });
+        self.conn.abrupt_shutdown(if flooded { ErrorCode::ENHANCE_YOUR_CALM } else { ErrorCode::NO_ERROR });
         let flush = std::future::poll_fn(|cx| self.conn.poll_closed(cx));
         // Best effort: the client may have stopped reading.
         let _ = timeout(FLUSH_TIMEOUT, flush).await;
@@ -286,7 +287,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         }
         // After EOF, h2 yields no more requests, even those that it had already received.
         while self.rejected.next_dropped().is_some() {
-            unserved::record_unserved(self.side, end.reason, "");
+            unserved::record_unserved(self.side, outcome.reason, "");
         }
     }
 }
@@ -306,13 +307,14 @@ fn flood_outcome(flood: FloodKind) -> ServeOutcome {
 /// Maps an h2 connection error to an outcome. Client protocol errors count as violations; h2 has
 /// already sent GOAWAY for them.
 fn error_outcome(error: &h2::Error) -> ServeOutcome {
+    log_cause!(error, "HTTP/2 client connection failed");
     let error_code = error.reason().filter(|_| error.is_library());
     let detail = error_code.map(|code| match code {
-        Code::ENHANCE_YOUR_CALM => "h2_flood",
-        Code::FLOW_CONTROL_ERROR => "h2_flow_control",
-        Code::FRAME_SIZE_ERROR => "h2_frame_size",
-        Code::COMPRESSION_ERROR => "h2_compression",
-        Code::STREAM_CLOSED => "h2_stream_closed",
+        ErrorCode::ENHANCE_YOUR_CALM => "h2_flood",
+        ErrorCode::FLOW_CONTROL_ERROR => "h2_flow_control",
+        ErrorCode::FRAME_SIZE_ERROR => "h2_frame_size",
+        ErrorCode::COMPRESSION_ERROR => "h2_compression",
+        ErrorCode::STREAM_CLOSED => "h2_stream_closed",
         _ => "h2_protocol",
     });
     ServeOutcome {

@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri};
 use hyper::body::Incoming;
+use tracing::Instrument;
 
 use self::sniff::HttpVersion;
 use crate::audit::{AttemptRecord, AuditSink, Entry, Record};
@@ -257,7 +258,12 @@ async fn buffer_body(
     call: &CallState,
 ) -> Result<PreparedRequest, Result<Response<ResponseBody>, NoResponse>> {
     let meter = Rc::clone(&prepared.forward.meter);
-    match side.process_body(&prepared.permit, prepared.forward, prepared.body, &mut prepared.record).await {
+    let span = prepared.record.span();
+    match side
+        .process_body(&prepared.permit, prepared.forward, prepared.body, &mut prepared.record)
+        .instrument(span)
+        .await
+    {
         Ok(forward) => Ok(PreparedRequest { forward, ..prepared }),
         Err(reason) => {
             let mut record = AttemptRecord::Unsent(prepared.record);
@@ -290,7 +296,9 @@ async fn forward(
     let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
     let summary = || summary.as_ref().map(RequestSummary::format);
     let meter = Rc::clone(&forward.meter);
-    match copy::forward(forward, record, async |record: &mut Record| side.connect(&permit, record).await).await {
+    let span = record.span();
+    let connect = async |record: &mut Record| side.connect(&permit, record).await;
+    match copy::forward(forward, record, connect).instrument(span).await {
         Ok(response) => Ok(response),
         Err((mut record, reason)) => {
             let reason = call.record_failure(&mut record, reason, &meter)?;

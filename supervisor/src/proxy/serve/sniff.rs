@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout};
 
 use super::ProxySide;
 use super::graceful::drain_grace_period;
+use crate::cause::log_cause;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::net::stream::PrefixedStream;
 use crate::reason::Reason;
@@ -43,7 +44,10 @@ pub(super) async fn detect_version(
                 Ok((if is_preface { HttpVersion::Http2 } else { HttpVersion::Http1 }, stream))
             }
             Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => Err(Reason::IdleTimeout),
-            Ok(Err(_)) => Err(Reason::Reset),
+            Ok(Err(error)) => {
+                log_cause!(&error, "failed to read from the client");
+                Err(Reason::Reset)
+            }
             Err(_) => Err(Reason::IdleTimeout),
         },
     }

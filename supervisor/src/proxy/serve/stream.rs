@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::server::SendResponse;
-use h2::{Reason as Code, SendStream};
+use h2::{Reason as ErrorCode, SendStream};
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Body;
 use tokio::sync::futures::Notified;
 use tokio::time::timeout;
 
 use super::{CallState, NoResponse, ProxySide, forward};
+use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
 use crate::reason::Reason;
 
@@ -35,9 +36,9 @@ pub(super) async fn serve(
 ) {
     let mut watcher =
         StreamWatcher { call, body_drain: Some(body_drain), aborted: Box::pin(call.abort_signal.notified()) };
-    // An error means the client reset the stream or the connection closed. The audit record covers
-    // both.
-    let _ = handle_request(side, request, respond, &mut watcher).await;
+    if let Err(error) = handle_request(side, request, respond, &mut watcher).await {
+        log_cause!(&error, "HTTP/2 client stream failed");
+    }
 }
 
 /// Watches for a client reset or a local abort of the stream.
@@ -192,7 +193,7 @@ impl StreamWatcher<'_> {
     /// Polls `poll_inner` unless the stream has been aborted or reset.
     fn poll_unless_interrupted<T>(
         &mut self,
-        reset: Poll<Result<Code, h2::Error>>,
+        reset: Poll<Result<ErrorCode, h2::Error>>,
         cx: &mut Context<'_>,
         poll_inner: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<Result<T, StreamInterrupt>> {
@@ -213,11 +214,11 @@ impl StreamWatcher<'_> {
 impl StreamInterrupt {
     /// Resets an aborted stream explicitly. Dropping it is not enough, because the in-flight
     /// request body also holds a reference.
-    fn finish(self, reset: impl FnOnce(Code)) -> Result<(), h2::Error> {
+    fn finish(self, reset: impl FnOnce(ErrorCode)) -> Result<(), h2::Error> {
         match self {
             Self::Reset(error) => Err(error),
             Self::Aborted => {
-                reset(Code::CANCEL);
+                reset(ErrorCode::CANCEL);
                 Ok(())
             }
         }

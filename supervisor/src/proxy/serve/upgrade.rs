@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use http::Response;
 use hyper::upgrade::OnUpgrade;
+use tracing::Instrument;
 
 use super::call::{CallState, NoResponse, PendingUpgrade};
 use super::{PreparedRequest, ProxySide, buffer_body};
@@ -42,7 +43,8 @@ pub(super) async fn forward_handshake(
     let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
     let meter = Rc::clone(&forward.meter);
     let connect = async |record: &mut Record| side.connect(&permit, record).await;
-    let (response, client) = match copy::upgrade(forward, record, connect).await {
+    let span = record.span();
+    let (response, client) = match copy::upgrade(forward, record, connect).instrument(span).await {
         Ok(UpgradeOutcome::Switched { response, upstream, record }) => {
             call.pending_upgrade.replace(Some(PendingUpgrade { client, upstream, permit, record }));
             return Ok(response);
@@ -67,7 +69,7 @@ pub(super) async fn proxy_upgraded(
     close_watcher: &mut CloseWatcher,
 ) -> Reason {
     let PendingUpgrade { client, upstream, permit, mut record } = upgrade;
-    let Some(client) = into_raw_stream(client).await else {
+    let Some(client) = into_raw_stream(client).instrument(record.span()).await else {
         record.set_close_reason(Reason::Reset);
         upstream.abort().await;
         return Reason::Reset;
@@ -89,7 +91,8 @@ pub(super) async fn proxy_upgraded(
             () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }
     };
-    let outcome = copy::copy_bidirectional(client.into(), upstream.into(), bounds, revoked).await;
+    let outcome =
+        copy::copy_bidirectional(client.into(), upstream.into(), bounds, revoked).instrument(record.span()).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);
     if outcome.close == Reason::TokenInvalid {

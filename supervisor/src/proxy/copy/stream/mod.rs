@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::side::{CopySide, FLUSH_TIMEOUT};
 use super::splice::{self, Pipe};
+use crate::cause::log_cause;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::Stream;
 use crate::protocol::framing::deadline::LazyTimer;
@@ -116,7 +117,8 @@ async fn transfer(
         Poll::Ready(write_error.map_or(Ok(()), Err))
     })
     .await;
-    if result.is_err() {
+    if let Err(error) = &result {
+        log_cause!(error, "stream failed");
         // A reset would discard data still in flight, as would closing with unread input.
         tokio::join!(caller.until_delivered(), callee.until_delivered());
     }

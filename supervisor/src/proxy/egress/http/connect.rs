@@ -8,6 +8,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use nova_model::host::Authority;
+use tracing::Instrument;
 
 use super::prepare::record_host_mismatch;
 use super::run_tunnel;
@@ -55,10 +56,10 @@ pub(super) async fn handle(
     record.set_status(200);
     let guest = Rc::clone(guest);
     let upgrade = hyper::upgrade::on(request);
-    tokio::task::spawn_local(memory::with_current_account(async move {
+    let task = async move {
         let endpoint = Arc::clone(&guest.endpoint);
         let tunneling = async {
-            match into_raw_stream(upgrade).await {
+            match into_raw_stream(upgrade).instrument(record.span()).await {
                 Some(client) => run_tunnel(guest, opened, client, record).await,
                 // The app disconnected before the tunnel started.
                 None => record.set_close_reason(Reason::Aborted),
@@ -70,7 +71,8 @@ pub(super) async fn handle(
             () = tunneling => {}
             () = until_close_deadline(&endpoint) => {}
         }
-    }));
+    };
+    tokio::task::spawn_local(memory::with_current_account(task.in_current_span()));
     established_response()
 }
 

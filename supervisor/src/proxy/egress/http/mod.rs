@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response};
 use hyper::body::Incoming;
+use tracing::Instrument;
 
 use super::tunnel::{self, OpenTunnel, TunnelTarget};
 use super::{GuestConnection, credential};
@@ -59,7 +60,8 @@ struct Connection {
 
 /// Runs an open tunnel to completion, either copying bytes or serving the HTTP requests inside it.
 pub(super) async fn run_tunnel(guest: Rc<GuestConnection>, opened: OpenTunnel, client: PrefixedStream, record: Record) {
-    if let Some((client, inside)) = tunnel::run(&guest, opened, client, record).await {
+    let span = record.span();
+    if let Some((client, inside)) = tunnel::run(&guest, opened, client, record).instrument(span).await {
         // Boxed, because the future that serves a CONNECT contains this one.
         Box::pin(serve(guest, client, HttpMode::Tunnel(inside))).await;
     }

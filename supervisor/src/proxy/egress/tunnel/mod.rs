@@ -15,6 +15,7 @@ mod sni_check;
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
 use nova_model::host::Host;
+use tracing::Instrument;
 
 pub(super) use self::inspected::is_intercepted;
 use super::GuestConnection;
@@ -64,7 +65,8 @@ pub(super) async fn open(
         Err(reason) => return Err(reason),
     };
     guest.mark_active();
-    let upstream = guest.egress.dialer.connect_upstream(&permit, &guest.endpoint, record).await;
+    let span = record.span();
+    let upstream = guest.egress.dialer.connect_upstream(&permit, &guest.endpoint, record).instrument(span).await;
     let upstream = upstream.inspect_err(|reason| record.fail(*reason))?;
     Ok(OpenTunnel::Opaque { permit, upstream })
 }

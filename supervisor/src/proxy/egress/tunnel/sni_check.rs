@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
+use crate::cause::log_cause;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::client_hello::{ExpectedTls, SniTracker, SniViolation};
@@ -93,7 +94,8 @@ impl From<SniViolation> for OpeningError {
 }
 
 impl From<io::Error> for OpeningError {
-    fn from(_: io::Error) -> Self {
+    fn from(error: io::Error) -> Self {
+        log_cause!(&error, "tunnel failed");
         Self::Closed(Reason::Reset)
     }
 }
