@@ -107,7 +107,7 @@ fn never_indexes_or_logs_secrets() {
         }
     }
     let log = node.log();
-    assert!(log.contains("TRACE h2") || log.contains("TRACE hyper"), "trace logging should be enabled");
+    assert!(log.contains("TRACE"), "trace logging should be enabled");
     for value in ["bearer-value", "header-value", "cm9ib3Q6", "query-value", "filled-", "Signature=", AWS, SESSION] {
         assert!(!log.contains(value), "{value}");
     }

@@ -16,7 +16,12 @@ const B_BEARER_RULE: &str = "- {id: b-to-bearer, tenant: t, from: {workload: b},
 
 /// Returns a configuration in which x lists every credential and b lists only `bearer`.
 fn vault_plan(vault: &Vault, extra_config: &str) -> NodeOptions {
-    let plan = NodeOptions { rules: rules(B_BEARER_RULE), sections: vault.config_section(extra_config), ..plan() };
+    let plan = NodeOptions {
+        rules: rules(B_BEARER_RULE),
+        sections: vault.config_section(extra_config),
+        log: "trace",
+        ..plan()
+    };
     plan.edit_endpoint("b", json!({"credentials": ["bearer"]}))
 }
 

@@ -73,6 +73,7 @@ fn relay(mut client_side: TcpStream, to: &str) {
 
 fn plan(extra_config: &str) -> NodeOptions {
     NodeOptions {
+        log: "trace",
         sections: format!(
             "[[proxies]]\nname = \"corp\"\nurl = \"http://NET.60:3128\"\ncredential = \"corp.login\"\n{extra_config}"
         ),

@@ -31,6 +31,7 @@ fn start() -> Node {
         .with_port("{name: mixed, port: 9444, target_port: 18080, mode: tls, protocol: http}")
         .with_port("{name: open, port: 9445, target_port: 18080, mode: tls, protocol: http}");
     Node::start_with(NodeOptions {
+        log: "trace",
         rules: format!("{}{RULES}", plan.rules),
         sections: TOKENS_CONFIG.to_owned(),
         prepare: |dir, _| fs::write(dir.join("jwks.json"), jwks(&ISSUER_KEY)).unwrap(),

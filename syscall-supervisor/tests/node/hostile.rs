@@ -30,6 +30,19 @@ fn identifies_guest_by_socket() {
 }
 
 #[test]
+fn logs_rejection_in_connection_span() {
+    let node = TestNode::new(NodeOptions::default());
+    assert!(node.connect_guest_with(POD_A, *b"wrong-boot-token", HelloKind::Syscalls).is_closed());
+    let log = || std::fs::read_to_string(node.path("errors")).unwrap();
+    wait_until("the rejection to be logged", || log().contains("wrong_token"));
+    let log = log();
+    let line = log.lines().find(|line| line.contains("wrong_token")).unwrap();
+    let span = &serde_json::from_str::<serde_json::Value>(line).unwrap()["spans"][0];
+    assert!(span["pod_uid"] == POD_A && span["connection_id"].is_u64(), "{line}");
+    assert!(!log.contains("wrong-boot-token"), "{log}");
+}
+
+#[test]
 fn rejects_peer_with_wrong_uid() {
     let node = TestNode::new(NodeOptions::default());
     node.write_endpoints(&format!(", vmm_uid: {}", nix::unistd::getuid().as_raw() + 1));

@@ -69,6 +69,7 @@ pub(crate) struct NodeOptions {
     pub(crate) profiles: &'static str,
     pub(crate) audit: &'static str,
     pub(crate) log: Option<&'static str>,
+    pub(crate) metrics_port: Option<u16>,
 }
 
 impl TestNode {
@@ -80,11 +81,13 @@ impl TestNode {
         }
         let release = Key::new("release");
         fs::write(dir.path().join("keys.json"), release.public.to_json()).unwrap();
-        let NodeOptions { node, profiles, audit, log } = options;
+        let NodeOptions { node, profiles, audit, log, metrics_port } = options;
+        let metrics =
+            metrics_port.map(|port| format!("[metrics]\nlisten = \"127.0.0.1:{port}\"\n")).unwrap_or_default();
         let config = format!(
             "[node]\nid = \"node-1\"\nmode = \"dev\"\n{node}\n[endpoints]\nfile = \"endpoints.yaml\"\n\
              [profiles]\ndir = \"profiles\"\nkeys = \"keys.json\"\nserials = \"serials.json\"\n{profiles}\n\
-             [guests]\nroot = \"guests\"\n[audit]\nfile = \"{}\"\n{audit}\n[admin]\nsocket = \"syscalls.sock\"\n",
+             [guests]\nroot = \"guests\"\n[audit]\nfile = \"{}\"\n{audit}\n[admin]\nsocket = \"syscalls.sock\"\n{metrics}",
             log.unwrap_or("syscalls.jsonl")
         );
         fs::write(dir.path().join("syscalls.toml"), config).unwrap();
@@ -264,7 +267,7 @@ fn spawn_supervisor(dir: &TempDir) -> Child {
     let stderr = File::options().create(true).append(true).open(dir.path().join("errors")).unwrap();
     let mut command = Command::new(PROGRAM);
     command.arg("run").arg("--config").arg(dir.path().join("syscalls.toml")).stdout(Stdio::null()).stderr(stderr);
-    command.spawn().unwrap()
+    command.env("RUST_LOG", "trace").env("NOVA_LOG_FORMAT", "json").spawn().unwrap()
 }
 
 /// Renders the endpoints file, appending `extra` to the backend of `pod-b`.
