@@ -3,7 +3,7 @@
 use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::PortName;
 
-use super::{HealthCheck, TrustedProxy};
+use super::{HealthCheck, TrustedProxy, ValueError};
 use crate::protocol::{Mode, Protocol};
 
 /// Maximum number of ports per workload.
@@ -74,7 +74,7 @@ impl Port {
         ];
         let misplaced = misplaced.into_iter().filter(|(_, is_misplaced, _)| *is_misplaced);
         let diagnostic =
-            |(key, _, remedy)| InvalidFieldError::new(key, format!("{key} has no meaning on this port"), remedy);
+            |(key, _, remedy)| InvalidFieldError::new(key, format!("{key} has no effect on this port"), remedy);
         misplaced.map(diagnostic).chain(self.health.check_protocol(self.protocol)).collect()
     }
 
@@ -95,23 +95,20 @@ impl Port {
 ///
 /// # Errors
 /// Fails unless the name is 1 to 63 of `a-z`, `0-9`, `-` and `.`.
-pub fn parse_certificate_name(text: &str) -> Result<String, &'static str> {
+pub fn parse_certificate_name(text: &str) -> Result<String, ValueError> {
     let is_valid = (1..=63).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.'));
-    if is_valid { Ok(text.to_owned()) } else { Err("expected 1 to 63 of a-z, 0-9, '-' and '.'") }
+    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax("1 to 63 of a-z, 0-9, '-' and '.'"))
 }
 
 /// Validates a socket file name.
 ///
 /// # Errors
 /// Fails unless the name is a single path segment that cannot escape its directory.
-pub fn parse_socket_file(text: &str) -> Result<String, &'static str> {
+pub fn parse_socket_file(text: &str) -> Result<String, ValueError> {
     let is_valid = (1..=64).contains(&text.len())
         && !matches!(text, "." | "..")
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
-    if is_valid {
-        Ok(text.to_owned())
-    } else {
-        Err("expected 1 to 64 of letters, digits, '-', '_' and '.', but neither '.' nor '..'")
-    }
+    let syntax = "1 to 64 of letters, digits, '-', '_' and '.', but neither '.' nor '..'";
+    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax(syntax))
 }

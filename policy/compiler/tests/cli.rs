@@ -262,7 +262,7 @@ fn build_validates_node_and_serial() {
     }
     let misspelt = build("nod-1", "");
     assert_eq!(exit_code(&misspelt), Some(0), "a node may have no workloads");
-    assert!(String::from_utf8_lossy(&misspelt.stderr).contains("no workload on node nod-1"), "{misspelt:?}");
+    assert!(String::from_utf8_lossy(&misspelt.stderr).contains("no workloads on node nod-1"), "{misspelt:?}");
     assert!(build("node-1", "").stderr.is_empty());
 }
 

@@ -18,7 +18,7 @@ const OVERRIDABLE: [&str; 8] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE",
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum MethodError {
     /// The method is CONNECT, TRACE or TRACK.
-    #[error("CONNECT, TRACE and TRACK are always rejected, before rules are evaluated")]
+    #[error("CONNECT, TRACE and TRACK are rejected regardless of the rules")]
     Forbidden,
     /// A method override names an unknown method, or several.
     #[error("a method override (x-http-method-override, _method) must name one of {}, regardless of the rules", OVERRIDABLE.join(", "))]

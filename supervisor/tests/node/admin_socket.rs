@@ -418,7 +418,7 @@ fn replay_shows_changed_verdict() {
     let out = stdout_text(&output);
     let first_line = out.lines().next().unwrap_or_default();
     assert_eq!(first_line, "then: deny (no_grant) on node-1@5; now: allow (rule x-to-b) on node-1@6");
-    for column in ["rule", "test", "wanted", "got", "ok"] {
+    for column in ["rule", "check", "expected", "actual", "ok"] {
         assert!(out.lines().any(|line| line.split_whitespace().any(|word| word == column)), "{column}: {out}");
     }
     // In the recorded revision, x's only rule had a different destination.

@@ -108,10 +108,10 @@ fn check_rejects_inapplicable_tls_options() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("supervisor.toml"), CONFIG).unwrap();
     for (port, expected) in [
-        ("mode: tcp, protocol: http, tls12: true", "tls12 has no meaning on this port"),
-        ("mode: mtls, protocol: http, certificate: edge", "certificate has no meaning on this port"),
-        ("mode: mtls, protocol: http, strip_token: true", "strip_token has no meaning on this port"),
-        ("mode: tls, protocol: tcp, strip_token: true", "strip_token has no meaning on this port"),
+        ("mode: tcp, protocol: http, tls12: true", "tls12 has no effect on this port"),
+        ("mode: mtls, protocol: http, certificate: edge", "certificate has no effect on this port"),
+        ("mode: mtls, protocol: http, strip_token: true", "strip_token has no effect on this port"),
+        ("mode: tls, protocol: tcp, strip_token: true", "strip_token has no effect on this port"),
         ("mode: tls, protocol: http, certificate: ../edge", "certificate"),
         ("mode: tls, protocol: http, tls12: 1", "tls12 is neither true nor false"),
     ] {
