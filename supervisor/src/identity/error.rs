@@ -209,6 +209,27 @@ pub enum IdentityError {
     Reload(Vec<IdentityError>),
 }
 
+/// A failure to fetch the supervisor's own JWT-SVID.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OwnTokenError {
+    #[error("the identity source has no JWT-SVIDs; set [identity] source to \"spire\", or use a token from a file")]
+    Unsupported,
+    #[error("the identity source has stopped; restart the supervisor")]
+    Stopped,
+    #[error("the SPIRE agent did not respond; check its log")]
+    Timeout,
+    /// The request failed. Holds the description of the gRPC status, with a remedy.
+    #[error("{0}")]
+    Agent(String),
+    #[error("SPIRE has no JWT-SVID for the supervisor; register it")]
+    NotRegistered,
+    #[error(
+        "the SPIRE agent identifies the supervisor as {0:?}; run both in one PID namespace, or correct \
+         [identity] supervisor_id"
+    )]
+    WrongIdentity(String),
+}
+
 fn join(errors: &[IdentityError]) -> String {
     // There is no single `source`, so include each error's full chain.
     let messages: Vec<String> = errors.iter().map(|error| error_chain::format_error_chain(error)).collect();

@@ -38,7 +38,7 @@ pub use self::certificate::ServerCertificate;
 pub use self::crl::{CrlSet, files as crl_files};
 pub use self::dev_ca::{DEV_TRUST_DOMAIN, DevCa, IssuedCertificate};
 pub(crate) use self::disk::read_secret;
-pub use self::error::IdentityError;
+pub use self::error::{IdentityError, OwnTokenError};
 pub use self::identify_error::IdentifyError;
 pub use self::leaf::{CertificateNames, LeafError, common_name, not_after};
 pub use self::peer::{CertUsage, HostRoots, PeerIdentity, identify, reidentify, verify_host};

@@ -11,7 +11,7 @@ use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use super::{Svid, TrustBundles};
+use super::{OwnTokenError, Svid, TrustBundles};
 
 /// The workload that an SVID is requested for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,11 +72,9 @@ pub trait IdentitySource: Send + Sync + 'static {
         None
     }
 
-    /// Fetches the supervisor's own JWT-SVID for `audience`. Error messages include a remedy.
-    fn fetch_own_token(&self, _audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
-        let remedy =
-            "the identity source has no JWT-SVIDs; set [identity] source to \"spire\", or use a token from a file";
-        ready(Err(remedy.to_owned())).boxed()
+    /// Fetches the supervisor's own JWT-SVID for `audience`.
+    fn fetch_own_token(&self, _audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, OwnTokenError>> {
+        ready(Err(OwnTokenError::Unsupported)).boxed()
     }
 }
 

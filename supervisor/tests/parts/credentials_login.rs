@@ -16,7 +16,9 @@ use nova_supervisor::config::{CredentialConfig, ServiceTransport, ServiceUrl, Va
 use nova_supervisor::credentials::Credentials;
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
-use nova_supervisor::identity::{DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, TrustBundles};
+use nova_supervisor::identity::{
+    DevCa, DevSource, IdentityRequest, IdentitySource, OwnTokenError, Subscription, TrustBundles,
+};
 use nova_testkit::endpoint::spec;
 use nova_testkit::tokens::{IssuerKey, now, sign};
 use nova_testkit::vault::Vault;
@@ -57,7 +59,7 @@ impl IdentitySource for JwtSource {
         ready(()).boxed()
     }
 
-    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
+    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, OwnTokenError>> {
         assert!(!self.panic_once.swap(false, Ordering::SeqCst), "injected panic");
         let claims = json!({"sub": SUPERVISOR_ID, "aud": [audience], "iat": now(), "exp": now() + 300});
         ready(Ok(Zeroizing::new(sign(&self.key.header(), &claims, &self.key)))).boxed()

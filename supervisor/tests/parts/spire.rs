@@ -576,10 +576,10 @@ async fn watches_jwt_keys_and_fetches_own_token() {
     // Unchanged keys are republished, because their age is measured from the last update.
     keys.mark_unchanged();
     tokio::time::timeout(TIMEOUT, keys.changed()).await.unwrap().unwrap();
-    let error = fixture.source.fetch_own_token("vault").await.unwrap_err();
+    let error = fixture.source.fetch_own_token("vault").await.unwrap_err().to_string();
     assert!(error.contains("no identity issued") && error.contains("register the supervisor"), "{error}");
     fixture.agent.set_jwt_svid(A, "of.a.workload");
-    let error = fixture.source.fetch_own_token("vault").await.unwrap_err();
+    let error = fixture.source.fetch_own_token("vault").await.unwrap_err().to_string();
     assert!(error.contains(A) && !error.contains("of.a"), "{error}");
     fixture.agent.set_jwt_svid("spiffe://nova.test/nova/supervisor", "a.b.c");
     assert_eq!(fixture.source.fetch_own_token("vault").await.unwrap().as_str(), "a.b.c");

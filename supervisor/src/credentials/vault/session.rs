@@ -124,7 +124,8 @@ impl VaultSession {
             return Ok(None);
         }
         let audience = client.address();
-        let svid = self.identity.fetch_own_token(&audience).await.map_err(VaultError::Unavailable)?;
+        let svid = self.identity.fetch_own_token(&audience).await;
+        let svid = svid.map_err(|error| VaultError::Unavailable(error.to_string()))?;
         let login = LoginRequest { role, jwt: &svid };
         let login = serde_json::to_vec(&login)
             .map(Zeroizing::new)

@@ -33,10 +33,11 @@ use zeroize::Zeroizing;
 
 use self::agent::AgentClient;
 use self::bundles::BundleStore;
-pub use self::selectors::Template as SelectorTemplate;
+pub use self::selectors::SelectorTemplate;
 use super::read_trust_domain;
 use crate::identity::{
-    IdentityError, IdentityRequest, IdentitySource, Subscription, SvidState, TokenKeys, TrustBundles, TrustDomain,
+    IdentityError, IdentityRequest, IdentitySource, OwnTokenError, Subscription, SvidState, TokenKeys, TrustBundles,
+    TrustDomain,
 };
 
 /// Configuration of the SPIRE identity source.
@@ -101,7 +102,7 @@ pub struct SpireSource {
 /// A command for the source's thread.
 enum Command {
     Svid(IdentityRequest, watch::Sender<SvidState>),
-    Token(String, oneshot::Sender<Result<Zeroizing<String>, String>>),
+    Token(String, oneshot::Sender<Result<Zeroizing<String>, OwnTokenError>>),
 }
 
 impl SpireConfig {
@@ -179,13 +180,10 @@ impl IdentitySource for SpireSource {
         Some(TokenKeys::Pushed(self.bundles.token_keys()))
     }
 
-    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
+    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, OwnTokenError>> {
         let (reply_tx, token_rx) = oneshot::channel();
         let _closed = self.command_tx.send(Command::Token(audience.to_owned(), reply_tx));
-        async {
-            token_rx.await.unwrap_or_else(|_| Err("the identity source has stopped; restart the supervisor".to_owned()))
-        }
-        .boxed()
+        async { token_rx.await.unwrap_or(Err(OwnTokenError::Stopped)) }.boxed()
     }
 }
 
