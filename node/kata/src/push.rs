@@ -45,7 +45,7 @@ pub enum UntrustedGuestError {
     AlreadyConfigured,
     /// The guest received some or all of the configuration, and its state is unknown.
     #[error("guest did not respond to its configuration ({0}): destroy its VM, and check the guest console")]
-    NoResponse(#[source] io::Error),
+    NoResponseError(#[source] io::Error),
 }
 
 /// Pushes `config`, the contents of a `guest.json`, and waits until the guest has applied it.
@@ -68,7 +68,7 @@ pub async fn push(address: &GuestLocation, config: &[u8], timeout: Duration) -> 
         Ok(PushResponse::Ready) => PushOutcome::Ready,
         Ok(PushResponse::Rejected(reason)) => PushOutcome::Rejected(reason),
         Ok(PushResponse::AlreadyConfigured) => PushOutcome::DestroyVm(UntrustedGuestError::AlreadyConfigured),
-        Err(error) => PushOutcome::DestroyVm(UntrustedGuestError::NoResponse(error)),
+        Err(error) => PushOutcome::DestroyVm(UntrustedGuestError::NoResponseError(error)),
     }
 }
 

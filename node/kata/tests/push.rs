@@ -65,7 +65,7 @@ async fn distrusts_already_configured_guest() {
 #[tokio::test]
 async fn distrusts_guest_without_response() {
     let outcome = push_with_response(None).await;
-    assert!(matches!(outcome, PushOutcome::DestroyVm(UntrustedGuestError::NoResponse(_))), "{outcome:?}");
+    assert!(matches!(outcome, PushOutcome::DestroyVm(UntrustedGuestError::NoResponseError(_))), "{outcome:?}");
 }
 
 #[tokio::test]

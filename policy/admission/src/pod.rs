@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::meta::Metadata;
-use crate::rejection::{RejectReason, Rejection};
+use crate::rejection::{RejectReason, ValidationError};
 
 /// Cluster-specific names used in validation.
 #[derive(Debug, Clone)]
@@ -83,7 +83,7 @@ impl Pod {
     ///
     /// # Errors
     /// Returns the first violation.
-    pub fn validate(&self, cluster: &ClusterConfig) -> Result<(), Rejection> {
+    pub fn validate(&self, cluster: &ClusterConfig) -> Result<(), ValidationError> {
         if self.metadata.labels.get(MANAGED_LABEL).is_none_or(|value| value != "true") {
             return Ok(());
         }
@@ -102,7 +102,7 @@ impl Pod {
                  one of them",
                 first.name, second.name
             );
-            return Err(Rejection::new(RejectReason::Socket(uds::UdsRejectReason::MultipleVolumes), message));
+            return Err(ValidationError::new(RejectReason::Socket(uds::UdsRejectReason::MultipleVolumes), message));
         }
         if let Some(request) = request {
             self.validate_request(request, cluster)?;
@@ -111,29 +111,29 @@ impl Pod {
     }
 
     /// Applies the node agent's validation, using a placeholder UID of the real length.
-    fn validate_request(&self, request: &str, cluster: &ClusterConfig) -> Result<(), Rejection> {
+    fn validate_request(&self, request: &str, cluster: &ClusterConfig) -> Result<(), ValidationError> {
         let to_uds_volume =
             |volume: &Volume| uds::Volume { name: volume.name.clone(), is_csi: volume.socket_csi(cluster).is_some() };
         let volumes: Vec<_> = self.spec.volumes.iter().map(to_uds_volume).collect();
         let uid = PodUid::new("0".repeat(UID_LEN)).ok();
         uds::resolve(Path::new(ROOT), uid.as_ref(), &volumes, request).map(drop).map_err(|reason| {
-            Rejection::for_request(&format!("annotation {ANNOTATION}"), request, reason, &cluster.driver)
+            ValidationError::for_request(&format!("annotation {ANNOTATION}"), request, reason, &cluster.driver)
         })
     }
 
     /// Checks for settings that the CSI driver would reject at pod start.
-    fn validate_volume(&self, name: &str, csi: &Csi, cluster: &ClusterConfig) -> Result<(), Rejection> {
+    fn validate_volume(&self, name: &str, csi: &Csi, cluster: &ClusterConfig) -> Result<(), ValidationError> {
         let ClusterConfig { driver, .. } = cluster;
         if self.spec.security_context.fs_group.is_none() {
             let message = format!(
                 "volume {name:?} uses {driver}, but the pod has no group for it; set \
                  spec.securityContext.fsGroup so that the app and the mesh can use the socket"
             );
-            return Err(Rejection::new(RejectReason::NoFsGroup, message));
+            return Err(ValidationError::new(RejectReason::NoFsGroup, message));
         }
         if let Some(option) = csi.unsupported_option() {
             let message = format!("volume {name:?} uses {driver}, which does not support {option}; remove it");
-            return Err(Rejection::new(RejectReason::VolumeOptions, message));
+            return Err(ValidationError::new(RejectReason::VolumeOptions, message));
         }
         for container in self.spec.init_containers.iter().chain(&self.spec.containers) {
             let has_sub_path = |mount: &Mount| !mount.sub_path.is_empty() || !mount.sub_path_expr.is_empty();
@@ -143,7 +143,7 @@ impl Pod {
                      volume root; mount the whole volume",
                     container.name
                 );
-                return Err(Rejection::new(RejectReason::SubPath, message));
+                return Err(ValidationError::new(RejectReason::SubPath, message));
             }
         }
         Ok(())
@@ -175,7 +175,7 @@ fn validate_vm_pod(
     request: Option<&str>,
     socket_volume: Option<&Volume>,
     cluster: &ClusterConfig,
-) -> Result<(), Rejection> {
+) -> Result<(), ValidationError> {
     let culprit = match (request, socket_volume) {
         (Some(_), _) => format!("annotation {ANNOTATION}"),
         (None, Some(volume)) => format!("volume {:?} of {}", volume.name, cluster.driver),
@@ -185,5 +185,5 @@ fn validate_vm_pod(
         "a pod of runtime class {class:?} is a virtual machine and cannot use a host socket; remove \
          {culprit}, and set target_unix on the pod's ports instead"
     );
-    Err(Rejection::new(RejectReason::Socket(uds::UdsRejectReason::RuntimeMismatch), message))
+    Err(ValidationError::new(RejectReason::Socket(uds::UdsRejectReason::RuntimeMismatch), message))
 }

@@ -4,7 +4,7 @@ use nova_proto::uds;
 use serde::Deserialize;
 
 use crate::meta::Metadata;
-use crate::rejection::{RejectReason, Rejection};
+use crate::rejection::{RejectReason, ValidationError};
 
 /// API group of the resource.
 pub const GROUP: &str = "config.aether.io";
@@ -58,8 +58,8 @@ impl EndpointPolicy {
     ///
     /// # Errors
     /// Returns the first violation.
-    pub fn validate(&self) -> Result<Delivery<'_>, Rejection> {
-        let bad_target = |message: &str| Rejection::new(RejectReason::BadTarget, message);
+    pub fn validate(&self) -> Result<Delivery<'_>, ValidationError> {
+        let bad_target = |message: &str| ValidationError::new(RejectReason::BadTarget, message);
         let Some(Spec { target_ref, uds_socket }) = &self.spec else {
             return Err(bad_target("the policy has no spec; set spec.targetRef and spec.udsSocket"));
         };
@@ -76,10 +76,10 @@ impl EndpointPolicy {
                 "spec.udsSocket is {uds_socket:?}: expected <volume>/<file>, such as uds/app.sock, with \
                  {min} to {max} characters"
             );
-            return Err(Rejection::new(RejectReason::Socket(uds::UdsRejectReason::BadRequest), message));
+            return Err(ValidationError::new(RejectReason::Socket(uds::UdsRejectReason::BadRequest), message));
         }
         uds::check_request(uds_socket)
-            .map_err(|reason| Rejection::for_request("spec.udsSocket", uds_socket, reason, uds::DRIVER))?;
+            .map_err(|reason| ValidationError::for_request("spec.udsSocket", uds_socket, reason, uds::DRIVER))?;
         Ok(Delivery { service: &target_ref.name, socket: uds_socket })
     }
 }

@@ -1,7 +1,5 @@
 //! Admission rejections: a reason code for metrics and a message shown by `kubectl apply`.
 
-use std::fmt;
-
 use nova_proto::uds::{self, MAX_FILE_NAME_LEN};
 
 /// The reason an object is rejected. This is a closed set because it is a metric label.
@@ -39,15 +37,16 @@ impl RejectReason {
 }
 
 /// The reason an object is rejected, with a remedy.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rejection {
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ValidationError {
     /// Reason code for metrics.
     pub reason: RejectReason,
     /// Message for the object's author.
     pub message: String,
 }
 
-impl Rejection {
+impl ValidationError {
     /// Creates a rejection with the given message.
     pub fn new(reason: RejectReason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
@@ -81,11 +80,3 @@ impl Rejection {
         Self::new(RejectReason::Socket(reason), format!("{key} is {request:?}: {problem}"))
     }
 }
-
-impl fmt::Display for Rejection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Rejection {}

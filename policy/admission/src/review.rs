@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::pod::{ClusterConfig, Pod};
 use crate::policy::{self, EndpointPolicy};
-use crate::rejection::Rejection;
+use crate::rejection::ValidationError;
 
 /// The supported `AdmissionReview` version.
 pub const API_VERSION: &str = "admission.k8s.io/v1";
@@ -71,7 +71,7 @@ pub struct Verdict {
     /// `<namespace>/<name>` of the object. The name is empty if it has not been generated yet.
     pub object: String,
     /// The rejection, or `None` if the object is allowed.
-    pub rejection: Option<Rejection>,
+    pub rejection: Option<ValidationError>,
     uid: String,
 }
 
@@ -124,7 +124,7 @@ pub fn evaluate(cluster: &ClusterConfig, body: &[u8]) -> Result<Verdict, ReviewE
         (group, kind) => return Err(ReviewError::UnsupportedKind(format!("{kind} of group {group:?}"))),
     };
     let object = shorten(&format!("{}/{}", request.namespace, request.name));
-    let rejection = rejection.map(|rejection| Rejection::new(rejection.reason, shorten(&rejection.message)));
+    let rejection = rejection.map(|rejection| ValidationError::new(rejection.reason, shorten(&rejection.message)));
     Ok(Verdict { kind, object, rejection, uid: shorten(&request.uid) })
 }
 

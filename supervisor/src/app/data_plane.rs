@@ -26,7 +26,7 @@ use crate::credentials::Credentials;
 use crate::dial;
 use crate::endpoint::Endpoint;
 use crate::endpoint::port::{PortStage, is_incompatible_replacement};
-use crate::net::guest::{AppConnector, HealthFailure};
+use crate::net::guest::{AppConnector, HealthError};
 use crate::net::listen;
 use crate::net::pair::InstancePair;
 use crate::policy::active::PolicyCell;
@@ -200,7 +200,7 @@ impl DataPlane for NodeDataPlane {
         Ok(Box::new((self.start_acceptor(endpoint)?, self.remote_credentials.clone().map(spawn_watcher))))
     }
 
-    fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthFailure>> {
+    fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthError>> {
         let (links, spec, port) = (self.links.clone(), endpoint.spec(), port.clone());
         async move { dial::check_health(&links, &spec, &port, HEALTH_CHECK_TIMEOUT).await }.boxed()
     }

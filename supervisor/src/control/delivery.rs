@@ -5,7 +5,7 @@ use nova_model::{Backend, PortTarget};
 use nova_proto::uds::UdsRejectReason;
 
 use super::phase::PhaseReason;
-use super::update::{EndpointResult, Rejection, Update};
+use super::update::{EndpointError, EndpointResult, Update};
 use crate::endpoint::EndpointSpec;
 use crate::net::apps::AppSockets;
 
@@ -26,7 +26,7 @@ pub(super) fn check_update(update: Update, sockets: &AppSockets) -> Update {
 /// Passes `row` through unless it names an app socket that has no valid path on this node.
 ///
 /// # Errors
-/// Returns a [`Rejection`] if app sockets are disabled or the path is unusable.
+/// Returns a [`EndpointError`] if app sockets are disabled or the path is unusable.
 pub fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
     let spec = row?;
     let Backend::Uds { file } = &spec.guest.backend else { return Ok(spec) };
@@ -38,7 +38,7 @@ pub fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
         }
         other => other.to_string(),
     };
-    Err(Rejection {
+    Err(EndpointError {
         pod: spec.pod_uid.to_string(),
         generation: spec.generation,
         reason: PhaseReason::Socket(reason),

@@ -4,7 +4,7 @@ use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::WorkloadId;
 
 use super::phase::PhaseReason;
-use super::update::{EndpointResult, Rejection};
+use super::update::{EndpointError, EndpointResult};
 use crate::endpoint::EndpointSpec;
 
 /// Validation errors, each with its reason code.
@@ -57,7 +57,7 @@ impl Diagnostics {
             (reason, _) => {
                 let messages: Vec<_> = self.0.into_iter().map(|(_, message)| message).collect();
                 let message = messages.join("; ");
-                Err(Rejection { pod, generation, reason: reason.unwrap_or(PhaseReason::Internal), message })
+                Err(EndpointError { pod, generation, reason: reason.unwrap_or(PhaseReason::Internal), message })
             }
         }
     }

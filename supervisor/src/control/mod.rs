@@ -36,4 +36,4 @@ pub use self::phase::{Phase, PhaseReason};
 pub use self::plane::{DataPlane, PolicyView, RouteManager, Services, Timing};
 pub use self::service::ControlHandle;
 pub use self::status_queue::StatusQueue;
-pub use self::update::{EndpointKey, EndpointResult, Rejection, Update};
+pub use self::update::{EndpointError, EndpointKey, EndpointResult, Update};

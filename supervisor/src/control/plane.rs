@@ -16,7 +16,7 @@ use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::identity::IdentitySource;
 use crate::net::apps::AppSockets;
-use crate::net::guest::HealthFailure;
+use crate::net::guest::HealthError;
 use crate::net::pair::InstancePair;
 use crate::net::routes::{RouteError, Routes};
 use crate::policy::active::PolicyCell;
@@ -71,7 +71,7 @@ pub trait DataPlane: Send + Sync + 'static {
     fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>>;
 
     /// Runs one health check of `port` through the relay. The caller applies the timeout.
-    fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthFailure>>;
+    fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthError>>;
 
     /// Returns whether the guest's VMM has exited, or `false` if unknown. The caller applies the
     /// timeout.

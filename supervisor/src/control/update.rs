@@ -27,7 +27,7 @@ impl fmt::Display for EndpointKey {
 }
 
 /// One endpoint of an update: its spec, or the reason it was rejected.
-pub type EndpointResult = Result<EndpointSpec, Rejection>;
+pub type EndpointResult = Result<EndpointSpec, EndpointError>;
 
 /// A change requested by the endpoint source.
 #[derive(Debug, Clone)]
@@ -47,7 +47,7 @@ pub enum Update {
 /// A rejected endpoint. It leaves the table unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("endpoint {pod:?} generation {generation}: {}: {message}", reason.as_str())]
-pub struct Rejection {
+pub struct EndpointError {
     /// The pod UID as sent, which may itself be invalid.
     pub pod: String,
     /// The generation as sent.

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::cause::log_cause;
-pub use crate::limits::circuit_breaker::DialFailure;
+pub use crate::limits::circuit_breaker::UpstreamDialError;
 use crate::net::outbound::ConnectError;
 use crate::net::ssrf_guard::ForbiddenReason;
 use crate::reason::Reason;
@@ -13,7 +13,7 @@ use crate::reason::Reason;
 /// or it has moved to another node.
 const NO_SOURCE_ADDRESS: &str = "no_source_address";
 
-impl DialFailure {
+impl UpstreamDialError {
     pub(super) const fn new(reason: Reason) -> Self {
         Self { reason, detail: "", addr: None }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::DialFailure;
+use super::UpstreamDialError;
 
 /// The delay that RFC 8305 recommends.
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -43,12 +43,12 @@ pub(super) fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
 /// returns the last error.
 pub(super) async fn race<T>(
     addresses: &mut Vec<SocketAddr>,
-    connect: impl AsyncFn(SocketAddr) -> Result<T, DialFailure>,
-) -> Result<(T, SocketAddr), DialFailure> {
+    connect: impl AsyncFn(SocketAddr) -> Result<T, UpstreamDialError>,
+) -> Result<(T, SocketAddr), UpstreamDialError> {
     let pending = std::mem::take(addresses);
     let mut pending = pending.into_iter();
     let mut attempts = FuturesUnordered::new();
-    let mut last_error = DialFailure::new(crate::reason::Reason::ResolveFailed);
+    let mut last_error = UpstreamDialError::new(crate::reason::Reason::ResolveFailed);
     loop {
         if let Some(addr) = pending.next() {
             addresses.push(addr);
@@ -122,7 +122,7 @@ mod tests {
         let all = addresses(&["1.1.1.1", "1.1.1.2", "1.1.1.3", "1.1.1.4"]);
         let (result, elapsed) = run(race(&mut all.clone(), async |addr| {
             tried.borrow_mut().push(addr);
-            if addr == all[2] { Ok(()) } else { Err(DialFailure::for_addr(Reason::UpstreamRefused, addr)) }
+            if addr == all[2] { Ok(()) } else { Err(UpstreamDialError::for_addr(Reason::UpstreamRefused, addr)) }
         }));
         assert_eq!(result.map(|((), addr)| addr), Ok(all[2]));
         assert_eq!(*tried.borrow(), all[..3]);
@@ -133,8 +133,8 @@ mod tests {
     fn returns_last_error() {
         let mut all = addresses(&["1.1.1.1", "1.1.1.2"]);
         let (result, _) =
-            run(race(&mut all, async |addr| Err::<(), _>(DialFailure::for_addr(Reason::UpstreamTimeout, addr))));
-        assert_eq!(result, Err(DialFailure::for_addr(Reason::UpstreamTimeout, addresses(&["1.1.1.2"])[0])));
+            run(race(&mut all, async |addr| Err::<(), _>(UpstreamDialError::for_addr(Reason::UpstreamTimeout, addr))));
+        assert_eq!(result, Err(UpstreamDialError::for_addr(Reason::UpstreamTimeout, addresses(&["1.1.1.2"])[0])));
         assert!(all.is_empty());
     }
 }

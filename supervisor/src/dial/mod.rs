@@ -50,9 +50,9 @@ use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 use crate::tls::{TlsVersions, TrustCell};
 
-pub use self::failure::DialFailure;
+pub use self::failure::UpstreamDialError;
 pub use self::health::check_health;
-pub use self::http::{HttpUpstream, SendFailure, send};
+pub use self::http::{HttpUpstream, SendError, send};
 pub use self::http2::InterimHandler;
 pub use self::key::PoolKey;
 pub use self::parent::{ParentProxies, ParentProxy, ParentProxyError};
@@ -164,18 +164,18 @@ impl Dialer {
         endpoint: &Endpoint,
         spec: &EndpointSpec,
         from: Option<SocketAddr>,
-    ) -> Result<(GuestStream, LinkPermit), DialFailure> {
+    ) -> Result<(GuestStream, LinkPermit), UpstreamDialError> {
         let input = permit.input();
         let matches_endpoint = input.direction() == Direction::Ingress && input.workload() == spec.workload.id.as_str();
         let port = input.port().and_then(|name| spec.workload.port(name));
-        let port = port.filter(|_| matches_endpoint).ok_or(DialFailure::new(Reason::EndpointNotReady))?;
+        let port = port.filter(|_| matches_endpoint).ok_or(UpstreamDialError::new(Reason::EndpointNotReady))?;
         let acquire = endpoint.link_to_guest(from.map(|from| from.ip()));
         let link = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
-        let link = link.map_err(|_| DialFailure::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;
+        let link = link.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;
         let stream = self.links.open(spec, &port.target).await.map_err(|error| {
             log_cause!(&error, "guest dial failed");
             let (reason, detail) = guest::audit_reason(&error);
-            DialFailure::from_detail(reason, detail)
+            UpstreamDialError::from_detail(reason, detail)
         })?;
         Ok((stream, link))
     }
@@ -198,7 +198,7 @@ impl Dialer {
             record.set_canonical_name(canonical);
         }
         let result = result.inspect_err(|error| log_cause!(error, timeout = ?DIAL_TIMEOUT, "dial timed out"));
-        match result.unwrap_or(Err(DialFailure::new(Reason::UpstreamTimeout))) {
+        match result.unwrap_or(Err(UpstreamDialError::new(Reason::UpstreamTimeout))) {
             Ok((stream, addr)) => {
                 record.set_dialed_addr(addr);
                 Ok(stream)
@@ -215,7 +215,7 @@ impl Dialer {
         permit: &Permit,
         caller: &Endpoint,
         canonical: &mut Option<Arc<str>>,
-    ) -> Result<(Stream, SocketAddr), DialFailure> {
+    ) -> Result<(Stream, SocketAddr), UpstreamDialError> {
         let (host, port) = destination(permit)?;
         let key = format!("{} {host}:{port}", permit.rule());
         let mut attempt = caller.circuit_breakers.begin_attempt(&key).await.inspect_err(|_| {
@@ -238,8 +238,8 @@ impl Dialer {
         (host, port): (&str, u16),
         attempt: &mut DialAttempt,
         canonical: &mut Option<Arc<str>>,
-    ) -> Result<(Stream, SocketAddr), DialFailure> {
-        let target = permit.target().ok_or(DialFailure::new(Reason::NoGrant))?;
+    ) -> Result<(Stream, SocketAddr), UpstreamDialError> {
+        let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let sources = SourceAddrs::from_spec(&caller.spec());
         let parent = self.parents.next_hop(target, host).parent()?;
         let mut addresses = match parent {
@@ -250,7 +250,7 @@ impl Dialer {
             let acquire = attempt.acquire_permit(caller.spec().limits.destination_connections());
             let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
             let capacity =
-                capacity.map_err(|_| DialFailure::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
+                capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
             let connected = race(&mut addresses, async |addr| connect(sources, addr).await).await;
             let (tcp, addr) = if parent.is_some() { connected.map_err(parent::unreachable)? } else { connected? };
             attempt.record_success();
@@ -273,14 +273,14 @@ impl Dialer {
         permit: &Permit,
         caller: &Endpoint,
         addr: SocketAddr,
-    ) -> Result<Stream, DialFailure> {
+    ) -> Result<Stream, UpstreamDialError> {
         let (host, port) = destination(permit)?;
         let fallback = self.http1_fallbacks.entry(&caller.spec().pod_uid, host, port);
         let only_http1 = fallback.is_active();
         let alpn = protocol::alpn_for_permit(permit, only_http1);
         let _in_flight = permit.originates_tls().then(|| caller.handshake_stats.start(HandshakeKind::Egress));
         let result = match permit.target() {
-            None => return Err(DialFailure::new(Reason::NoGrant)),
+            None => return Err(UpstreamDialError::new(Reason::NoGrant)),
             Some(_) if !permit.originates_tls() => Ok(stream),
             Some(EgressTarget::Workload { spiffe_id, .. }) => {
                 self.tls.connect_workload(stream, caller, spiffe_id, alpn, addr).await
@@ -302,12 +302,12 @@ impl Dialer {
     }
 }
 
-async fn connect(sources: SourceAddrs, addr: SocketAddr) -> Result<TcpStream, DialFailure> {
-    let from = sources.for_destination(addr.ip()).ok_or(DialFailure::new(Reason::ResolveFailed))?;
-    outbound::connect(from, addr).await.map_err(|error| DialFailure::from_connect_error(&error, addr))
+async fn connect(sources: SourceAddrs, addr: SocketAddr) -> Result<TcpStream, UpstreamDialError> {
+    let from = sources.for_destination(addr.ip()).ok_or(UpstreamDialError::new(Reason::ResolveFailed))?;
+    outbound::connect(from, addr).await.map_err(|error| UpstreamDialError::from_connect_error(&error, addr))
 }
 
-fn destination(permit: &Permit) -> Result<(&str, u16), DialFailure> {
+fn destination(permit: &Permit) -> Result<(&str, u16), UpstreamDialError> {
     let input = permit.input();
-    input.dest_host().zip(input.dest_port()).ok_or(DialFailure::new(Reason::BadDestination))
+    input.dest_host().zip(input.dest_port()).ok_or(UpstreamDialError::new(Reason::BadDestination))
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
-use super::{DialFailure, Dialer};
+use super::{Dialer, UpstreamDialError};
 use crate::authz::Permit;
 use crate::cause::log_cause;
 use crate::endpoint::Endpoint;
@@ -16,21 +16,22 @@ impl Dialer {
     /// # Errors
     /// Fails if the permit is not for ICMP, the address is blocked, the caller has no IPv4 address,
     /// or sending fails.
-    pub async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<PendingPing, DialFailure> {
-        let to = permit.ping().ok_or(DialFailure::new(Reason::NoGrant))?.address;
-        self.check_ping_target(IpAddr::V4(to)).map_err(|reason| DialFailure::forbidden(reason, IpAddr::V4(to), 0))?;
+    pub async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<PendingPing, UpstreamDialError> {
+        let to = permit.ping().ok_or(UpstreamDialError::new(Reason::NoGrant))?.address;
+        self.check_ping_target(IpAddr::V4(to))
+            .map_err(|reason| UpstreamDialError::forbidden(reason, IpAddr::V4(to), 0))?;
         let spec = caller.spec();
         let Some(IpAddr::V4(from)) = spec.ips().find(IpAddr::is_ipv4) else {
-            return Err(DialFailure::new(Reason::Unsupported));
+            return Err(UpstreamDialError::new(Reason::Unsupported));
         };
         let sequence = self.next_sequence.get();
         self.next_sequence.set(sequence.wrapping_add(1));
         ping::send(from, to, sequence).await.map(PendingPing).map_err(|error| match error {
             PingError::NotAllowed(_) => {
                 tracing::warn!(%error, "failed to send a permitted ping");
-                DialFailure::new(Reason::PingUnavailable)
+                UpstreamDialError::new(Reason::PingUnavailable)
             }
-            PingError::Io(error) => DialFailure::new(failure_reason(&error)),
+            PingError::Io(error) => UpstreamDialError::new(failure_reason(&error)),
         })
     }
 }

@@ -9,7 +9,7 @@ use nova_model::host::Host;
 use nova_proto::ids::SpiffeId;
 
 use super::happy_eyeballs::{interleave_families, shuffle};
-use super::{DialFailure, Dialer};
+use super::{Dialer, UpstreamDialError};
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::limits::dns_cache::ResolvedName;
 use crate::net::dns::{AddressFamilies, LookupError};
@@ -65,7 +65,7 @@ impl Dialer {
         caller: &Endpoint,
         sources: SourceAddrs,
         canonical: &mut Option<Arc<str>>,
-    ) -> Result<Vec<SocketAddr>, DialFailure> {
+    ) -> Result<Vec<SocketAddr>, UpstreamDialError> {
         let found = match (host.trim_matches(['[', ']']).parse(), target) {
             (Ok(literal), _) => static_addresses([literal]),
             // Aliases exist only in the policy, so look up the fully qualified name.
@@ -84,19 +84,21 @@ impl Dialer {
         // Treat IPv4-mapped addresses as IPv4, including for source address selection.
         let addresses: Vec<IpAddr> = found.addresses.iter().map(IpAddr::to_canonical).collect();
         for address in &addresses {
-            self.check_address(*address, target).map_err(|reason| DialFailure::forbidden(reason, *address, port))?;
+            self.check_address(*address, target)
+                .map_err(|reason| UpstreamDialError::forbidden(reason, *address, port))?;
         }
         let mut usable = interleave_families(&addresses);
         usable.retain(|address| sources.for_destination(*address).is_some());
         usable.truncate(MAX_DIAL_ADDRESSES);
         if usable.is_empty() {
-            return Err(DialFailure::from_detail(Reason::ResolveFailed, LookupError::NoAddress.as_str()));
+            return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoAddress.as_str()));
         }
         if !matches!(target, EgressTarget::Workload { .. }) {
             // Check only the addresses to be dialed: each check queries the kernel, and a name may
             // have thousands of addresses.
             for address in &usable {
-                self.ensure_not_local(*address).map_err(|reason| DialFailure::forbidden(reason, *address, port))?;
+                self.ensure_not_local(*address)
+                    .map_err(|reason| UpstreamDialError::forbidden(reason, *address, port))?;
             }
         }
         Ok(usable.into_iter().map(|address| SocketAddr::new(address, port)).collect())
@@ -111,12 +113,12 @@ impl Dialer {
         host: &str,
         target: &EgressTarget,
         caller: &Endpoint,
-    ) -> Result<(), DialFailure> {
+    ) -> Result<(), UpstreamDialError> {
         check_name(host, target)?;
         // The space prevents collisions with locally resolved names.
         let cache_key = format!("{parent} {host}");
         if caller.dns_cache.get(&cache_key).is_none() {
-            let delay = caller.charge_lookup().ok_or(DialFailure::new(Reason::LimitNames))?;
+            let delay = caller.charge_lookup().ok_or(UpstreamDialError::new(Reason::LimitNames))?;
             tokio::time::sleep(delay).await;
             caller.dns_cache.insert(&cache_key, &static_addresses([]), PROXIED_NAME_TTL);
         }
@@ -145,7 +147,12 @@ impl Dialer {
     /// Returns the statically configured addresses in order, or else the DNS addresses shuffled.
     ///
     /// A cached DNS answer serves many dials, and shuffling spreads them over all replicas.
-    async fn lookup(&self, name: &str, caller: &Endpoint, sources: SourceAddrs) -> Result<ResolvedName, DialFailure> {
+    async fn lookup(
+        &self,
+        name: &str,
+        caller: &Endpoint,
+        sources: SourceAddrs,
+    ) -> Result<ResolvedName, UpstreamDialError> {
         if let Some(fixed) = self.resolver.static_addresses(name) {
             return Ok(static_addresses(fixed));
         }
@@ -161,12 +168,12 @@ impl Dialer {
         name: &str,
         caller: &Endpoint,
         sources: SourceAddrs,
-    ) -> Result<ResolvedName, DialFailure> {
+    ) -> Result<ResolvedName, UpstreamDialError> {
         if let Some(cached) = caller.dns_cache.get(name) {
             return Ok(cached);
         }
         let started_at = Instant::now();
-        let delay = caller.charge_lookup().ok_or(DialFailure::new(Reason::LimitNames))?;
+        let delay = caller.charge_lookup().ok_or(UpstreamDialError::new(Reason::LimitNames))?;
         if !delay.is_zero() {
             tokio::select! {
                 found = caller.dns_cache.wait_for_lookup(name, started_at) => {
@@ -177,7 +184,7 @@ impl Dialer {
             }
         }
         let answer = self.resolver.lookup(name, sources.families()).await;
-        let answer = answer.map_err(|error| DialFailure::from_detail(Reason::ResolveFailed, error.as_str()))?;
+        let answer = answer.map_err(|error| UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str()))?;
         let canonical = answer.canonical.filter(|canonical| !canonical.eq_ignore_ascii_case(name)).map(Arc::from);
         let found = ResolvedName { addresses: answer.addresses.into(), canonical };
         caller.dns_cache.insert(name, &found, answer.ttl);
@@ -230,8 +237,8 @@ fn static_addresses(addresses: impl Into<Arc<[IpAddr]>>) -> ResolvedName {
 
 /// Rejects names of the local host or a metadata service, and wildcard matches that exceed the
 /// limits.
-fn check_name(host: &str, target: &EgressTarget) -> Result<(), DialFailure> {
-    let reject = |detail| Err(DialFailure::from_detail(Reason::NameForbidden, detail));
+fn check_name(host: &str, target: &EgressTarget) -> Result<(), UpstreamDialError> {
+    let reject = |detail| Err(UpstreamDialError::from_detail(Reason::NameForbidden, detail));
     if Host::parse(host).is_ok_and(|host| host.is_special_name()) {
         return reject("special_name");
     }

@@ -12,7 +12,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::TlsConnector;
 
-use super::DialFailure;
+use super::UpstreamDialError;
 use super::protocol::Alpn;
 use crate::authz::Permit;
 use crate::cause::log_cause;
@@ -76,7 +76,7 @@ impl TlsOriginator {
         callee: &SpiffeId,
         alpn: Alpn,
         addr: SocketAddr,
-    ) -> Result<Stream, DialFailure> {
+    ) -> Result<Stream, UpstreamDialError> {
         let config = self.workload_config(caller, callee, alpn)?;
         let name = ServerName::IpAddress(addr.ip().into());
         let mut stream = handshake(stream, config, name, addr, WORKLOAD_HANDSHAKE_TIMEOUT).await?;
@@ -84,7 +84,7 @@ impl TlsOriginator {
             let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
             let callee = Callee::from_chain(chain, &self.trust);
             *callee_slot = Some(callee.map_err(|failure| {
-                DialFailure::for_addr(failure_reason(failure), addr).with_detail(failure.as_str())
+                UpstreamDialError::for_addr(failure_reason(failure), addr).with_detail(failure.as_str())
             })?);
         }
         Ok(stream)
@@ -100,9 +100,9 @@ impl TlsOriginator {
         alpn: Alpn,
         permit: &Permit,
         addr: SocketAddr,
-    ) -> Result<Stream, DialFailure> {
+    ) -> Result<Stream, UpstreamDialError> {
         let config = self.external_config(ca, alpn, permit)?;
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| DialFailure::new(Reason::BadDestination))?;
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| UpstreamDialError::new(Reason::BadDestination))?;
         handshake(stream, config, name, addr, EXTERNAL_HANDSHAKE_TIMEOUT).await
     }
 
@@ -111,7 +111,7 @@ impl TlsOriginator {
         caller: &Endpoint,
         callee: &SpiffeId,
         alpn: Alpn,
-    ) -> Result<Arc<ClientConfig>, DialFailure> {
+    ) -> Result<Arc<ClientConfig>, UpstreamDialError> {
         let key = (std::ptr::from_ref(&*caller.svid) as usize, callee.clone(), alpn);
         let mut configs = self.workloads.borrow_mut();
         if let Some((owner, config)) = configs.get(&key)
@@ -130,7 +130,12 @@ impl TlsOriginator {
         Ok(config)
     }
 
-    fn external_config(&self, ca: Option<&str>, alpn: Alpn, permit: &Permit) -> Result<Arc<ClientConfig>, DialFailure> {
+    fn external_config(
+        &self,
+        ca: Option<&str>,
+        alpn: Alpn,
+        permit: &Permit,
+    ) -> Result<Arc<ClientConfig>, UpstreamDialError> {
         // CA certificates come from the policy bundle, so the key includes its revision.
         let key = (ca.map(|ca| format!("{}/{ca}", permit.policy().revision())).unwrap_or_default(), alpn);
         let now = UnixTime::now();
@@ -143,7 +148,7 @@ impl TlsOriginator {
             None => (ExternalRoots::Web, None),
             Some(name) => {
                 let certificates = permit.policy().external_cas().get(name);
-                let certificates = certificates.ok_or(DialFailure::new(Reason::UpstreamIdentity))?;
+                let certificates = certificates.ok_or(UpstreamDialError::new(Reason::UpstreamIdentity))?;
                 let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
                 let set = RootSet::from_policy(name, certificates).map_err(config_failure)?;
                 let valid_until = set.next_change(now);
@@ -167,7 +172,7 @@ async fn handshake(
     name: ServerName<'static>,
     addr: SocketAddr,
     timeout: Duration,
-) -> Result<Stream, DialFailure> {
+) -> Result<Stream, UpstreamDialError> {
     let needs_http2 = config.alpn_protocols == [ALPN_HTTP2];
     let connecting = TlsConnector::from(config).connect(name, stream);
     let failure = match tokio::time::timeout(timeout, connecting).await {
@@ -178,7 +183,7 @@ async fn handshake(
         Ok(Ok(tls)) => {
             let stream = Stream::TlsClient(Box::new(tls), None);
             if needs_http2 && stream.alpn() != Some(ALPN_HTTP2) {
-                return Err(DialFailure::for_addr(Reason::UpstreamMalformed, addr).with_detail(NO_HTTP2));
+                return Err(UpstreamDialError::for_addr(Reason::UpstreamMalformed, addr).with_detail(NO_HTTP2));
             }
             return Ok(stream);
         }
@@ -187,12 +192,12 @@ async fn handshake(
             HandshakeError::from_io(&error)
         }
     };
-    Err(DialFailure::for_addr(failure_reason(failure), addr).with_detail(failure.as_str()))
+    Err(UpstreamDialError::for_addr(failure_reason(failure), addr).with_detail(failure.as_str()))
 }
 
-fn config_failure(error: impl std::error::Error + 'static) -> DialFailure {
+fn config_failure(error: impl std::error::Error + 'static) -> UpstreamDialError {
     log_cause!(&error, "failed to configure upstream TLS");
-    DialFailure::new(Reason::UpstreamIdentity)
+    UpstreamDialError::new(Reason::UpstreamIdentity)
 }
 
 fn failure_reason(failure: HandshakeError) -> Reason {

@@ -34,7 +34,7 @@ const MAX_IDLE_ENTRIES: usize = 256;
 
 /// Details of a failed dial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DialFailure {
+pub struct UpstreamDialError {
     /// Written to the audit record and reported to the client.
     pub reason: Reason,
     /// Written only to the audit record. May be empty.
@@ -68,7 +68,7 @@ struct Destination {
 enum BreakerState {
     Unknown,
     Healthy(Instant),
-    Unhealthy(Instant, DialFailure),
+    Unhealthy(Instant, UpstreamDialError),
 }
 
 /// Permission to dial. Dropping it without reporting an outcome leaves the breaker unchanged.
@@ -83,7 +83,7 @@ impl CircuitBreakers {
     ///
     /// # Errors
     /// Returns an earlier dial's failure if the destination is unhealthy.
-    pub async fn begin_attempt(&self, key: &str) -> Result<DialAttempt, DialFailure> {
+    pub async fn begin_attempt(&self, key: &str) -> Result<DialAttempt, UpstreamDialError> {
         let destination = self.get_or_insert(key);
         let since = Instant::now();
         if let Some(outcome) = destination.cached_outcome(since) {
@@ -146,7 +146,7 @@ impl Default for Destination {
 impl Destination {
     /// Returns the cached outcome for a dial that has been waiting since `since`, or `None` if it
     /// must probe.
-    fn cached_outcome(&self, since: Instant) -> Option<Result<(), DialFailure>> {
+    fn cached_outcome(&self, since: Instant) -> Option<Result<(), UpstreamDialError>> {
         match *lock(&self.state) {
             BreakerState::Healthy(at) if at.elapsed() < HEALTHY_TTL => Some(Ok(())),
             // A failure that occurred while this dial was waiting applies to it, however old.
@@ -206,7 +206,7 @@ impl DialAttempt {
 
     /// Marks the destination unhealthy, failing all waiting dials, unless a dial has succeeded
     /// since this one began.
-    pub fn record_failure(&mut self, failure: DialFailure) {
+    pub fn record_failure(&mut self, failure: UpstreamDialError) {
         let mut state = lock(&self.destination.state);
         if !matches!(*state, BreakerState::Healthy(at) if at >= self.started_at) {
             *state = BreakerState::Unhealthy(Instant::now(), failure);
@@ -226,7 +226,7 @@ mod tests {
 
     use super::*;
 
-    const REFUSED: DialFailure = DialFailure { reason: Reason::UpstreamRefused, detail: "", addr: None };
+    const REFUSED: UpstreamDialError = UpstreamDialError { reason: Reason::UpstreamRefused, detail: "", addr: None };
 
     fn poll_once<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> Option<T> {
         match future.poll(&mut Context::from_waker(Waker::noop())) {
@@ -235,7 +235,7 @@ mod tests {
         }
     }
 
-    fn try_begin(breakers: &CircuitBreakers, key: &str) -> Option<Result<DialAttempt, DialFailure>> {
+    fn try_begin(breakers: &CircuitBreakers, key: &str) -> Option<Result<DialAttempt, UpstreamDialError>> {
         poll_once(std::pin::pin!(breakers.begin_attempt(key)))
     }
 

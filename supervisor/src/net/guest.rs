@@ -47,19 +47,19 @@ pub enum OpenError {
 
 /// The cause of a failed health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HealthFailure {
+pub struct HealthError {
     pub reason: Reason,
     /// Further detail and a suggested fix, or empty if there is none.
     pub remedy: &'static str,
 }
 
-impl From<Reason> for HealthFailure {
+impl From<Reason> for HealthError {
     fn from(reason: Reason) -> Self {
         Self { reason, remedy: "" }
     }
 }
 
-impl From<OpenError> for HealthFailure {
+impl From<OpenError> for HealthError {
     fn from(error: OpenError) -> Self {
         let remedy = match &error {
             OpenError::Socket(broker_error) => broker_error.remedy(),

@@ -19,7 +19,7 @@ use nova_supervisor::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use nova_supervisor::identity::{
     DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, SvidState, TrustBundles,
 };
-use nova_supervisor::net::guest::HealthFailure;
+use nova_supervisor::net::guest::HealthError;
 use nova_supervisor::net::pair::InstancePair;
 use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
@@ -119,7 +119,7 @@ impl DataPlane for FakeDataPlane {
         Ok(Box::new(Acceptor(self.events.clone(), label)))
     }
 
-    fn check_health(&self, endpoint: &Arc<Endpoint>, _: &Port) -> BoxFuture<'static, Result<(), HealthFailure>> {
+    fn check_health(&self, endpoint: &Arc<Endpoint>, _: &Port) -> BoxFuture<'static, Result<(), HealthError>> {
         let pod = endpoint.spec().pod_uid.to_string();
         let unhealthy = self.unhealthy.lock().unwrap().get(&pod).copied();
         Box::pin(async move { unhealthy.map_or(Ok(()), |reason| Err(reason.into())) })

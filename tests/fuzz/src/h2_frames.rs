@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use nova_supervisor::protocol::framing::{FloodKind, FrameTracker, PeerRole, StreamRejection};
+use nova_supervisor::protocol::framing::{FloodReason, FrameTracker, PeerRole, StreamRejection};
 
 use crate::{HEADERS, PREFACE_LEN, frames};
 
@@ -21,7 +21,7 @@ const MAX_BYTES: usize = 128 * 1024;
 /// The limiter's reports and the bytes that it accepted.
 #[derive(Debug, Default, PartialEq)]
 struct Outcome {
-    flood: Option<FloodKind>,
+    flood: Option<FloodReason>,
     rejected: Vec<StreamRejection>,
     dropped: Vec<u32>,
     highest: u32,

@@ -3,7 +3,7 @@
 //! Input: one byte for the expected TLS (lowest two bits) and the size of each read, then steps. A step is two bytes
 //! for the sender (highest bit: the server) and a length, and that many bytes.
 
-use nova_supervisor::protocol::client_hello::{ExpectedTls, SniTracker, SniViolation};
+use nova_supervisor::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
 
 const HOST: &str = "api.test";
 const HANDSHAKE: u8 = 0x16;
@@ -54,12 +54,7 @@ pub fn check(data: &[u8]) {
 }
 
 /// Runs the steps and returns whether the tracker finished before the client closed.
-fn run(
-    expected: ExpectedTls<'_>,
-    steps: &[Step<'_>],
-    read_size: usize,
-    out: &mut Vec<u8>,
-) -> Result<bool, SniViolation> {
+fn run(expected: ExpectedTls<'_>, steps: &[Step<'_>], read_size: usize, out: &mut Vec<u8>) -> Result<bool, SniError> {
     let mut tracker = SniTracker::new(expected);
     for step in steps {
         for read in step.bytes.chunks(read_size) {

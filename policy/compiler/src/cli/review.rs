@@ -158,17 +158,17 @@ pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
             }
             Ok(ExitCode::SUCCESS)
         }
-        Err(error) => Ok(Rejection { reason: error.reason(), message: error.to_string() }.print()),
+        Err(error) => Ok(RejectedError { reason: error.reason(), message: error.to_string() }.print()),
     }
 }
 
 /// The reason that a review or approval was rejected, printed as JSON.
-struct Rejection {
+struct RejectedError {
     reason: &'static str,
     message: String,
 }
 
-impl Rejection {
+impl RejectedError {
     fn print(&self) -> ExitCode {
         let text = serde_json::json!({ "accepted": false, "reason": self.reason, "message": self.message });
         println!("{text}");
@@ -187,7 +187,7 @@ impl ChangeArgs {
         Ok(())
     }
 
-    fn compare(&self, key_id: Option<&str>) -> anyhow::Result<Result<ComparisonOutcome, Rejection>> {
+    fn compare(&self, key_id: Option<&str>) -> anyhow::Result<Result<ComparisonOutcome, RejectedError>> {
         let keys = match &self.keys {
             Some(path) => Some(VerifyKeys::from_json(&files::read_text(path)?)?),
             None => None,
@@ -201,8 +201,10 @@ impl ChangeArgs {
         };
         let (live, next) = (files::read(&self.live)?, files::read(&self.next)?);
         let load = |bytes: &[u8], grace, path: &Path| {
-            load_bundle(bytes, keys.as_ref(), key_id, grace)
-                .map_err(|error| Rejection { reason: error.reason(), message: format!("{}: {error}", path.display()) })
+            load_bundle(bytes, keys.as_ref(), key_id, grace).map_err(|error| RejectedError {
+                reason: error.reason(),
+                message: format!("{}: {error}", path.display()),
+            })
         };
         // Accept an expired live bundle: it is still the one in force, or the last that was.
         let bundles = load(&live, u64::MAX, &self.live).and_then(|live| Ok((live, load(&next, 0, &self.next)?)));
@@ -212,7 +214,7 @@ impl ChangeArgs {
         };
         Ok(match review::compare(&live, &verified_next, in_use.as_ref()) {
             Ok(comparison) => Ok(ComparisonOutcome { comparison, next, verified: keys.is_some() }),
-            Err(error) => Err(Rejection { reason: error.reason(), message: error.to_string() }),
+            Err(error) => Err(RejectedError { reason: error.reason(), message: error.to_string() }),
         })
     }
 }

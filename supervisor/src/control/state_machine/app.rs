@@ -7,15 +7,15 @@ use std::time::Duration;
 use nova_model::{HealthCheck, HealthPlan, PortTarget};
 use tokio::time::Instant;
 
-use super::events::{Action, CheckFailure, Conditions, OpenError, SvidStatus};
+use super::events::{Action, Conditions, OpenError, PortCheckError, SvidStatus};
 use crate::control::phase::{Phase, PhaseReason};
 use crate::control::plane::Timing;
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::reason::Reason;
 
 /// An app that has not been checked yet is treated as unreachable.
-const NOT_CHECKED: CheckFailure =
-    CheckFailure { port: 0, reason: Reason::GuestUnreachable, others_healthy: false, remedy: "" };
+const NOT_CHECKED: PortCheckError =
+    PortCheckError { port: 0, reason: Reason::GuestUnreachable, others_healthy: false, remedy: "" };
 
 /// The `Running` state: schedules health checks and derives the endpoint's phase from the results.
 #[derive(Debug)]
@@ -110,7 +110,7 @@ impl AppMonitor {
 
     /// Records a health check result. Also detects a guest that exited unnoticed, for example
     /// during a supervisor restart.
-    pub(super) fn on_checked(&mut self, result: Result<(), CheckFailure>, is_gone: bool) -> Vec<Action> {
+    pub(super) fn on_checked(&mut self, result: Result<(), PortCheckError>, is_gone: bool) -> Vec<Action> {
         if self.pending != PendingOperation::Check {
             return Vec::new();
         }
@@ -211,8 +211,8 @@ impl AppMonitor {
 
 /// Describes the target of a failed check, followed by the remedy if one is known, or else the
 /// expected response.
-fn describe_check(spec: &EndpointSpec, failure: CheckFailure) -> String {
-    let CheckFailure { port: number, remedy, .. } = failure;
+fn describe_check(spec: &EndpointSpec, failure: PortCheckError) -> String {
+    let PortCheckError { port: number, remedy, .. } = failure;
     let Some(port) = spec.workload.ports.iter().find(|port| port.port == number) else {
         return format!("port {number}");
     };
@@ -235,10 +235,10 @@ fn describe_check(spec: &EndpointSpec, failure: CheckFailure) -> String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HealthState {
     /// No check has succeeded yet.
-    Starting(CheckFailure),
+    Starting(PortCheckError),
     Healthy,
     /// The app was healthy and then reached the failure threshold.
-    Unhealthy(CheckFailure),
+    Unhealthy(PortCheckError),
 }
 
 /// Health state derived from consecutive check results.
@@ -257,7 +257,7 @@ impl HealthTracker {
 
     /// Records a check result. `is_ready` means that the spec's state is READY, which a node agent
     /// sets only after the app has been healthy.
-    fn record(&mut self, result: Result<(), CheckFailure>, plan: &HealthPlan, is_ready: bool) {
+    fn record(&mut self, result: Result<(), PortCheckError>, plan: &HealthPlan, is_ready: bool) {
         match result {
             Ok(()) => {
                 self.state = HealthState::Healthy;
@@ -297,8 +297,8 @@ impl HealthTracker {
 mod tests {
     use super::*;
 
-    const FAILURE: CheckFailure =
-        CheckFailure { port: 8080, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
+    const FAILURE: PortCheckError =
+        PortCheckError { port: 8080, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
 
     #[test]
     fn counts_consecutive_failures() {
@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn serves_partially_healthy_ready_app() {
-        let (plan, partial) = (HealthPlan::default(), CheckFailure { others_healthy: true, ..FAILURE });
+        let (plan, partial) = (HealthPlan::default(), PortCheckError { others_healthy: true, ..FAILURE });
         for is_ready in [false, true] {
             let mut health = HealthTracker::new(Duration::from_millis(250));
             for _ in 1..plan.unhealthy_after {
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn overload_does_not_change_health() {
-        let (plan, busy) = (HealthPlan::default(), CheckFailure { reason: Reason::LimitConnections, ..FAILURE });
+        let (plan, busy) = (HealthPlan::default(), PortCheckError { reason: Reason::LimitConnections, ..FAILURE });
         let mut health = HealthTracker::new(Duration::from_millis(250));
         health.record(Err(busy), &plan, true);
         assert_eq!(health.state, HealthState::Starting(busy), "overload does not prove health");

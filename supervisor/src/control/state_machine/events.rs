@@ -39,7 +39,7 @@ pub struct OpenError {
 
 /// The first port that failed its health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CheckFailure {
+pub struct PortCheckError {
     pub port: u16,
     pub reason: Reason,
     /// Whether at least one other port passed its check.
@@ -90,7 +90,7 @@ pub enum Event {
     CredentialsFetched,
     /// Result of [`Action::Check`].
     Checked {
-        result: Result<(), CheckFailure>,
+        result: Result<(), PortCheckError>,
         /// Whether the guest's VMM has exited.
         is_gone: bool,
     },

@@ -44,7 +44,7 @@ use nova_model::Backend;
 use tokio::time::Instant;
 
 use self::app::AppMonitor;
-pub use self::events::{Action, CheckFailure, Conditions, DesiredState, Event, OpenError, StopMode, SvidStatus};
+pub use self::events::{Action, Conditions, DesiredState, Event, OpenError, PortCheckError, StopMode, SvidStatus};
 use self::failover::FailoverState;
 use self::route::RouteState;
 use super::phase::{Phase, PhaseReason};

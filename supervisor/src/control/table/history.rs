@@ -6,7 +6,7 @@ use nova_proto::ids::PodUid;
 
 use super::rules::{older_generation, reject};
 use crate::control::phase::PhaseReason;
-use crate::control::update::{EndpointKey, Rejection};
+use crate::control::update::{EndpointError, EndpointKey};
 use crate::endpoint::EndpointSpec;
 
 /// Pod UIDs are never reused, so a tombstone only has to outlive messages in flight.
@@ -38,7 +38,7 @@ impl History {
     }
 
     /// Rejects a spec whose generation is older than the pod's tombstone, or whose guest was lost.
-    pub(super) fn check(&self, spec: &EndpointSpec) -> Result<(), Rejection> {
+    pub(super) fn check(&self, spec: &EndpointSpec) -> Result<(), EndpointError> {
         let Some(tombstone) = self.tombstones.get(&spec.pod_uid) else { return Ok(()) };
         if spec.generation < tombstone.generation {
             return Err(older_generation(spec, tombstone.generation));

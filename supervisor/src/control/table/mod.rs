@@ -34,7 +34,7 @@ use self::history::History;
 use self::parked::ParkedSpecs;
 use self::rules::{check_in_place, drained, is_different_generation, older_generation, reject};
 use super::phase::{Phase, PhaseReason};
-use super::update::{EndpointKey, EndpointResult, Rejection, Update};
+use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
 use crate::endpoint::EndpointSpec;
 
 /// An effect for the control service to execute.
@@ -187,7 +187,7 @@ impl AssignmentTable {
         }
     }
 
-    fn try_upsert(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
+    fn try_upsert(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), EndpointError> {
         let version = (self.epoch, spec.generation);
         match self.entries.get(&spec.pod_uid) {
             Some(entry) if version < entry.latest => return Err(older_generation(spec, entry.latest.1)),
@@ -205,7 +205,7 @@ impl AssignmentTable {
         self.new_generation(spec, actions)
     }
 
-    fn new_generation(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
+    fn new_generation(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), EndpointError> {
         self.check_conflict(spec)?;
         match self.entries.get_mut(&spec.pod_uid) {
             Some(entry) if entry.state != EntryState::Drained => {
@@ -221,7 +221,7 @@ impl AssignmentTable {
         Ok(())
     }
 
-    fn same_generation(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
+    fn same_generation(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), EndpointError> {
         let Some(entry) = self.entries.get_mut(&spec.pod_uid) else { return Ok(()) };
         let has_started = entry.next().is_none();
         if has_started {
@@ -252,7 +252,7 @@ impl AssignmentTable {
         }
     }
 
-    fn check_conflict(&self, spec: &EndpointSpec) -> Result<(), Rejection> {
+    fn check_conflict(&self, spec: &EndpointSpec) -> Result<(), EndpointError> {
         match self.entries.find_conflicting(spec).and_then(|holder| conflict(spec, holder)) {
             Some((reason, message)) => Err(reject(spec, reason, message)),
             None => Ok(()),
@@ -347,9 +347,9 @@ pub(super) fn pod_uid(row: &EndpointResult) -> &str {
     }
 }
 
-impl From<Rejection> for PodStatus {
-    fn from(rejection: Rejection) -> Self {
-        let Rejection { pod, generation, reason, message } = rejection;
+impl From<EndpointError> for PodStatus {
+    fn from(rejection: EndpointError) -> Self {
+        let EndpointError { pod, generation, reason, message } = rejection;
         Self { pod, generation, phase: reason.phase(), reason, message }
     }
 }

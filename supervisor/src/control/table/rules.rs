@@ -5,12 +5,12 @@ use nova_model::State;
 use super::entries::Entry;
 use super::{Action, EntryState, PodStatus};
 use crate::control::phase::{Phase, PhaseReason};
-use crate::control::update::{EndpointKey, Rejection};
+use crate::control::update::{EndpointError, EndpointKey};
 use crate::endpoint::EndpointSpec;
 
 /// Rejects changes that require a new generation: identity, address or image at any time, and the
 /// guest once the endpoint has been ready.
-pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), Rejection> {
+pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), EndpointError> {
     let (current, new) = (entry.spec(), spec);
     let changed = [
         ("workload_id", current.workload.id != new.workload.id),
@@ -43,7 +43,7 @@ pub(super) fn is_different_generation(entry: &Entry, spec: &EndpointSpec) -> boo
     check_in_place(entry, spec).is_err_and(|rejection| rejection.reason != PhaseReason::InvalidTransition)
 }
 
-pub(super) fn older_generation(spec: &EndpointSpec, known: u64) -> Rejection {
+pub(super) fn older_generation(spec: &EndpointSpec, known: u64) -> EndpointError {
     let message = format!(
         "generation {} is older than the known generation {known}; raise it to {} or more (after restoring \
          from a backup, the node agent may instead send a snapshot with a newer epoch)",
@@ -53,8 +53,8 @@ pub(super) fn older_generation(spec: &EndpointSpec, known: u64) -> Rejection {
     reject(spec, PhaseReason::OlderGeneration, message)
 }
 
-pub(super) fn reject(spec: &EndpointSpec, reason: PhaseReason, message: String) -> Rejection {
-    Rejection { pod: spec.pod_uid.to_string(), generation: spec.generation, reason, message }
+pub(super) fn reject(spec: &EndpointSpec, reason: PhaseReason, message: String) -> EndpointError {
+    EndpointError { pod: spec.pod_uid.to_string(), generation: spec.generation, reason, message }
 }
 
 pub(super) fn drained(key: &EndpointKey) -> Action {

@@ -12,7 +12,7 @@ use tracing::Instrument;
 
 use crate::cause::log_cause;
 use crate::endpoint::EndpointSpec;
-use crate::net::guest::{AppConnector, HealthFailure};
+use crate::net::guest::{AppConnector, HealthError};
 use crate::protocol::proxy_v2;
 use crate::reason::Reason;
 
@@ -26,14 +26,14 @@ pub async fn check_health(
     spec: &EndpointSpec,
     port: &Port,
     timeout: Duration,
-) -> Result<(), HealthFailure> {
+) -> Result<(), HealthError> {
     let span = tracing::debug_span!("health_check", pod_uid = spec.pod_uid.as_str(), port = port.name.as_str());
     tokio::time::timeout(timeout, check(links, spec, port).instrument(span))
         .await
         .unwrap_or(Err(Reason::UpstreamTimeout.into()))
 }
 
-async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result<(), HealthFailure> {
+async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result<(), HealthError> {
     let mut stream =
         links.probe(spec, &port.target).await.inspect_err(|error| log_cause!(error, "guest dial failed"))?;
     if port.proxy_v2 {

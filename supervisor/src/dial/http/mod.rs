@@ -179,7 +179,7 @@ impl HttpUpstream {
 }
 
 /// An error from sending a request upstream.
-pub enum SendFailure {
+pub enum SendError {
     /// None of the request was sent, so it can be retried on another connection.
     Unsent(Box<Request<RequestBody>>),
     /// The upstream reported that it did not process the request (RFC 9113 section 8.7). It can be
@@ -200,14 +200,14 @@ pub enum SendFailure {
 /// came from a pool, so the upstream may already have closed it.
 ///
 /// # Errors
-/// Returns a [`SendFailure`], which holds the request if it can be retried.
+/// Returns a [`SendError`], which holds the request if it can be retried.
 pub async fn send(
     upstream: &mut HttpUpstream,
     request: Request<RequestBody>,
     on_interim: &impl InterimHandler,
     (meter, timeout): (&RequestBodyMeter, Duration),
     was_idle: bool,
-) -> Result<Response<UpstreamBody>, SendFailure> {
+) -> Result<Response<UpstreamBody>, SendError> {
     meter.touch();
     let sent = match &mut upstream.kind {
         UpstreamKind::Http1 { sender, gate, .. } => {
@@ -218,8 +218,8 @@ pub async fn send(
         }
     };
     sent.map_err(|failure| match failure {
-        SendFailure::Failed(Reason::UpstreamClosed, _) if upstream.is_distrusted() => {
-            SendFailure::Failed(Reason::UpstreamIdentity, "")
+        SendError::Failed(Reason::UpstreamClosed, _) if upstream.is_distrusted() => {
+            SendError::Failed(Reason::UpstreamIdentity, "")
         }
         failure => failure,
     })
@@ -232,32 +232,32 @@ async fn send_http1(
     on_interim: &impl InterimHandler,
     (meter, timeout): (&RequestBodyMeter, Duration),
     was_idle: bool,
-) -> Result<Response<UpstreamBody>, SendFailure> {
+) -> Result<Response<UpstreamBody>, SendError> {
     if !sender.is_ready() {
         let ready = tokio::time::timeout(READY_TIMEOUT, sender.ready()).await;
         if !matches!(ready, Ok(Ok(()))) {
-            return Err(SendFailure::Unsent(Box::new(request)));
+            return Err(SendError::Unsent(Box::new(request)));
         }
     }
-    version::to_http1(&mut request).map_err(|reason| SendFailure::Failed(reason, ""))?;
+    version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, ""))?;
     let on_interim = on_interim.clone();
     hyper::ext::on_informational(&mut request, move |response| on_interim(response.status(), response.headers()));
     let retry_copy = if was_idle { RetryCopy::from_request(&request).filter(RetryCopy::is_safe) } else { None };
     let mut error = match with_progress_timeout(sender.try_send_request(request), meter, timeout).await {
         Some(Ok(response)) => return Ok(response.map(UpstreamBody::Http1)),
         Some(Err(error)) => error,
-        None => return Err(SendFailure::Failed(Reason::UpstreamTimeout, "")),
+        None => return Err(SendError::Failed(Reason::UpstreamTimeout, "")),
     };
     log_cause!(error.error(), "upstream HTTP/1 request failed");
     if let Some(request) = error.take_message() {
-        return Err(SendFailure::Unsent(Box::new(request)));
+        return Err(SendError::Unsent(Box::new(request)));
     }
     if let Some(rejection) = gate.rejection() {
         let (reason, detail) = rejection_reason(rejection);
-        return Err(SendFailure::Failed(reason, detail));
+        return Err(SendError::Failed(reason, detail));
     }
     if is_out_of_memory(error.error()) {
-        return Err(SendFailure::Failed(Reason::LimitMemory, ""));
+        return Err(SendError::Failed(Reason::LimitMemory, ""));
     }
     Err(ExchangeFailureKind::Closed.into_send_failure(retry_copy, was_idle))
 }
@@ -268,8 +268,8 @@ async fn send_http2(
     on_interim: &impl InterimHandler,
     (meter, timeout): (&RequestBodyMeter, Duration),
     was_idle: bool,
-) -> Result<Response<UpstreamBody>, SendFailure> {
-    version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendFailure::Failed(reason, ""))?;
+) -> Result<Response<UpstreamBody>, SendError> {
+    version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendError::Failed(reason, ""))?;
     let (last_stream_id, retry_copy) = (connection.last_stream_id(), RetryCopy::from_request(&request));
     let mut response = std::pin::pin!(connection.send_request(request, on_interim));
     // Most responses arrive within this time, which avoids creating the other timers.
@@ -292,31 +292,31 @@ async fn send_http2(
     }
     match response {
         Some(Ok(response)) => Ok(response),
-        Some(Err(Http2SendError::Unsent(request))) => Err(SendFailure::Unsent(request)),
+        Some(Err(Http2SendError::Unsent(request))) => Err(SendError::Unsent(request)),
         Some(Err(Http2SendError::Failed(error))) if is_out_of_memory(&error) => {
-            Err(SendFailure::Failed(Reason::LimitMemory, ""))
+            Err(SendError::Failed(Reason::LimitMemory, ""))
         }
         Some(Err(Http2SendError::Failed(error))) => {
             Err(ExchangeFailureKind::from_h2(&error).into_send_failure(retry_copy, was_idle))
         }
         Some(Err(Http2SendError::UnexpectedUpgrade)) => {
             let (reason, detail) = rejection_reason(RejectReason::UnsolicitedUpgrade);
-            Err(SendFailure::Failed(reason, detail))
+            Err(SendError::Failed(reason, detail))
         }
-        None => Err(SendFailure::Failed(Reason::UpstreamTimeout, "")),
+        None => Err(SendError::Failed(Reason::UpstreamTimeout, "")),
     }
 }
 
 impl ExchangeFailureKind {
     /// Classifies the failure for retry. `retry_copy` is a copy of the request if it has no body.
-    fn into_send_failure(self, retry_copy: Option<RetryCopy>, was_idle: bool) -> SendFailure {
+    fn into_send_failure(self, retry_copy: Option<RetryCopy>, was_idle: bool) -> SendError {
         let retry_copy = retry_copy.filter(|retry_copy| self == Self::Unprocessed || retry_copy.is_safe());
         match (self, retry_copy.map(|retry_copy| Box::new(retry_copy.into_request()))) {
-            (Self::Http2Unusable, request) => SendFailure::Http2Unusable(request),
-            (Self::Unprocessed, Some(request)) => SendFailure::Unprocessed(request),
-            (Self::Closed, Some(request)) if was_idle => SendFailure::IdleClosed(request),
-            (Self::Cancelled, _) => SendFailure::Failed(Reason::UpstreamCancelled, ""),
-            _ => SendFailure::Failed(Reason::UpstreamClosed, ""),
+            (Self::Http2Unusable, request) => SendError::Http2Unusable(request),
+            (Self::Unprocessed, Some(request)) => SendError::Unprocessed(request),
+            (Self::Closed, Some(request)) if was_idle => SendError::IdleClosed(request),
+            (Self::Cancelled, _) => SendError::Failed(Reason::UpstreamCancelled, ""),
+            _ => SendError::Failed(Reason::UpstreamClosed, ""),
         }
     }
 }

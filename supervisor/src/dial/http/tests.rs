@@ -71,7 +71,7 @@ async fn times_out_early_at_zero_stream_limit() {
         let (request, meter) = grpc_request();
         let started = Instant::now();
         let sent = send(&mut second, request, &ignore_interim, (&meter, Duration::from_hours(1)), true).await;
-        assert!(matches!(sent, Err(SendFailure::Failed(Reason::UpstreamTimeout, ""))));
+        assert!(matches!(sent, Err(SendError::Failed(Reason::UpstreamTimeout, ""))));
         // The request's own timeout is far longer than this test's.
         assert!(started.elapsed() >= ZERO_STREAMS_TIMEOUT, "{:?}", started.elapsed());
     };

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use super::{ParentProxy, ProxyFiles};
 use crate::cause::log_cause;
-use crate::dial::DialFailure;
+use crate::dial::UpstreamDialError;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 use crate::tls::HandshakeError;
@@ -30,7 +30,7 @@ pub(in crate::dial) async fn open_tunnel(
     addr: SocketAddr,
     host: &str,
     port: u16,
-) -> Result<Stream, DialFailure> {
+) -> Result<Stream, UpstreamDialError> {
     let files = parent.current.load_full();
     let handshake = async {
         let mut stream = connect_tls(parent, &files, stream).await?;
@@ -40,7 +40,7 @@ pub(in crate::dial) async fn open_tunnel(
     let result = tokio::time::timeout(TUNNEL_TIMEOUT, handshake).await.unwrap_or(Err(TunnelError::Timeout));
     result.map_err(|error| {
         tracing::debug!(proxy = parent.name(), %addr, detail = error.detail(), "failed to open a tunnel through the proxy");
-        DialFailure::for_addr(error.reason(), addr).with_detail(error.detail())
+        UpstreamDialError::for_addr(error.reason(), addr).with_detail(error.detail())
     })
 }
 

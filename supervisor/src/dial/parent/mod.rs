@@ -30,7 +30,7 @@ use nova_model::host::Host;
 use rustls::ClientConfig;
 
 use super::resolve::SourceAddrs;
-use super::{DialFailure, Dialer};
+use super::{Dialer, UpstreamDialError};
 use crate::config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityError, RootSet};
@@ -133,7 +133,7 @@ impl Dialer {
         target: &EgressTarget,
         caller: &Endpoint,
         sources: SourceAddrs,
-    ) -> Result<Vec<SocketAddr>, DialFailure> {
+    ) -> Result<Vec<SocketAddr>, UpstreamDialError> {
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
             self.resolve_addresses(host, port, target, caller, sources, &mut None).await?;
         } else {
@@ -146,8 +146,10 @@ impl Dialer {
         let resolved =
             self.resolve_addresses(url.host.as_str(), url.port, &any_address, caller, sources, &mut None).await;
         resolved.map_err(|failure| match failure.reason {
-            Reason::ResolveFailed => DialFailure::from_detail(Reason::UpstreamProxy, UNRESOLVED),
-            Reason::AddressForbidden => DialFailure { reason: Reason::UpstreamProxy, detail: FORBIDDEN, ..failure },
+            Reason::ResolveFailed => UpstreamDialError::from_detail(Reason::UpstreamProxy, UNRESOLVED),
+            Reason::AddressForbidden => {
+                UpstreamDialError { reason: Reason::UpstreamProxy, detail: FORBIDDEN, ..failure }
+            }
             _ => failure,
         })
     }
@@ -164,9 +166,9 @@ const UNREACHABLE: &str = "proxy_unreachable";
 const UNKNOWN: &str = "proxy_unknown";
 
 /// Attributes a connection failure to the proxy.
-pub(super) fn unreachable(failure: DialFailure) -> DialFailure {
+pub(super) fn unreachable(failure: UpstreamDialError) -> UpstreamDialError {
     let reason = if failure.reason == Reason::UpstreamRefused { Reason::UpstreamProxy } else { failure.reason };
-    DialFailure { reason, detail: UNREACHABLE, ..failure }
+    UpstreamDialError { reason, detail: UNREACHABLE, ..failure }
 }
 
 /// How a destination is reached.
@@ -179,11 +181,11 @@ pub(super) enum NextHop<'a> {
 
 impl<'a> NextHop<'a> {
     /// Returns the proxy to use, or `None` for a direct connection.
-    pub(super) fn parent(self) -> Result<Option<&'a Arc<ParentProxy>>, DialFailure> {
+    pub(super) fn parent(self) -> Result<Option<&'a Arc<ParentProxy>>, UpstreamDialError> {
         match self {
             Self::Direct => Ok(None),
             Self::Proxy(parent) => Ok(Some(parent)),
-            Self::Unknown => Err(DialFailure::from_detail(Reason::UpstreamProxy, UNKNOWN)),
+            Self::Unknown => Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, UNKNOWN)),
         }
     }
 }

@@ -16,6 +16,6 @@ pub const MAX_BUNDLE_BYTES: u64 = nova_bundle::MAX_COMPRESSED as u64;
 
 pub use feed::{BundleFeed, FeedOutcome, OnActivate};
 pub use http::{BundleFetchError, FetchTiming};
-pub use rejection::BundleRejection;
+pub use rejection::BundleLoadError;
 pub use status::{FeedStatus, LastError};
 pub use store::{BundleStore, MAX_STORED_BUNDLES, StoreError};

@@ -11,7 +11,7 @@ use super::store::StoreError;
 /// The reason why a bundle was rejected. Its message includes a remedy, and [`Self::reason`] gives
 /// a stable code for metrics and status.
 #[derive(Debug, Error)]
-pub enum BundleRejection {
+pub enum BundleLoadError {
     /// The bundle file could not be read.
     #[error(transparent)]
     Read(ReadError),
@@ -66,7 +66,7 @@ pub enum BundleRejection {
     Store(StoreError),
 }
 
-impl BundleRejection {
+impl BundleLoadError {
     /// Returns the reason code.
     pub fn reason(&self) -> &'static str {
         match self {

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use nova_daemon::metrics::MetricsSnapshot;
 use serde::Serialize;
 
-use super::rejection::BundleRejection;
+use super::rejection::BundleLoadError;
 
 /// Metadata of the active bundle.
 pub(super) struct ActiveBundle {
@@ -32,7 +32,7 @@ pub(super) struct FeedState {
 
 impl FeedState {
     /// Counts a failure. Returns true if it differs from the previous one and should be logged.
-    pub(super) fn record_failure(&mut self, rejection: &BundleRejection, now: SystemTime) -> bool {
+    pub(super) fn record_failure(&mut self, rejection: &BundleLoadError, now: SystemTime) -> bool {
         let (reason, message) = (rejection.reason(), rejection.to_string());
         *self.failures.entry(reason).or_default() += 1;
         let is_repeat = self.last_error.as_ref().is_some_and(|last| last.reason == reason && last.message == message);

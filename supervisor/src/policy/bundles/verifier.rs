@@ -11,7 +11,7 @@ use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::ids::WorkloadId;
 
 use super::MAX_BUNDLE_BYTES;
-use super::rejection::BundleRejection;
+use super::rejection::BundleLoadError;
 
 /// The keys, scope and trust domain that bundles are verified against.
 pub(super) struct Verifier {
@@ -37,20 +37,20 @@ impl Verifier {
         Self { dedicated, ..self }
     }
 
-    pub(super) fn load(&self, bundle: VerifiedBundle) -> Result<Policy, BundleRejection> {
+    pub(super) fn load(&self, bundle: VerifiedBundle) -> Result<Policy, BundleLoadError> {
         Policy::load_for_trust_domain(bundle, &self.trust_domain).map_err(|error| match error {
-            LoadError::WasmUnsupported => BundleRejection::MissingEngine(error),
-            _ => BundleRejection::Load(error),
+            LoadError::WasmUnsupported => BundleLoadError::MissingEngine(error),
+            _ => BundleLoadError::Load(error),
         })
     }
 
     /// Loads the policy and runs the test vectors that the bundle contains.
-    pub(super) fn load_tested(&self, bundle: VerifiedBundle) -> Result<Policy, BundleRejection> {
+    pub(super) fn load_tested(&self, bundle: VerifiedBundle) -> Result<Policy, BundleLoadError> {
         let policy = self.load(bundle)?;
-        policy.self_test().map_err(BundleRejection::Load)?;
+        policy.self_test().map_err(BundleLoadError::Load)?;
         // Each data-plane thread evaluates with its own VM. Create them now, off the request path.
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        policy.warm(threads).map_err(BundleRejection::Load)?;
+        policy.warm(threads).map_err(BundleLoadError::Load)?;
         Ok(policy)
     }
 
@@ -60,9 +60,9 @@ impl Verifier {
         bytes: &[u8],
         now: SystemTime,
         grace: Duration,
-    ) -> Result<VerifiedBundle, BundleRejection> {
-        let keys = file_watch::read(&self.keys, MAX_BUNDLE_BYTES).map_err(BundleRejection::Keys)?;
-        let keys = VerifyKeys::from_json(&String::from_utf8_lossy(&keys)).map_err(BundleRejection::KeyFormat)?;
+    ) -> Result<VerifiedBundle, BundleLoadError> {
+        let keys = file_watch::read(&self.keys, MAX_BUNDLE_BYTES).map_err(BundleLoadError::Keys)?;
+        let keys = VerifyKeys::from_json(&String::from_utf8_lossy(&keys)).map_err(BundleLoadError::KeyFormat)?;
         let options = VerifyOptions {
             keys: &keys,
             key_id: self.key_id.as_deref(),
@@ -71,16 +71,16 @@ impl Verifier {
             stale_grace: grace.as_secs(),
             newer_than: None,
         };
-        let bundle = nova_engine::verify(bytes, &options).map_err(BundleRejection::Bundle)?;
+        let bundle = nova_engine::verify(bytes, &options).map_err(BundleLoadError::Bundle)?;
         let dedicated = self.dedicated.as_ref().map(WorkloadId::as_str);
         match bundle.manifest().only() {
-            Some(only) if dedicated != Some(only) => Err(BundleRejection::ForOneWorkload(only.to_owned())),
+            Some(only) if dedicated != Some(only) => Err(BundleLoadError::ForOneWorkload(only.to_owned())),
             _ => Ok(bundle),
         }
     }
 }
 
 /// Returns the bundle's serial, which is mandatory.
-pub(super) fn serial(bundle: &VerifiedBundle) -> Result<u64, BundleRejection> {
-    bundle.manifest().serial().ok_or(BundleRejection::NoSerial)
+pub(super) fn serial(bundle: &VerifiedBundle) -> Result<u64, BundleLoadError> {
+    bundle.manifest().serial().ok_or(BundleLoadError::NoSerial)
 }

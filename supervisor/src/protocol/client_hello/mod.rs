@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::cause::log_cause;
 
-pub use self::tracker::{ExpectedTls, SniTracker, SniViolation};
+pub use self::tracker::{ExpectedTls, SniError, SniTracker};
 
 /// Content type of a handshake record. No HTTP request starts with this byte.
 pub(crate) const HANDSHAKE: u8 = 0x16;

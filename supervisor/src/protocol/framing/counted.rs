@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
 use super::closing::LingeringClose;
-use super::frames::{FloodKind, FrameTracker, PeerRole, StreamRejection};
+use super::frames::{FloodReason, FrameTracker, PeerRole, StreamRejection};
 
 /// An HTTP/2 transport that counts frames and stops reading once it detects a flood.
 ///
@@ -33,16 +33,16 @@ pub struct CountedIo<S> {
 
 /// A handle for observing flood detection on a connection.
 #[derive(Clone, Default)]
-pub struct FloodSignal(Rc<(Cell<Option<FloodKind>>, Notify)>);
+pub struct FloodSignal(Rc<(Cell<Option<FloodReason>>, Notify)>);
 
 impl FloodSignal {
     /// Returns the exhausted budget, if any.
-    pub fn get(&self) -> Option<FloodKind> {
+    pub fn get(&self) -> Option<FloodReason> {
         self.0.0.get()
     }
 
     /// Resolves when a budget is exhausted. Cancel safe.
-    pub async fn wait(&self) -> FloodKind {
+    pub async fn wait(&self) -> FloodReason {
         loop {
             if let Some(flood) = self.get() {
                 return flood;
@@ -51,7 +51,7 @@ impl FloodSignal {
         }
     }
 
-    fn set(&self, flood: FloodKind) {
+    fn set(&self, flood: FloodReason) {
         self.0.0.set(Some(flood));
         self.0.1.notify_one();
     }

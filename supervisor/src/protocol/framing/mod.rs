@@ -46,7 +46,7 @@ pub use counted::{CountedIo, FloodSignal, OpenedStreams, RejectedStreams};
 pub use diagnostic::RejectionDiagnostic;
 pub use exchange::{ExchangeTracker, ReadState};
 pub use fields::{check_request, check_response, check_trailers};
-pub use frames::{FloodKind, FrameTracker, PeerRole, StreamRejection};
+pub use frames::{FloodReason, FrameTracker, PeerRole, StreamRejection};
 pub use handle::GateHandle;
 pub use inserts::InsertQueue;
 pub use nova_daemon::authority_rewrite::is_socket_authority;

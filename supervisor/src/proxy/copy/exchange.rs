@@ -16,7 +16,7 @@ use crate::conn::body::{
 use crate::conn::{InterimResponses, into_raw_stream};
 use crate::credentials::Secret;
 use crate::dial::{
-    ConnectionRequirements, HttpUpstream, InterimHandler, Pool, PooledUpstream, SendFailure, SendMarker, send,
+    ConnectionRequirements, HttpUpstream, InterimHandler, Pool, PooledUpstream, SendError, SendMarker, send,
 };
 use crate::endpoint::quota::UpstreamQuota;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -289,22 +289,22 @@ async fn send_with_retries(
         requirements.newer_than = Some(Instant::now());
         match sent {
             Ok(response) => return Ok((response, upstream)),
-            Err(SendFailure::Failed(reason, detail)) => return Err(with_detail(pending.record, reason, detail)),
-            Err(SendFailure::Unsent(unsent)) if !is_fresh => request = *unsent,
-            Err(SendFailure::Unprocessed(refused)) if !retried => {
+            Err(SendError::Failed(reason, detail)) => return Err(with_detail(pending.record, reason, detail)),
+            Err(SendError::Unsent(unsent)) if !is_fresh => request = *unsent,
+            Err(SendError::Unprocessed(refused)) if !retried => {
                 request = *refused;
                 pending.marker = None;
                 retried = true;
             }
-            Err(SendFailure::IdleClosed(lost)) if !retried => {
+            Err(SendError::IdleClosed(lost)) if !retried => {
                 request = *lost;
                 retried = true;
             }
-            Err(SendFailure::Http2Unusable(retry)) => {
+            Err(SendError::Http2Unusable(retry)) => {
                 let may_downgrade = pool.fall_back_to_http1() && !std::mem::replace(&mut downgraded, true);
                 request = *retry.filter(|_| may_downgrade).ok_or(Reason::UpstreamMalformed)?;
             }
-            Err(SendFailure::Unsent(_) | SendFailure::Unprocessed(_) | SendFailure::IdleClosed(_)) => {
+            Err(SendError::Unsent(_) | SendError::Unprocessed(_) | SendError::IdleClosed(_)) => {
                 return Err(Reason::UpstreamClosed);
             }
         }

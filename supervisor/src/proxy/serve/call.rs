@@ -24,7 +24,7 @@ use crate::reason::Reason;
 /// This closes an HTTP/1 connection or resets an HTTP/2 stream.
 #[derive(Debug, thiserror::Error)]
 #[error("request ended without a response")]
-pub struct NoResponse;
+pub struct NoResponseError;
 
 /// State for one HTTP/2 stream, or for the successive exchanges of an HTTP/1 connection.
 #[derive(Default)]
@@ -134,7 +134,7 @@ impl CallState {
         record: &mut AttemptRecord,
         reason: Reason,
         meter: &RequestBodyMeter,
-    ) -> Result<Reason, NoResponse> {
+    ) -> Result<Reason, NoResponseError> {
         if meter.is_aborted() {
             return self.record_failure(record, reason, meter);
         }
@@ -152,7 +152,7 @@ impl CallState {
         record: &mut AttemptRecord,
         reason: Reason,
         meter: &RequestBodyMeter,
-    ) -> Result<Reason, NoResponse> {
+    ) -> Result<Reason, NoResponseError> {
         // The gate reads ahead, so its error may belong to a later pipelined request.
         let gate_error = self.gate.as_ref().and_then(GateHandle::diagnostic).filter(|_| meter.is_aborted()).cloned();
         let Some(error) = gate_error.or_else(|| meter.rejection().map(RejectionDiagnostic::for_trailers)) else {
@@ -164,7 +164,7 @@ impl CallState {
                 }
                 _ if meter.is_aborted() => {
                     record.set_close_reason(Reason::Aborted);
-                    return Err(NoResponse);
+                    return Err(NoResponseError);
                 }
                 _ => record.fail(reason),
             }

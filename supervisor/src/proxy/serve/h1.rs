@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 
 use super::graceful::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
-use super::{CallState, NoResponse, ProxySide, ServeOutcome, forward, still_allows, upgrade};
+use super::{CallState, NoResponseError, ProxySide, ServeOutcome, forward, still_allows, upgrade};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::reply::raw_gate_error_response;
@@ -122,7 +122,7 @@ async fn handle_request<S: ProxySide>(
     request: Request<Incoming>,
     pending: UnservedGuard<'_, S>,
     inserts: &InsertQueue,
-) -> Result<Response<ResponseBody>, NoResponse> {
+) -> Result<Response<ResponseBody>, NoResponseError> {
     let is_connect = request.method() == Method::CONNECT;
     let mut response = dispatch(side, call, request, pending, inserts).await?;
     let status = response.status();
@@ -139,7 +139,7 @@ async fn dispatch<S: ProxySide>(
     request: Request<Incoming>,
     pending: UnservedGuard<'_, S>,
     inserts: &InsertQueue,
-) -> Result<Response<ResponseBody>, NoResponse> {
+) -> Result<Response<ResponseBody>, NoResponseError> {
     side.audit().throttle(side.spec(), side.client_addr()).await;
     pending.disarm();
     let request = match side.respond_locally(request, call).await {

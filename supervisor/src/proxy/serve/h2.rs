@@ -27,7 +27,7 @@ use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::limits::memory;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::{
-    CountedIo, FloodKind, FloodSignal, PeerRole, RejectReason, RejectedStreams, StreamRejection,
+    CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, StreamRejection,
 };
 use crate::reason::Reason;
 
@@ -300,7 +300,7 @@ fn usually_has_no_body(head: &request::Parts) -> bool {
     !has_body && !head.headers.contains_key(header::EXPECT)
 }
 
-fn flood_outcome(flood: FloodKind) -> ServeOutcome {
+fn flood_outcome(flood: FloodReason) -> ServeOutcome {
     ServeOutcome { reason: Reason::Malformed, violation: Some(flood.as_str().into()) }
 }
 

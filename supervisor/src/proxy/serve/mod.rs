@@ -51,7 +51,7 @@ use crate::proxy::copy::ForwardRequest;
 use crate::reason::Reason;
 
 pub use self::authority::{AuthorityCache, ParsedAuthority};
-pub use self::call::{CallState, NoResponse};
+pub use self::call::{CallState, NoResponseError};
 pub use self::graceful::drain_grace_period;
 pub use self::h1::serve as serve_http1;
 pub use self::head::{
@@ -256,7 +256,7 @@ async fn buffer_body(
     side: &impl ProxySide,
     mut prepared: PreparedRequest,
     call: &CallState,
-) -> Result<PreparedRequest, Result<Response<ResponseBody>, NoResponse>> {
+) -> Result<PreparedRequest, Result<Response<ResponseBody>, NoResponseError>> {
     let meter = Rc::clone(&prepared.forward.meter);
     let span = prepared.record.span();
     match side
@@ -285,7 +285,7 @@ async fn forward(
     side: &impl ProxySide,
     mut prepared: PreparedRequest,
     call: &CallState,
-) -> Result<Response<ResponseBody>, NoResponse> {
+) -> Result<Response<ResponseBody>, NoResponseError> {
     if prepared.body.requires_buffering() {
         // Boxed because buffering a body is rare and its future is large.
         prepared = match Box::pin(buffer_body(side, prepared, call)).await {
@@ -305,7 +305,7 @@ async fn forward(
             if reason == Reason::UpstreamCancelled && error_format == ErrorFormat::Grpc {
                 // Propagate the reset, as a direct connection would. Often the client's own
                 // deadline has passed and the app noticed first.
-                return Err(NoResponse);
+                return Err(NoResponseError);
             }
             Ok(error_response(&mut record, reason, summary().as_deref(), error_format))
         }

@@ -14,7 +14,7 @@ use hyper::body::Body;
 use tokio::sync::futures::Notified;
 use tokio::time::timeout;
 
-use super::{CallState, NoResponse, ProxySide, forward};
+use super::{CallState, NoResponseError, ProxySide, forward};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
 use crate::reason::Reason;
@@ -50,7 +50,7 @@ struct StreamWatcher<'a> {
 }
 
 /// The reason a stream ended early.
-enum StreamInterrupt {
+enum InterruptedError {
     /// Reset by the client.
     Reset(h2::Error),
     /// Aborted by the supervisor.
@@ -89,7 +89,7 @@ async fn handle_request(
             match response_future.await {
                 Ok(Ok(response)) => response,
                 // Dropping the stream resets it with CANCEL if it is still open.
-                Ok(Err(NoResponse)) => return Ok(()),
+                Ok(Err(NoResponseError)) => return Ok(()),
                 Err(interrupt) => return interrupt.finish(|code| respond.send_reset(code)),
             }
         }
@@ -122,7 +122,7 @@ async fn send_body(
     stream: &mut SendStream<Bytes>,
     watcher: &mut StreamWatcher<'_>,
     stall_timeout: Duration,
-) -> Result<(), StreamInterrupt> {
+) -> Result<(), InterruptedError> {
     loop {
         let frame = poll_fn(|cx| {
             watcher.poll_unless_interrupted(stream.poll_reset(cx), cx, |cx| Pin::new(&mut body).poll_frame(cx))
@@ -160,7 +160,7 @@ async fn send_chunk(
     is_last: bool,
     watcher: &mut StreamWatcher<'_>,
     stall_timeout: Duration,
-) -> Result<(), StreamInterrupt> {
+) -> Result<(), InterruptedError> {
     if data.is_empty() {
         // An empty chunk needs no capacity, and only matters if it ends the stream.
         return if is_last { Ok(stream.send_data(data, true)?) } else { Ok(()) };
@@ -170,10 +170,10 @@ async fn send_chunk(
         let capacity = poll_fn(|cx| watcher.poll_unless_interrupted(Poll::Pending, cx, |cx| stream.poll_capacity(cx)));
         let Ok(capacity) = timeout(stall_timeout, capacity).await else {
             watcher.call.in_flight.abort(Reason::IdleTimeout);
-            return Err(StreamInterrupt::Aborted);
+            return Err(InterruptedError::Aborted);
         };
         // `None` means the stream can no longer send.
-        let capacity = capacity?.ok_or(StreamInterrupt::Aborted)??;
+        let capacity = capacity?.ok_or(InterruptedError::Aborted)??;
         let chunk = data.split_to(capacity.min(data.len()));
         stream.send_data(chunk, is_last && data.is_empty())?;
     }
@@ -196,22 +196,22 @@ impl StreamWatcher<'_> {
         reset: Poll<Result<ErrorCode, h2::Error>>,
         cx: &mut Context<'_>,
         poll_inner: impl FnOnce(&mut Context<'_>) -> Poll<T>,
-    ) -> Poll<Result<T, StreamInterrupt>> {
+    ) -> Poll<Result<T, InterruptedError>> {
         if self.aborted.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(StreamInterrupt::Aborted));
+            return Poll::Ready(Err(InterruptedError::Aborted));
         }
         if reset.is_ready() {
             self.record_protocol_error();
         }
         match reset {
-            Poll::Ready(Ok(code)) => Poll::Ready(Err(StreamInterrupt::Reset(code.into()))),
-            Poll::Ready(Err(error)) => Poll::Ready(Err(StreamInterrupt::Reset(error))),
+            Poll::Ready(Ok(code)) => Poll::Ready(Err(InterruptedError::Reset(code.into()))),
+            Poll::Ready(Err(error)) => Poll::Ready(Err(InterruptedError::Reset(error))),
             Poll::Pending => poll_inner(cx).map(Ok),
         }
     }
 }
 
-impl StreamInterrupt {
+impl InterruptedError {
     /// Resets an aborted stream explicitly. Dropping it is not enough, because the in-flight
     /// request body also holds a reference.
     fn finish(self, reset: impl FnOnce(ErrorCode)) -> Result<(), h2::Error> {
@@ -225,7 +225,7 @@ impl StreamInterrupt {
     }
 }
 
-impl From<h2::Error> for StreamInterrupt {
+impl From<h2::Error> for InterruptedError {
     fn from(error: h2::Error) -> Self {
         Self::Reset(error)
     }
@@ -257,7 +257,7 @@ mod tests {
                 StreamWatcher { call: &call, body_drain: None, aborted: Box::pin(call.abort_signal.notified()) };
             let body = ResponseBody::Text(Full::new(Bytes::from_static(b"never taken")));
             let interrupt = send_body(body, &mut stream, &mut watcher, Duration::from_millis(50)).await;
-            assert!(matches!(interrupt, Err(StreamInterrupt::Aborted)));
+            assert!(matches!(interrupt, Err(InterruptedError::Aborted)));
         });
     }
 }

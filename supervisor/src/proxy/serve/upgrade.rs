@@ -9,7 +9,7 @@ use http::Response;
 use hyper::upgrade::OnUpgrade;
 use tracing::Instrument;
 
-use super::call::{CallState, NoResponse, PendingUpgrade};
+use super::call::{CallState, NoResponseError, PendingUpgrade};
 use super::{PreparedRequest, ProxySide, buffer_body};
 use crate::audit::Record;
 use crate::authz::until_revoked;
@@ -30,7 +30,7 @@ pub(super) async fn forward_handshake(
     mut prepared: PreparedRequest,
     call: &CallState,
     client: OnUpgrade,
-) -> Result<Response<ResponseBody>, NoResponse> {
+) -> Result<Response<ResponseBody>, NoResponseError> {
     if prepared.body.requires_buffering() {
         prepared = match Box::pin(buffer_body(side, prepared, call)).await {
             Ok(prepared) => prepared,

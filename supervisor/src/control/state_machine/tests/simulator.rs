@@ -277,7 +277,8 @@ impl Simulator {
             Some(PendingRequest::Credentials) => self.send(Event::CredentialsFetched),
             Some(PendingRequest::HealthCheck) => {
                 self.was_healthy |= succeeds;
-                let failure = CheckFailure { port: 1, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
+                let failure =
+                    PortCheckError { port: 1, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
                 self.send(Event::Checked { result: if succeeds { Ok(()) } else { Err(failure) }, is_gone: false });
             }
             None => {}

@@ -169,7 +169,7 @@ fn starts_parked_spec_after_removal() {
 fn releases_reassigned_endpoint() {
     let reassigned = || {
         let (pod, message) = ("a".to_owned(), "dedicated".to_owned());
-        Err(Rejection { pod, generation: 1, reason: PhaseReason::DedicatedNotHere, message })
+        Err(EndpointError { pod, generation: 1, reason: PhaseReason::DedicatedNotHere, message })
     };
     let close = Action::Close(EndpointKey::from_spec(&a(1)), PhaseReason::Requested);
     for update in
@@ -262,7 +262,7 @@ fn closes_endpoint_missing_from_snapshot() {
 #[test]
 fn rejected_row_keeps_endpoint() {
     let mut table = table(vec![a(1)]);
-    let broken = Rejection {
+    let broken = EndpointError {
         pod: "a".into(),
         generation: 1,
         reason: PhaseReason::BadIp,

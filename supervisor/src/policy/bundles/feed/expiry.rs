@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use nova_bundle::BundleError;
 
 use super::{BundleFeed, PollState, is_retry_due, lock};
-use crate::policy::bundles::rejection::BundleRejection;
+use crate::policy::bundles::rejection::BundleLoadError;
 
 impl BundleFeed {
     /// Warns once when the active bundle expires, and deactivates it after the grace period.
@@ -24,7 +24,7 @@ impl BundleFeed {
             state.active = None;
             poll_state.suspended = Some((serial, now));
             let expiry = expires.and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-            state.record_failure(&BundleRejection::Bundle(BundleError::Expired(expiry.as_secs())), now);
+            state.record_failure(&BundleLoadError::Bundle(BundleError::Expired(expiry.as_secs())), now);
             self.cell.activate(None);
             return true;
         }

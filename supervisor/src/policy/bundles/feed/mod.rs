@@ -25,7 +25,7 @@ use nova_proto::ids::WorkloadId;
 
 use super::MAX_BUNDLE_BYTES;
 use super::http::FetchTiming;
-use super::rejection::BundleRejection;
+use super::rejection::BundleLoadError;
 use super::status::{ActiveBundle, FeedState, FeedStatus};
 use super::store::{BundleStore, StoreError};
 use super::verifier::{self, Verifier};
@@ -175,7 +175,7 @@ impl BundleFeed {
     fn restore(&self, poll_state: &mut PollState, now: SystemTime) -> FeedOutcome {
         let serials = match self.store.serials() {
             Ok(serials) => serials,
-            Err(error) => return self.reject(&BundleRejection::Store(error), now),
+            Err(error) => return self.reject(&BundleLoadError::Store(error), now),
         };
         // A wiped store has lost the highest serial, which the operator can supply as `min_serial`.
         lock(&self.state).highest_serial = serials.first().copied().unwrap_or_default().max(self.min_serial);
@@ -203,15 +203,15 @@ impl BundleFeed {
     }
 
     /// Loads a stored bundle. It was active before, so the grace period applies.
-    fn read_stored(&self, serial: u64, now: SystemTime) -> Result<Policy, BundleRejection> {
+    fn read_stored(&self, serial: u64, now: SystemTime) -> Result<Policy, BundleLoadError> {
         if serial < self.min_serial {
-            return Err(BundleRejection::Serial { offered: serial, minimum: self.min_serial });
+            return Err(BundleLoadError::Serial { offered: serial, minimum: self.min_serial });
         }
-        let bytes = self.store.read(serial).map_err(BundleRejection::Read)?;
+        let bytes = self.store.read(serial).map_err(BundleLoadError::Read)?;
         let bundle = self.verifier.verify(&bytes, now, self.grace)?;
         match verifier::serial(&bundle)? {
             found if found == serial => self.verifier.load_tested(bundle),
-            found => Err(BundleRejection::Misnamed { named: serial, found }),
+            found => Err(BundleLoadError::Misnamed { named: serial, found }),
         }
     }
 
@@ -223,7 +223,7 @@ impl BundleFeed {
         }
         poll_state.files = Some(files);
         poll_state.transient_failure_at = None;
-        let bytes = file_watch::read(file, MAX_BUNDLE_BYTES).map_err(BundleRejection::Read);
+        let bytes = file_watch::read(file, MAX_BUNDLE_BYTES).map_err(BundleLoadError::Read);
         let candidate = bytes.and_then(|bytes| self.prepare(&bytes, now));
         if let Err(rejection) = &candidate {
             poll_state.transient_failure_at = rejection.is_transient().then_some(now);
@@ -231,7 +231,7 @@ impl BundleFeed {
         self.apply(candidate, now)
     }
 
-    fn apply(&self, candidate: Result<Option<Policy>, BundleRejection>, now: SystemTime) -> FeedOutcome {
+    fn apply(&self, candidate: Result<Option<Policy>, BundleLoadError>, now: SystemTime) -> FeedOutcome {
         match candidate {
             Ok(Some(policy)) => {
                 let serial = policy.serial();
@@ -248,7 +248,7 @@ impl BundleFeed {
 
     /// Verifies, self-tests and stores a published bundle. Returns `None` if it is already the
     /// active one.
-    fn prepare(&self, bytes: &[u8], now: SystemTime) -> Result<Option<Policy>, BundleRejection> {
+    fn prepare(&self, bytes: &[u8], now: SystemTime) -> Result<Option<Policy>, BundleLoadError> {
         let (live, highest_serial) = {
             let state = lock(&self.state);
             (state.active.as_ref().map(|live| (live.serial, live.sha256.clone())), state.highest_serial)
@@ -266,10 +266,10 @@ impl BundleFeed {
         let minimum = live.map_or(0, |(serial, _)| serial.saturating_add(1)).max(highest_serial);
         let offered = verifier::serial(&bundle)?;
         if offered < minimum {
-            return Err(BundleRejection::Serial { offered, minimum });
+            return Err(BundleLoadError::Serial { offered, minimum });
         }
         let policy = self.verifier.load_tested(bundle)?;
-        self.store.save(offered, bytes).map_err(BundleRejection::Store)?;
+        self.store.save(offered, bytes).map_err(BundleLoadError::Store)?;
         Ok(Some(policy))
     }
 
@@ -293,7 +293,7 @@ impl BundleFeed {
         self.cell.activate(Some(Arc::new(policy)));
     }
 
-    fn reject(&self, rejection: &BundleRejection, now: SystemTime) -> FeedOutcome {
+    fn reject(&self, rejection: &BundleLoadError, now: SystemTime) -> FeedOutcome {
         let reason = rejection.reason();
         if lock(&self.state).record_failure(rejection, now) {
             let consequence =

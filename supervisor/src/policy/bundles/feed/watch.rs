@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use super::{BundleFeed, FeedOutcome, lock};
 use crate::config::{BundleSource, HttpSource};
 use crate::policy::bundles::http::{BundleClient, Fetched, jitter};
-use crate::policy::bundles::rejection::BundleRejection;
+use crate::policy::bundles::rejection::BundleLoadError;
 
 /// Interval at which the bundle and key files are polled with `stat(2)`. Renaming over a file
 /// replaces its inode, which an inotify watch on the file would miss.
@@ -46,7 +46,7 @@ impl BundleFeed {
                     (succeeded, long_poll)
                 }
                 Err(error) => {
-                    self.reject(&BundleRejection::Fetch(error), SystemTime::now());
+                    self.reject(&BundleLoadError::Fetch(error), SystemTime::now());
                     (false, false)
                 }
             };

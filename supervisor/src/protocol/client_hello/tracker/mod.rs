@@ -48,7 +48,7 @@ pub enum ExpectedTls<'a> {
 
 /// The reason a client's bytes must not be forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SniViolation {
+pub enum SniError {
     /// TLS under [`Expected::NoTls`].
     UnexpectedTls,
     /// The ClientHello names this other host.
@@ -96,7 +96,7 @@ impl<'a> SniTracker<'a> {
     ///
     /// # Errors
     /// Returns the violation. The tunnel must then be closed without forwarding anything more.
-    pub fn client_sent(&mut self, mut bytes: &[u8]) -> Result<(), SniViolation> {
+    pub fn client_sent(&mut self, mut bytes: &[u8]) -> Result<(), SniError> {
         self.pending.extend_from_slice(bytes);
         while let ([first, rest @ ..], false) = (bytes, self.is_done()) {
             if self.state == State::Start {
@@ -106,21 +106,21 @@ impl<'a> SniTracker<'a> {
             } else if self.client.advance(&mut bytes) {
                 self.read_client_messages()?;
             } else if self.state == State::Tls {
-                return Err(SniViolation::Malformed);
+                return Err(SniError::Malformed);
             } else {
                 self.state = State::Done;
             }
         }
-        if self.is_withholding() && self.pending.len() > MAX_PENDING { Err(SniViolation::TooLong) } else { Ok(()) }
+        if self.is_withholding() && self.pending.len() > MAX_PENDING { Err(SniError::TooLong) } else { Ok(()) }
     }
 
     /// Notes that the client has finished sending.
     ///
     /// # Errors
     /// Returns [`Violation::Malformed`] if it stopped within a ClientHello.
-    pub fn client_closed(&mut self) -> Result<(), SniViolation> {
+    pub fn client_closed(&mut self) -> Result<(), SniError> {
         if self.is_withholding() {
-            return Err(SniViolation::Malformed);
+            return Err(SniError::Malformed);
         }
         self.state = State::Done;
         Ok(())
@@ -178,7 +178,7 @@ impl<'a> SniTracker<'a> {
     }
 
     /// Classifies the first bytes of the stream, or those after a PostgreSQL request.
-    fn read_start(&mut self) -> Result<(), SniViolation> {
+    fn read_start(&mut self) -> Result<(), SniError> {
         match self.client.header[..] {
             [CHANGE_CIPHER_SPEC..=HEARTBEAT] => self.state = State::Undecided,
             // SSLRequest and GSSENCRequest, from "Message Formats" in PostgreSQL's protocol documentation.
@@ -187,7 +187,7 @@ impl<'a> SniTracker<'a> {
             }
             [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f | 0x30] => self.client.header.clear(),
             // Servers disagree on where a request with another length ends.
-            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(SniViolation::Malformed),
+            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(SniError::Malformed),
             [0, ..] if self.client.header.len() < 8 => {}
             // An SSL 2.0 hello (RFC 5246, appendix E.2), recognized by its lengths. It can start TLS and has no extensions.
             [0x80..=0xff] | [0x80..=0xff, _] | [0x80..=0xff, _, CLIENT_HELLO, ..] if self.client.header.len() < 11 => {}
@@ -205,7 +205,7 @@ impl<'a> SniTracker<'a> {
         Ok(())
     }
 
-    fn read_client_messages(&mut self) -> Result<(), SniViolation> {
+    fn read_client_messages(&mut self) -> Result<(), SniError> {
         while let (Some(&[kind, high, middle, low]), false) = (self.client.handshake.first_chunk(), self.is_done()) {
             if kind != CLIENT_HELLO {
                 // Either this is not TLS, or the handshake has moved past the hellos.
@@ -217,14 +217,14 @@ impl<'a> SniTracker<'a> {
             }
             self.state = State::Tls;
             if self.expected == ExpectedTls::NoTls {
-                return Err(SniViolation::UnexpectedTls);
+                return Err(SniError::UnexpectedTls);
             }
             let length = 4 + (usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low));
             if length > MAX_HELLO_LEN {
-                return Err(SniViolation::TooLong);
+                return Err(SniError::TooLong);
             }
             let Some(hello) = self.client.handshake.get(..length) else { break };
-            self.check_name(server_name(hello).ok_or(SniViolation::Malformed)?)?;
+            self.check_name(server_name(hello).ok_or(SniError::Malformed)?)?;
             self.client.consume(length);
             self.hellos += 1;
             if self.retry_requested {
@@ -234,12 +234,12 @@ impl<'a> SniTracker<'a> {
         Ok(())
     }
 
-    fn check_name(&self, name: Option<String>) -> Result<(), SniViolation> {
+    fn check_name(&self, name: Option<String>) -> Result<(), SniError> {
         match (self.expected, name) {
-            (ExpectedTls::NoTls, _) => Err(SniViolation::UnexpectedTls),
-            (ExpectedTls::Name(_), None) => Err(SniViolation::NoName),
+            (ExpectedTls::NoTls, _) => Err(SniError::UnexpectedTls),
+            (ExpectedTls::Name(_), None) => Err(SniError::NoName),
             (ExpectedTls::Name(host) | ExpectedTls::NameIfPresent(host), Some(name)) if name != host => {
-                Err(SniViolation::WrongName(name))
+                Err(SniError::WrongName(name))
             }
             _ => Ok(()),
         }

@@ -32,13 +32,13 @@ fn hello_with(lists: &[&[(u8, &str)]]) -> Vec<u8> {
     record(HANDSHAKE, &[vec![CLIENT_HELLO, 0], vector(&body)].concat())
 }
 
-fn wrong_name() -> Result<(), SniViolation> {
-    Err(SniViolation::WrongName("evil.test".to_owned()))
+fn wrong_name() -> Result<(), SniError> {
+    Err(SniError::WrongName("evil.test".to_owned()))
 }
 
 /// Feeds `bytes` in reads of several sizes. Checks that the result is the same each time, that accepted bytes are all
 /// forwarded, and that the forbidden name never is.
-fn verdict(expected: ExpectedTls, bytes: &[u8]) -> Result<(), SniViolation> {
+fn verdict(expected: ExpectedTls, bytes: &[u8]) -> Result<(), SniError> {
     let results = [1, 5, 100, bytes.len()].map(|size| {
         let (mut tracker, mut forwarded) = (SniTracker::new(expected), Vec::new());
         let result = bytes.chunks(size).try_for_each(|read| {
@@ -74,7 +74,7 @@ fn encodings(hello: &[u8]) -> Vec<Vec<u8>> {
 fn checks_name_in_every_encoding() {
     for bytes in encodings(&client_hello(HOST)) {
         assert_eq!(verdict(NAME, &bytes), Ok(()));
-        assert_eq!(verdict(ExpectedTls::NoTls, &bytes), Err(SniViolation::UnexpectedTls));
+        assert_eq!(verdict(ExpectedTls::NoTls, &bytes), Err(SniError::UnexpectedTls));
     }
     for bytes in encodings(&client_hello("evil.test")) {
         assert_eq!(verdict(NAME, &bytes), wrong_name());
@@ -92,13 +92,13 @@ fn checks_name_after_postgres_requests() {
         assert_eq!(verdict(NAME, &[&preamble[..], b"\0\0\0\x10\0\x03\0\0user\0u\0\0"].concat()), Ok(()));
         assert_eq!(verdict(ExpectedTls::NoTls, &[preamble, good].concat()), Ok(()));
     }
-    assert_eq!(verdict(NAME, &[0, 0, 0, 9, 0x04, 0xd2, 0x16, 0x2f, 0]), Err(SniViolation::Malformed));
+    assert_eq!(verdict(NAME, &[0, 0, 0, 9, 0x04, 0xd2, 0x16, 0x2f, 0]), Err(SniError::Malformed));
 }
 
 #[test]
 fn missing_name_is_opt_in() {
     for bytes in [client_hello("192.0.2.1"), vec![0x80, 28, 1, 3, 5, 0, 3, 0, 0, 0, 16], hello_with(&[])] {
-        assert_eq!(verdict(NAME, &bytes), Err(SniViolation::NoName));
+        assert_eq!(verdict(NAME, &bytes), Err(SniError::NoName));
         assert_eq!(verdict(ExpectedTls::NameIfPresent(HOST), &bytes), Ok(()));
     }
 }
@@ -111,7 +111,7 @@ fn unparsable_hello_is_not_a_missing_name() {
     for (offset, byte) in [(name + 4, 0xff), (name - 3, 7), (8, 40)] {
         let mut hello = hello.clone();
         hello[offset] = byte;
-        assert_eq!(verdict(ExpectedTls::NameIfPresent(HOST), &hello), Err(SniViolation::Malformed), "{offset}");
+        assert_eq!(verdict(ExpectedTls::NameIfPresent(HOST), &hello), Err(SniError::Malformed), "{offset}");
     }
 }
 
@@ -120,13 +120,10 @@ fn accepts_exactly_one_matching_name() {
     let (optional, allowed, evil) = (ExpectedTls::NameIfPresent(HOST), (0, HOST), (0, "evil.test"));
     assert_eq!(verdict(NAME, &hello_with(&[&[(0, "API.test.")]])), Ok(()));
     for address in ["169.254.169.254", "::1"] {
-        assert_eq!(
-            verdict(optional, &hello_with(&[&[(0, address)]])),
-            Err(SniViolation::WrongName(address.to_owned()))
-        );
+        assert_eq!(verdict(optional, &hello_with(&[&[(0, address)]])), Err(SniError::WrongName(address.to_owned())));
     }
     for lists in [&[&[allowed, evil][..]][..], &[&[allowed, (7, "x"), evil]], &[&[allowed], &[evil]], &[&[]]] {
-        assert_eq!(verdict(optional, &hello_with(lists)), Err(SniViolation::Malformed), "{lists:?}");
+        assert_eq!(verdict(optional, &hello_with(lists)), Err(SniError::Malformed), "{lists:?}");
     }
 }
 
@@ -134,12 +131,12 @@ fn accepts_exactly_one_matching_name() {
 fn rejects_unfinished_hello() {
     let hello = client_hello("evil.test");
     let start = record(HANDSHAKE, &hello[5..hello.len() - 1]);
-    assert_eq!(verdict(NAME, &[&start[..], b"junk"].concat()), Err(SniViolation::Malformed));
+    assert_eq!(verdict(NAME, &[&start[..], b"junk"].concat()), Err(SniError::Malformed));
     let mut tracker = SniTracker::new(NAME);
-    assert_eq!((tracker.client_sent(&start), tracker.client_closed()), (Ok(()), Err(SniViolation::Malformed)));
-    assert_eq!(verdict(NAME, &[start, WARNING.repeat(20_000)].concat()), Err(SniViolation::TooLong));
+    assert_eq!((tracker.client_sent(&start), tracker.client_closed()), (Ok(()), Err(SniError::Malformed)));
+    assert_eq!(verdict(NAME, &[start, WARNING.repeat(20_000)].concat()), Err(SniError::TooLong));
     let huge = [&[CLIENT_HELLO, 0xff, 0, 0][..], &hello[9..]].concat();
-    assert_eq!(verdict(NAME, &record(HANDSHAKE, &huge)), Err(SniViolation::TooLong));
+    assert_eq!(verdict(NAME, &record(HANDSHAKE, &huge)), Err(SniError::TooLong));
 }
 
 #[test]

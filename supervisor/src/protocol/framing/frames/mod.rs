@@ -12,7 +12,7 @@ use std::time::Instant;
 
 /// The frame budget that a peer exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FloodKind {
+pub enum FloodReason {
     Settings,
     /// RST_STREAM, as in Rapid Reset (CVE-2023-44487), including at rates that h2 tolerates.
     Resets,
@@ -22,7 +22,7 @@ pub enum FloodKind {
     Control,
 }
 
-impl FloodKind {
+impl FloodReason {
     /// Returns the label used in audit records.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -137,7 +137,7 @@ impl FrameTracker {
     /// # Errors
     ///
     /// Returns the budget that was exhausted.
-    pub fn on_received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), FloodKind> {
+    pub fn on_received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), FloodReason> {
         while let Some(Frame { length, kind, flags, stream, .. }) = self.received.next(&mut bytes) {
             self.finish_header_block();
             match kind {
@@ -152,7 +152,7 @@ impl FrameTracker {
             }
             let within_budget = match kind {
                 HEADERS if self.peer == PeerRole::Server => {
-                    self.headers_budget = self.headers_budget.checked_sub(1).ok_or(FloodKind::Headers)?;
+                    self.headers_budget = self.headers_budget.checked_sub(1).ok_or(FloodReason::Headers)?;
                     true
                 }
                 HEADERS if is_open => self.control.refill(CONTROL_PER_PAYLOAD),
@@ -160,13 +160,13 @@ impl FrameTracker {
                 // A whole window of data may be in flight when a stream is reset.
                 DATA if length > 0 => true,
                 SETTINGS if flags & ACK == 0 => {
-                    self.settings.try_acquire(now).then_some(true).ok_or(FloodKind::Settings)?
+                    self.settings.try_acquire(now).then_some(true).ok_or(FloodReason::Settings)?
                 }
-                RST_STREAM => self.resets.try_acquire(now).then_some(true).ok_or(FloodKind::Resets)?,
+                RST_STREAM => self.resets.try_acquire(now).then_some(true).ok_or(FloodReason::Resets)?,
                 _ => self.control.try_acquire(now),
             };
             if !within_budget {
-                return Err(FloodKind::Control);
+                return Err(FloodReason::Control);
             }
         }
         if self.received.remaining == 0 {

@@ -17,7 +17,7 @@ fn client_tracker(now: Instant) -> FrameTracker {
 }
 
 /// Repeats `frame` until a budget is exhausted, and returns how many were accepted.
-fn count_until_flood(frames: &mut FrameTracker, frame: &[u8], now: Instant) -> (u32, FloodKind) {
+fn count_until_flood(frames: &mut FrameTracker, frame: &[u8], now: Instant) -> (u32, FloodReason) {
     for count in 0..100_000 {
         if let Err(flood) = frames.on_received(frame, now) {
             return (count, flood);
@@ -30,15 +30,15 @@ fn count_until_flood(frames: &mut FrameTracker, frame: &[u8], now: Instant) -> (
 fn enforces_each_budget_exactly() {
     let now = Instant::now();
     let cases = [
-        (frame(SETTINGS, 0, 6), SETTINGS_BURST, FloodKind::Settings),
-        (frame(RST_STREAM, 0, 4), RESETS_BURST, FloodKind::Resets),
-        (frame(PING, 0, 8), CONTROL_BURST, FloodKind::Control),
-        (frame(PING, ACK, 8), CONTROL_BURST, FloodKind::Control),
-        (frame(2, 0, 5), CONTROL_BURST, FloodKind::Control),
-        (frame(8, 0, 4), CONTROL_BURST, FloodKind::Control),
-        (frame(DATA, 0, 0), CONTROL_BURST, FloodKind::Control),
-        (frame(9, 0, 0), CONTROL_BURST, FloodKind::Control),
-        (frame(0xee, 0, 0), CONTROL_BURST, FloodKind::Control),
+        (frame(SETTINGS, 0, 6), SETTINGS_BURST, FloodReason::Settings),
+        (frame(RST_STREAM, 0, 4), RESETS_BURST, FloodReason::Resets),
+        (frame(PING, 0, 8), CONTROL_BURST, FloodReason::Control),
+        (frame(PING, ACK, 8), CONTROL_BURST, FloodReason::Control),
+        (frame(2, 0, 5), CONTROL_BURST, FloodReason::Control),
+        (frame(8, 0, 4), CONTROL_BURST, FloodReason::Control),
+        (frame(DATA, 0, 0), CONTROL_BURST, FloodReason::Control),
+        (frame(9, 0, 0), CONTROL_BURST, FloodReason::Control),
+        (frame(0xee, 0, 0), CONTROL_BURST, FloodReason::Control),
     ];
     for (bytes, burst, flood) in cases {
         assert_eq!(count_until_flood(&mut client_tracker(now), &bytes, now), (burst, flood), "{bytes:?}");
@@ -80,7 +80,7 @@ fn closed_streams_earn_no_control_frames() {
             frames.on_received(&[&frame(HEADERS, END_HEADERS, 3), received].concat(), now).unwrap();
             frames.on_sent(sent);
             let (count, flood) = count_until_flood(&mut frames, &[&filler[..], &frame(PING, 0, 8)].concat(), now);
-            assert!(count <= CONTROL_BURST && flood == FloodKind::Control, "{count} after {filler:?}");
+            assert!(count <= CONTROL_BURST && flood == FloodReason::Control, "{count} after {filler:?}");
         }
     }
 }
@@ -93,7 +93,7 @@ fn upstream_data_earns_control_frames_until_reset() {
     let unit = [frame(DATA, 0, 1), frame(PING, 0, 8)].concat();
     frames.on_received(&unit.repeat(10_000), now).unwrap();
     frames.on_sent(&frame(RST_STREAM, 0, 4));
-    assert_eq!(count_until_flood(&mut frames, &unit, now), (CONTROL_BURST - 1, FloodKind::Control));
+    assert_eq!(count_until_flood(&mut frames, &unit, now), (CONTROL_BURST - 1, FloodReason::Control));
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn limits_response_headers_per_request() {
     frames.on_sent(&[frame(SETTINGS, 0, 6), frame(HEADERS, 4, 7), frame(HEADERS, 4, 7)].concat());
     assert_eq!(
         count_until_flood(&mut frames, &frame(HEADERS, 4, 3), now),
-        (2 * HEADERS_PER_REQUEST, FloodKind::Headers)
+        (2 * HEADERS_PER_REQUEST, FloodReason::Headers)
     );
 }
 

@@ -13,7 +13,7 @@ use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::client_hello;
-use crate::protocol::client_hello::{ExpectedTls, SniViolation};
+use crate::protocol::client_hello::{ExpectedTls, SniError};
 use crate::proxy::copy;
 use crate::proxy::copy::CopyLimits;
 use crate::proxy::egress::GuestConnection;
@@ -79,25 +79,25 @@ fn expected_tls(permit: &Permit) -> ExpectedTls<'_> {
 }
 
 /// Records the violation, sends the client an error, and closes both sides.
-async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniViolation, record: Record) {
-    let reason = if violation == SniViolation::UnexpectedTls { Reason::AppTlsToWorkload } else { Reason::SniMismatch };
+async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniError, record: Record) {
+    let reason = if violation == SniError::UnexpectedTls { Reason::AppTlsToWorkload } else { Reason::SniMismatch };
     guest.set_close_reason(reason);
     let mut record = record.after_attempt(opening.from_caller > 0);
     record.reject(reason);
     match violation {
-        SniViolation::UnexpectedTls => {}
-        SniViolation::WrongName(name) => {
+        SniError::UnexpectedTls => {}
+        SniError::WrongName(name) => {
             record.set_detail(client_hello::DIFFERENT_SNI);
             record.set_sni(&name);
         }
-        SniViolation::NoName => {
+        SniError::NoName => {
             record.set_detail(client_hello::NO_SNI);
             record.set_fault(
                 "the ClientHello has no server name; send SNI, or add `sni: optional` to the rule".to_owned(),
             );
         }
-        SniViolation::Malformed => record.set_detail(client_hello::MALFORMED),
-        SniViolation::TooLong => record.set_detail(client_hello::TOO_LONG),
+        SniError::Malformed => record.set_detail(client_hello::MALFORMED),
+        SniError::TooLong => record.set_detail(client_hello::TOO_LONG),
     }
     record.set_close_reason(reason);
     tokio::join!(close_with_error(opening.caller.stream, reason, &mut record), opening.callee.stream.abort());

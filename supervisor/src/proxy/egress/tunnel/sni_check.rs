@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::cause::log_cause;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::client_hello::{ExpectedTls, SniTracker, SniViolation};
+use crate::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
 use crate::proxy::copy::{CopyLimits, CopySide};
 use crate::reason::Reason;
 
@@ -32,7 +32,7 @@ pub(super) struct TunnelOpening {
 /// The reason a tunnel ended during its opening phase.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OpeningError {
-    Rejected(SniViolation),
+    Rejected(SniError),
     /// A reset or timeout, which the copy loop would not observe again.
     Closed(Reason),
 }
@@ -87,8 +87,8 @@ impl TunnelOpening {
     }
 }
 
-impl From<SniViolation> for OpeningError {
-    fn from(violation: SniViolation) -> Self {
+impl From<SniError> for OpeningError {
+    fn from(violation: SniError) -> Self {
         Self::Rejected(violation)
     }
 }
