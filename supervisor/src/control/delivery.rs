@@ -26,7 +26,7 @@ pub(super) fn check_update(update: Update, sockets: &AppSockets) -> Update {
 /// Passes `row` through unless it names an app socket that has no valid path on this node.
 ///
 /// # Errors
-/// Returns a [`EndpointError`] if app sockets are disabled or the path is unusable.
+/// Returns an [`EndpointError`] if app sockets are disabled or the path is unusable.
 pub fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
     let spec = row?;
     let Backend::Uds { file } = &spec.guest.backend else { return Ok(spec) };
