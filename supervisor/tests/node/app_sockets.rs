@@ -220,7 +220,7 @@ fn health_check_uses_localhost() {
     let probe = unhealthy.app.requests().remove(0);
     assert!(probe.starts_with("GET /live HTTP/1.1\r\n") && probe.contains("host: localhost\r\n"), "{probe}");
     wait_until("the failed check is reported", || {
-        node.endpoint("u").is_some_and(|endpoint| endpoint.to_string().contains("/live must give 2xx"))
+        node.endpoint("u").is_some_and(|endpoint| endpoint.to_string().contains("/live must return 2xx"))
     });
     assert_eq!(node.stage("u").as_deref(), Some("egress only"));
     drop(unhealthy);

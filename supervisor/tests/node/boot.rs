@@ -70,7 +70,8 @@ fn waits_for_boot_and_preserves_greeting() {
 #[test]
 fn warns_until_guest_first_connects() {
     let node = Node::start();
-    let has_warning = || node.warnings().contains(&format!("({POD_X}): its guest has never called this instance"));
+    let has_warning =
+        || node.warnings().contains(&format!("({POD_X}): the guest has never connected to this instance"));
     // The warning appears after a 30 s grace period.
     wait_until_within(TIMEOUT + Duration::from_secs(60), "the warning appears", has_warning);
     let missing = || node.endpoint("x").unwrap()["lacks"].to_string();

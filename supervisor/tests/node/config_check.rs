@@ -59,7 +59,7 @@ fn check_reports_errors_in_both_files() {
     for expected in [
         "supervisor.toml:3:6: node.id: \"Node 1\" is not a valid name",
         "supervisor.toml:7:2: policy.keys: is missing",
-        "supervisor.toml:9:1: policy.kees: there is no such key (remedy: did you mean keys?)",
+        "supervisor.toml:9:1: policy.kees: unknown key (remedy: did you mean keys?)",
         "endpoints.yaml:2:",
         "endpoints.yaml:4:",
     ] {

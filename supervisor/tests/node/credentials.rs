@@ -213,7 +213,7 @@ fn reloads_rotated_secret_file() {
     // An invalid value raises a warning and leaves the previous value in use.
     write_secret(node.dir.path(), "bearer", "two\r\nX-Evil: 1");
     wait_until("the invalid value is reported", || {
-        node.warnings().contains("credential bearer: the old value stays in force")
+        node.warnings().contains("credential bearer: keeping the previous value")
     });
     assert_eq!(injected_value().1, "Bearer rotated-value");
     std::fs::remove_file(node.dir.path().join("secrets/bearer")).unwrap();

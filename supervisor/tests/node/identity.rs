@@ -248,7 +248,7 @@ const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
         svids::write_file(dir, "b.t.key", svids::issue_for(ca, "b").key_pem().as_bytes());
         svids::write_file(dir, "b.t.crt", svids::issue_for(ca, "b").chain_pem().as_bytes());
     }),
-    ("b.t.key holds no usable private key", |dir, _| {
+    ("b.t.key contains no usable private key", |dir, _| {
         svids::write_file(dir, "b.t.key", b"-----BEGIN PRIVATE KEY-----\nMIG")
     }),
     ("b.t.key has mode 0644", |dir, ca| {

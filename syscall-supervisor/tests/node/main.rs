@@ -2,6 +2,7 @@
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod hostile;
+mod metrics;
 mod test_node;
 
 use nova_proto::syscalls::{ExecFile, ExecTarget, SyscallResponse};
@@ -101,7 +102,7 @@ fn bundle_rollback_keeps_revocations() {
     wait_until("the profile to be revoked", || node.serial("a").is_null());
     node.revoke(1, &unrelated_hash);
     let is_reported =
-        |node: &TestNode| output_text(&node.admin("ready", &[])).contains("its serial is 1, and this node has seen 2");
+        |node: &TestNode| output_text(&node.admin("ready", &[])).contains("its serial is 1, but this node has seen 2");
     wait_until("the rollback to be reported", || is_reported(&node));
     node.restart();
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
