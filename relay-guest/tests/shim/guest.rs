@@ -12,10 +12,10 @@ use crate::common::free_port;
 
 /// Uses only shell builtins, except for `/bin/true`.
 const SCRIPT: &str = "
-    look() { while read -r name value; do echo \"$1 $name $value\"; done < /proc/$2/status; }
-    look own self
+    print_status() { while read -r name value; do echo \"$1 $name $value\"; done < /proc/$2/status; }
+    print_status own self
     read -r others < /proc/$PPID/task/$PPID/children
-    for pid in $others; do [ $pid = $$ ] || look other $pid; done
+    for pid in $others; do [ $pid = $$ ] || print_status other $pid; done
     /bin/true; echo \"program $?\"
     exit 42";
 
@@ -57,8 +57,8 @@ fn init_starts_forwarder_and_filters_app() {
 fn documented_shim_path_cannot_be_shadowed() {
     let docs_dir = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs");
     let read = |name: &str| fs::read_to_string(docs_dir.join(name)).unwrap();
-    let reference = read("operator.md");
-    let (_, section) = reference.split_once("**Guests whose programs nova-init does not start**").unwrap();
+    let reference = read("reference/guest.md");
+    let (_, section) = reference.split_once("### Programs that nova-init does not start").unwrap();
     let command = section.split('`').find(|quoted| quoted.contains("nova-shim exec")).unwrap();
     let args: Vec<&str> = command.split_whitespace().collect();
     let [program, "exec", "--forwarder-uid", user, "--"] = args[..] else { panic!("{command}") };

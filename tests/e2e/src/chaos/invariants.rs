@@ -1,8 +1,8 @@
 //! Cross-checks the clients' journal, the audit logs and the upstreams' records.
 //!
 //! A killed supervisor may lose the records of operations in progress, since records are written on
-//! completion, and of operations that completed within the last flush interval (see "Audit log" in
-//! the operator guide). No other record may be missing.
+//! completion, and of operations that completed within the last flush interval (see
+//! `docs/reference/audit-log.md`). No other record may be missing.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -44,8 +44,8 @@ impl InvariantChecker<'_> {
         for round in &self.journal.rounds {
             match &round.results {
                 Ok(requests) => {
-                    for request in requests.iter().filter(|request| request.is_late) {
-                        let span = TimeSpan { start_ms: request.began_ms, end_ms: request.ended_ms };
+                    for request in requests.iter().filter(|request| request.timed_out) {
+                        let span = TimeSpan { start_ms: request.started_ms, end_ms: request.ended_ms };
                         violations.add(format!("request {} timed out", request.path), span);
                     }
                 }
@@ -209,7 +209,7 @@ fn round_of<'a>(rounds: &HashMap<&str, &'a Round>, path: &str) -> Option<&'a Rou
 fn span_of(rounds: &HashMap<&str, &Round>, path: &str) -> Option<TimeSpan> {
     let round = round_of(rounds, path)?;
     let request = round.results.iter().flatten().find(|request| request.path == path);
-    Some(request.map_or(round.span, |request| TimeSpan { start_ms: request.began_ms, end_ms: request.ended_ms }))
+    Some(request.map_or(round.span, |request| TimeSpan { start_ms: request.started_ms, end_ms: request.ended_ms }))
 }
 
 /// Invariant violations, annotated with the faults injected around the same time.
@@ -263,7 +263,7 @@ mod tests {
             history.record(FaultKind::Kill(0), "killed".to_owned(), || Ok(())).unwrap();
         }
         let request =
-            RequestResult { path: PATH.to_owned(), began_ms: now, ended_ms: now, is_late: false, error: None };
+            RequestResult { path: PATH.to_owned(), started_ms: now, ended_ms: now, timed_out: false, error: None };
         let client = CLIENTS.iter().find(|client| client.name == "app").unwrap();
         let span = TimeSpan { start_ms: now, end_ms: now };
         let round = Round { client, path_prefix: "/v1/orders/app-0-".to_owned(), span, results: Ok(vec![request]) };
