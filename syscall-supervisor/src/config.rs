@@ -1,5 +1,6 @@
 //! Parsing and validation of `syscalls.toml`.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -30,6 +31,8 @@ pub struct Config {
     pub(crate) audit: AuditConfig,
     /// Path of the admin socket.
     pub socket: PathBuf,
+    /// The address of the metrics server, if it is enabled.
+    pub(crate) metrics: Option<SocketAddr>,
     /// Exceptions to the sandbox.
     pub(crate) sandbox: SandboxConfig,
 }
@@ -83,7 +86,16 @@ impl Config {
 
     fn parse(text: &str, path: &Path) -> Result<Self, Report> {
         let document = Document::new(text, path);
-        document.deny_unknown_sections(&["node", "endpoints", "profiles", "guests", "audit", "admin", "sandbox"]);
+        document.deny_unknown_sections(&[
+            "node",
+            "endpoints",
+            "profiles",
+            "guests",
+            "audit",
+            "admin",
+            "metrics",
+            "sandbox",
+        ]);
         let (node, sandbox) = parse_node(&document);
         let mut section = document.section("endpoints");
         let endpoints = section.file("file", "set it to the path of the endpoints file, such as \"endpoints.yaml\"");
@@ -92,6 +104,7 @@ impl Config {
         let guests = parse_guests(&document);
         let audit = parse_audit(&document);
         let socket = config::admin_socket(&document);
+        let metrics = config::metrics_address(&document, 0, &[]);
         document.finish()?;
         let assemble = || {
             let (node, record, hold, run_as) = node?;
@@ -106,6 +119,7 @@ impl Config {
                 guests,
                 audit: audit?,
                 socket: socket?,
+                metrics,
                 sandbox,
             })
         };

@@ -2,14 +2,19 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
+use std::time::Duration;
 
-use nova_daemon::metrics::{MetricsSnapshot, WorkloadCounters};
+use nova_daemon::metrics::{DecisionLatency, MetricsSnapshot, WorkloadCounters};
 
 use crate::event::{self, SyscallOutcome, Verdict};
 
-/// Syscall counts by workload, syscall, verdict and reason.
+/// Counters of syscalls, decisions and rejected connections.
 #[derive(Default)]
-pub(crate) struct SyscallCounters(WorkloadCounters<CounterKey, u64>);
+pub(crate) struct SyscallCounters {
+    syscalls: WorkloadCounters<CounterKey, u64>,
+    rejected_connections: WorkloadCounters<&'static str, u64>,
+    decisions: DecisionLatency,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct CounterKey {
@@ -26,12 +31,34 @@ impl SyscallCounters {
     pub(crate) fn add(&self, workload: &str, (arch, number): (u32, u32), outcome: &SyscallOutcome, count: u64) {
         let is_known = !event::syscall_name(arch, number).starts_with(|first: char| first.is_ascii_digit());
         let (arch, number) = if is_known { (arch, Some(number)) } else { (0, None) };
-        self.0.add(workload, CounterKey { arch, number, verdict: outcome.verdict, reason: outcome.reason }, count);
+        let key = CounterKey { arch, number, verdict: outcome.verdict, reason: outcome.reason };
+        self.syscalls.update(workload, key, |total| *total += count);
+    }
+
+    pub(crate) fn count_rejected_connection(&self, workload: &str, reason: &'static str) {
+        self.rejected_connections.update(workload, reason, |total| *total += 1);
+    }
+
+    pub(crate) fn observe_decision(&self, duration: Duration) {
+        self.decisions.observe(duration);
     }
 
     /// Adds the counters of `workloads` to the metrics snapshot.
     pub(crate) fn collect_metrics(&self, metrics: &mut MetricsSnapshot, workloads: &HashSet<String>) {
-        for (workload, counts) in self.0.sum(|workload| workloads.contains(workload)) {
+        let help = "Time taken to decide a syscall, excluding any wait for approval.";
+        self.decisions.collect_metrics(metrics, "nova_syscall_decision_duration_seconds", help);
+        for (workload, counts) in self.rejected_connections.sum(|workload| workloads.contains(workload)) {
+            for (reason, count) in counts {
+                let labels: [(&str, &dyn Display); 2] = [("workload", &workload), ("reason", &reason)];
+                metrics.counter(
+                    "nova_syscall_rejected_connections_total",
+                    "Rejected guest connections.",
+                    &labels,
+                    count,
+                );
+            }
+        }
+        for (workload, counts) in self.syscalls.sum(|workload| workloads.contains(workload)) {
             let mut by_name: HashMap<(String, &str, &str), u64> = HashMap::new();
             for (CounterKey { arch, number, verdict, reason }, count) in counts {
                 let call = number.map_or_else(|| "other".to_owned(), |number| event::syscall_name(arch, number));

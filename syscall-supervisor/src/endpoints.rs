@@ -1,5 +1,7 @@
 //! Reads this node's endpoints from the file written by the node agent.
 
+use std::collections::HashSet;
+use std::net::IpAddr;
 use std::path::Path;
 
 use nova_daemon::{file_watch, report};
@@ -44,15 +46,25 @@ pub(crate) struct Endpoint {
     pub(crate) guest: Guest,
 }
 
-/// Returns the endpoints of `node`, along with an error for each entry that cannot be served.
+/// The contents of the endpoints file.
+pub(crate) struct EndpointsFile {
+    pub(crate) endpoints: Vec<Endpoint>,
+    /// An error for each entry that cannot be served.
+    pub(crate) errors: Vec<EndpointsError>,
+    /// The addresses of all entries, including those that this daemon does not serve.
+    pub(crate) addresses: HashSet<IpAddr>,
+}
+
+/// Reads the endpoints of `node`.
 ///
 /// # Errors
 /// Fails if the file as a whole cannot be read or parsed.
-pub(crate) fn read(path: &Path, node: &str) -> Result<(Vec<Endpoint>, Vec<EndpointsError>), EndpointsError> {
+pub(crate) fn read(path: &Path, node: &str) -> Result<EndpointsFile, EndpointsError> {
     let bytes = file_watch::read(path, MAX_FILE_BYTES)?;
     let name = path.display().to_string();
     let table = report::decode_utf8(&name, &bytes).and_then(|text| nova_model::parse(&name, text));
     let placements = table?.endpoints.into_iter();
+    let addresses = placements.as_slice().iter().flat_map(|placement| placement.endpoint.ips()).collect();
     let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
     // An app without a guest has no shim to forward its syscalls.
     let has_guest = |placement: &Placement| !matches!(placement.backend, Some(Backend::Uds { .. }));
@@ -64,7 +76,7 @@ pub(crate) fn read(path: &Path, node: &str) -> Result<(Vec<Endpoint>, Vec<Endpoi
             Err(error) => errors.push(error),
         }
     }
-    Ok((endpoints, errors))
+    Ok(EndpointsFile { endpoints, errors, addresses })
 }
 
 fn to_endpoint(file: &str, placement: Placement) -> Result<Endpoint, EndpointsError> {

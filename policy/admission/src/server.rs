@@ -164,7 +164,7 @@ impl Webhook {
         match (request.method(), request.uri().path()) {
             (&Method::POST, PATH) => self.review(request.into_body()).await,
             (&Method::GET, "/ready") => text(StatusCode::OK, "ready"),
-            (&Method::GET, "/metrics") => text(StatusCode::OK, self.collect_metrics().to_string()),
+            (&Method::GET, "/metrics") => text(StatusCode::OK, self.collect_metrics().encode()),
             _ => text(StatusCode::NOT_FOUND, format!("POST an AdmissionReview to {PATH}")),
         }
     }
@@ -183,7 +183,7 @@ impl Webhook {
         let verdict = match evaluation.await {
             Ok(Ok(verdict)) => verdict,
             Ok(Err(problem)) => {
-                tracing::warn!(?problem, "failed to evaluate a review");
+                tracing::warn!(error = ?problem, "failed to evaluate a review");
                 return text(StatusCode::BAD_REQUEST, problem);
             }
             Err(_) => return text(StatusCode::REQUEST_TIMEOUT, "the review took too long"),

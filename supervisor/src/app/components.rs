@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use nova_daemon::component::Component;
-use nova_daemon::metrics::MetricsSnapshot;
+use nova_daemon::metrics::{MetricsServer, MetricsSnapshot};
 
 use super::ca_expiry::PodCaExpiryMonitor;
 use super::identities::SvidMonitor;
@@ -18,6 +18,7 @@ use crate::audit::AuditSink;
 use crate::config::{Config, Mode};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentityConfig;
+use crate::proxy::accept::Workers;
 use crate::tls::web_roots_warning;
 
 pub(super) fn all(
@@ -44,6 +45,18 @@ pub(super) fn all(
     components.push(Arc::new(PodCaExpiryMonitor::new(&shared.inputs.pod_cas, &shared.endpoints)));
     components.push(Arc::clone(&shared.endpoints) as _);
     components
+}
+
+pub(super) fn metrics_server(config: &Config, shared: &SharedState, workers: &Workers) -> Option<Arc<MetricsServer>> {
+    let (endpoints, subnets, workers) =
+        (Arc::clone(&shared.endpoints), config.routes.subnets().to_vec(), workers.clone());
+    // The subnets also cover the workloads of dedicated instances, which are not in this table.
+    let is_workload = move |ip| endpoints.load().by_ip(ip).is_some() || subnets.iter().any(|net| net.contains(&ip));
+    let is_alive = move || {
+        let workers = workers.clone();
+        async move { workers.are_alive().await }
+    };
+    Some(MetricsServer::new(config.metrics?, is_workload, is_alive))
 }
 
 /// Metrics of completed calls, limited to the workloads that are currently on this node.

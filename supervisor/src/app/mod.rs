@@ -199,7 +199,12 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let pressure = Arc::new(workers.pressure().clone());
     let running: [Arc<dyn Component>; 6] =
         [Arc::clone(&feed) as _, pressure, unknown_cids, routes, Arc::clone(&stopping) as _, Arc::new(confinement)];
+    let metrics = components::metrics_server(config, &shared, &workers);
+    let running = running.into_iter().chain(metrics.clone().map(|server| server as _));
     let components = ComponentRegistry::new(components::all(config, &shared, running));
+    if let Some(server) = metrics {
+        tokio::spawn(server.run(Arc::clone(&components)));
+    }
     tokio::spawn(Arc::clone(&components).watch());
     let admin_state = build_admin_state(config, &shared, feed, components);
     let startup_timer = tokio::spawn(startup_time::log_time_to_serving(started, Arc::clone(&shared.endpoints)));

@@ -2,17 +2,30 @@
 
 use std::fmt::Display;
 use std::ops::AddAssign;
+use std::sync::Arc;
+use std::time::Duration;
 
-use nova_daemon::metrics::{MetricsSnapshot, WorkloadCounters};
+use nova_daemon::metrics::{Buckets, DecisionLatency, Histogram, MetricsSnapshot, WorkloadCounters};
 use nova_engine::input::Direction;
 
 use super::event::{AuditEvent, RecordKind, Verdict};
 use crate::limits::memory;
 use crate::reason::Reason;
 
-/// Per-workload counters of completed records.
+/// From a call to a local app to a slow download.
+const REQUEST_BUCKETS: Buckets = Buckets([
+    1_000, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000, 10_000_000, 60_000_000,
+]);
+
+/// Counters of decisions and completed records. Their memory is not charged to the connection that
+/// happens to update them first.
 #[derive(Default)]
-pub(super) struct TrafficCounters(WorkloadCounters<CounterKey, Totals>);
+pub(super) struct TrafficCounters {
+    records: WorkloadCounters<CounterKey, Totals>,
+    /// Separate from `records`, so that allowed calls do not pay for hashing the rule.
+    denials: WorkloadCounters<(CounterKey, Arc<str>), u64>,
+    decisions: DecisionLatency,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct CounterKey {
@@ -22,33 +35,53 @@ struct CounterKey {
     reason: Reason,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Totals {
     records: u64,
     bytes_in: u64,
     bytes_out: u64,
+    request_latency: Histogram,
 }
 
-impl AddAssign for Totals {
-    fn add_assign(&mut self, other: Self) {
+impl AddAssign<&Self> for Totals {
+    fn add_assign(&mut self, other: &Self) {
         self.records += other.records;
         self.bytes_in += other.bytes_in;
         self.bytes_out += other.bytes_out;
+        self.request_latency += &other.request_latency;
     }
 }
 
 impl TrafficCounters {
     pub(super) fn count(&self, event: &AuditEvent) {
-        let key =
-            CounterKey { kind: event.kind, direction: event.direction, verdict: event.verdict, reason: event.reason };
-        let totals = Totals { records: 1, bytes_in: event.bytes_in, bytes_out: event.bytes_out };
-        // The counters' memory belongs to the thread, not to the connection.
-        memory::uncharged(|| self.0.add(event.endpoint.workload.id.as_str(), key, totals));
+        let AuditEvent { kind, direction, verdict, reason, .. } = *event;
+        let (workload, key) = (event.endpoint.workload.id.as_str(), CounterKey { kind, direction, verdict, reason });
+        // Denials are throttled on purpose, and pings have no method.
+        let is_timed = kind == RecordKind::Request && verdict != Verdict::Deny && !event.method.is_empty();
+        memory::uncharged(|| {
+            self.records.update(workload, key, |totals| {
+                totals.records += 1;
+                totals.bytes_in += event.bytes_in;
+                totals.bytes_out += event.bytes_out;
+                if is_timed {
+                    totals.request_latency.observe(&REQUEST_BUCKETS, Duration::from_micros(event.duration_us));
+                }
+            });
+            if matches!(verdict, Verdict::Deny | Verdict::WouldDeny) {
+                // The kind is not a label of this metric.
+                let key = CounterKey { kind: RecordKind::Request, ..key };
+                self.denials.update(workload, (key, Arc::clone(&event.rule)), |count| *count += 1);
+            }
+        });
+    }
+
+    pub(super) fn observe_decision(&self, duration: Duration) {
+        memory::uncharged(|| self.decisions.observe(duration));
     }
 
     /// Adds the counters of the workloads for which `is_known` holds to `snapshot`.
     pub(super) fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
-        for (workload, counts) in self.0.sum(is_known) {
+        for (workload, counts) in self.records.sum(&is_known) {
             for (key, totals) in &counts {
                 let Some((name, help)) = metric_family(key.kind) else { continue };
                 let (direction, verdict, reason) = (key.direction.as_str(), key.verdict.as_str(), key.reason.as_str());
@@ -58,21 +91,39 @@ impl TrafficCounters {
             }
             for direction in [Direction::Ingress, Direction::Egress] {
                 let mut combined = Totals::default();
-                counts.iter().filter(|(key, _)| key.direction == direction).for_each(|(_, totals)| combined += *totals);
-                let labels: [(&str, &dyn Display); 2] = [("workload", &workload), ("direction", &direction.as_str())];
+                counts.iter().filter(|(key, _)| key.direction == direction).for_each(|(_, totals)| combined += totals);
+                combined.measure(snapshot, &[("workload", &workload), ("direction", &direction.as_str())]);
+            }
+        }
+        for (workload, counts) in self.denials.sum(&is_known) {
+            for ((key, rule), count) in counts {
+                let labels: [(&str, &dyn Display); 5] = [
+                    ("workload", &workload),
+                    ("direction", &key.direction.as_str()),
+                    ("verdict", &key.verdict.as_str()),
+                    ("reason", &key.reason.as_str()),
+                    ("rule", &rule),
+                ];
                 snapshot.counter(
-                    "nova_bytes_from_callers_total",
-                    "Payload bytes received from callers.",
+                    "nova_denials_total",
+                    "Denials, including those of rules in audit mode.",
                     &labels,
-                    combined.bytes_in,
-                );
-                snapshot.counter(
-                    "nova_bytes_to_callers_total",
-                    "Payload bytes sent to callers.",
-                    &labels,
-                    combined.bytes_out,
+                    count,
                 );
             }
+        }
+        let help = "Time taken by policy decisions, including cached ones.";
+        self.decisions.collect_metrics(snapshot, "nova_decision_duration_seconds", help);
+    }
+}
+
+impl Totals {
+    fn measure(&self, snapshot: &mut MetricsSnapshot, labels: &[(&str, &dyn Display)]) {
+        snapshot.counter("nova_received_bytes_total", "Payload bytes received from callers.", labels, self.bytes_in);
+        snapshot.counter("nova_sent_bytes_total", "Payload bytes sent to callers.", labels, self.bytes_out);
+        if self.request_latency.count() > 0 {
+            let help = "Time from the head of an allowed HTTP request to the end of its response.";
+            snapshot.histogram("nova_request_duration_seconds", help, labels, &REQUEST_BUCKETS, &self.request_latency);
         }
     }
 }

@@ -163,6 +163,11 @@ impl AuditSink {
         self.counters.count(event);
     }
 
+    /// Records the time taken by a policy decision.
+    pub fn observe_decision(&self, duration: Duration) {
+        self.counters.observe_decision(duration);
+    }
+
     /// Adds the metrics of the workloads for which `is_known` holds to `snapshot`.
     pub fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
         self.counters.measure(snapshot, is_known);

@@ -7,6 +7,7 @@ mod credential;
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::time::Instant;
 
 use nova_engine::data::{CredentialForm, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
@@ -201,7 +202,9 @@ impl Decider {
             return Err(Reason::AuditUnavailable);
         }
         let input = attach_features(input, &self.features);
+        let started = Instant::now();
         let (input, decision) = self.evaluate_cached(&policy, record.pod_uid().as_str(), input);
+        self.audit.observe_decision(started.elapsed());
         record.set_decision(&policy, &input, &decision);
         let reason = to_reason(decision.reason);
         let verdict = match (decision.allow, decision.would_deny) {

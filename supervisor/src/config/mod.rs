@@ -53,6 +53,8 @@ pub struct Config {
     pub audit: AuditConfig,
     /// Path of the admin socket.
     pub admin_socket: PathBuf,
+    /// The address of this instance's metrics server, if it is enabled.
+    pub metrics: Option<SocketAddr>,
     /// Exceptions to the sandbox.
     pub sandbox: SandboxConfig,
     /// The private directory in which the instances of a node coordinate.
@@ -274,6 +276,16 @@ pub enum RouteConfig {
     },
     /// No routes are needed, because the addresses are already local (loopback).
     None,
+}
+
+impl RouteConfig {
+    /// Returns the subnets reserved for workloads, which are known only for managed routes.
+    pub fn subnets(&self) -> &[IpNet] {
+        match self {
+            Self::Managed { subnets } => subnets,
+            Self::External | Self::None => &[],
+        }
+    }
 }
 
 /// The `[resolver]` section.

@@ -2,6 +2,7 @@
 
 mod admission;
 pub mod bandwidth;
+mod handshake_stats;
 pub mod port;
 pub mod quota;
 pub mod rejections;
@@ -19,6 +20,7 @@ use nova_daemon::token_bucket::TokenBucket;
 pub use nova_model::Endpoint as EndpointSpec;
 use tokio::sync::{Semaphore, watch};
 
+pub use self::handshake_stats::{HandshakeKind, HandshakeStats, InFlightHandshake};
 use crate::identity::PodCaCell;
 use crate::limits::arrival::AcceptLimiter;
 pub use crate::limits::arrival::AcceptPermit;
@@ -76,6 +78,7 @@ pub struct Endpoint {
     from_guest: TokenBucket,
     /// Memory held by the endpoint's connections, by source.
     pub memory: Arc<EndpointMemory>,
+    pub handshake_stats: HandshakeStats,
     /// The endpoint's DNS cache.
     pub dns_cache: DnsCache,
     /// Circuit breakers for the destinations that the endpoint dials.
@@ -112,6 +115,8 @@ pub struct EndpointStatus {
     pub message: String,
     /// Whether the status needs an operator's attention.
     pub needs_attention: bool,
+    /// Whether the app passes its health checks and the policy contains the workload.
+    pub is_healthy: bool,
 }
 
 impl Endpoint {
@@ -139,6 +144,7 @@ impl Endpoint {
             to_guest: TokenBucket::default(),
             from_guest: TokenBucket::default(),
             memory: EndpointMemory::new(budget.memory()),
+            handshake_stats: HandshakeStats::default(),
             dns_cache: DnsCache::default(),
             circuit_breakers: CircuitBreakers::default(),
             buffered_bodies: Arc::new(Semaphore::new(MAX_BUFFERED_BODIES)),

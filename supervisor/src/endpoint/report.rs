@@ -28,8 +28,7 @@ impl Component for EndpointTable {
             warnings.push(format!("{omitted} more endpoints have warnings; run `endpoints` to list them all"));
         }
         warnings.extend(self.rejections().source_error());
-        let rejected =
-            self.rejections().list().iter().filter(|rejection| rejection.phase == EndpointRejection::REJECTED).count();
+        let rejected = self.rejected_count();
         if rejected > 0 {
             warnings.push(format!("rejected endpoints: {rejected}; run `endpoints` for the reasons"));
         }
@@ -46,7 +45,23 @@ impl Component for EndpointTable {
             if let Some(ttl) = endpoint.svid.ttl_secs(SystemTime::now()) {
                 metrics.gauge("nova_svid_ttl_seconds", "Seconds until the SVID expires.", &labels, ttl);
             }
+            endpoint.handshake_stats.collect_metrics(metrics, labels);
+            let status = endpoint.status.load_full();
+            let is_healthy = status.as_ref().is_some_and(|status| status.is_healthy);
+            metrics.gauge("nova_endpoint_healthy", "Whether the endpoint is healthy.", &labels, is_healthy.into());
+            if let Some(status) = status {
+                let labels = [labels[0], labels[1], ("phase", &status.phase), ("reason", &status.reason)];
+                metrics.gauge("nova_endpoint_status", "The current phase of the endpoint. Always 1.", &labels, 1);
+            }
         }
+        let help = "Endpoints whose latest update was rejected.";
+        metrics.gauge("nova_endpoints_rejected", help, &[], self.rejected_count() as u64);
+    }
+}
+
+impl EndpointTable {
+    fn rejected_count(&self) -> usize {
+        self.rejections().list().iter().filter(|rejection| rejection.phase == EndpointRejection::REJECTED).count()
     }
 }
 

@@ -7,6 +7,7 @@ mod guest;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -21,7 +22,7 @@ use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use nova_model::Backend;
 use nova_proto::ids::{PodUid, WorkloadId};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
 pub(crate) use self::guest::GuestHandler;
@@ -30,7 +31,7 @@ use crate::counters::SyscallCounters;
 use crate::decider;
 use crate::decider::{SyscallDecider, reason};
 use crate::denials::DenialTotals;
-use crate::endpoints::{self, Endpoint};
+use crate::endpoints::{self, Endpoint, EndpointsFile};
 use crate::journal::Journal;
 
 /// Maximum connections per guest queued for the hello. Further ones stay in the listen backlog, or
@@ -64,6 +65,8 @@ pub(crate) struct GuestRegistry {
     /// Denials from guests that have been removed.
     past_denials: PastDenials,
     unknown_guests: UnknownGuests,
+    /// `None` until the endpoints file has been read.
+    workload_addresses: watch::Sender<Option<HashSet<IpAddr>>>,
 }
 
 type PastDenials = Arc<Mutex<DenialTotals>>;
@@ -102,7 +105,28 @@ impl GuestRegistry {
         let (decider, counters) = (Arc::clone(decider), Arc::default());
         let (config, log, pressure) = (config.clone(), log.clone(), pressure.clone());
         let (listeners, past_denials, unknown_guests) = (Mutex::default(), Arc::default(), UnknownGuests::default());
-        Arc::new(Self { config, decider, log, counters, pressure, listeners, past_denials, unknown_guests })
+        Arc::new(Self {
+            config,
+            decider,
+            log,
+            counters,
+            pressure,
+            listeners,
+            past_denials,
+            unknown_guests,
+            workload_addresses: watch::Sender::new(None),
+        })
+    }
+
+    /// Returns whether the endpoints file assigns `ip` to a workload.
+    pub(crate) fn is_workload_address(&self, ip: IpAddr) -> bool {
+        self.workload_addresses.borrow().as_ref().is_some_and(|addresses| addresses.contains(&ip))
+    }
+
+    /// Resolves once the endpoints file has been read.
+    pub(crate) async fn until_loaded(&self) {
+        // The sender lives as long as this registry.
+        let _ = self.workload_addresses.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Returns the current guests, sorted by pod UID.
@@ -278,7 +302,9 @@ impl Component for GuestRegistry {
     }
 
     fn reload(&self) -> Result<(), BoxError> {
-        let (endpoints, invalid) = endpoints::read(&self.config.endpoints, &self.config.node)?;
+        let EndpointsFile { endpoints, errors: invalid, addresses } =
+            endpoints::read(&self.config.endpoints, &self.config.node)?;
+        self.workload_addresses.send_replace(Some(addresses));
         let unbound = self.reconcile(endpoints).into_iter().map(BoxError::from);
         Ok(MultiError::check(invalid.into_iter().map(BoxError::from).chain(unbound))?)
     }

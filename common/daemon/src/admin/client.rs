@@ -4,12 +4,11 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::discover;
 use super::query::{InstanceResponse, QueryResults};
-use crate::metrics::MetricsSnapshot;
 use crate::terminal::{self, CliError, cell};
 
 /// Options for querying a running daemon.
@@ -70,37 +69,34 @@ impl AdminClient {
     /// Queries all instances for metrics and prints them merged, with the instance name in the
     /// `supervisor` label.
     ///
-    /// An unresponsive instance is reported as a metric and the exit code stays 0, so that a
-    /// scraper still collects the others.
+    /// An unresponsive instance is reported in `nova_instance_up` and the exit code stays 0, so
+    /// that a scraper still collects the others.
     ///
     /// # Errors
     /// Fails if no instance responds successfully or stdout is closed.
+    #[cfg(feature = "metrics")]
     pub fn metrics(&self, request: &impl Serialize) -> Result<ExitCode, CliError> {
-        let mut unresponsive = discover::sockets(&self.socket);
-        let mut results = QueryResults::collect(&unresponsive, request)?;
+        let sockets = discover::sockets(&self.socket);
+        let mut results = QueryResults::collect(&sockets, request)?;
         if self.json {
             return self.print(results, |response| Ok(response.to_string()));
         }
-        let (mut merged, mut has_any) = (MetricsSnapshot::default(), false);
-        for response in std::mem::take(&mut results.responses) {
-            match MetricsSnapshot::deserialize(&response.value) {
+        let (mut merged, mut up) = (crate::metrics::MetricsSnapshot::default(), Vec::new());
+        for response in &results.responses {
+            match serde::Deserialize::deserialize(&response.value) {
                 Ok(snapshot) => {
-                    has_any = true;
-                    unresponsive.retain(|socket| *socket != response.socket);
+                    up.push(&response.socket);
                     merged.merge(snapshot, response.instance.as_deref().map(|name| ("supervisor", name)));
                 }
-                Err(error) => results.errors.push(version_mismatch(&response, &error)),
+                Err(error) => results.errors.push(version_mismatch(response, &error)),
             }
         }
-        for socket in &unresponsive {
-            merged.gauge(
-                "nova_instance_silent",
-                "Instances that did not respond.",
-                &[("supervisor", &socket.display())],
-                1,
-            );
+        for socket in &sockets {
+            // Labeled by socket, because the name of an unresponsive instance is unknown.
+            let help = "Whether the instance responded on its admin socket.";
+            merged.gauge("nova_instance_up", help, &[("socket", &socket.display())], up.contains(&socket).into());
         }
-        finish(has_any.then(|| merged.to_string()), results.errors).map(|_| ExitCode::SUCCESS)
+        finish((!up.is_empty()).then(|| merged.encode()), results.errors).map(|_| ExitCode::SUCCESS)
     }
 
     fn query(&self, request: &impl Serialize) -> Result<QueryResults, CliError> {

@@ -1,6 +1,9 @@
 //! Configuration keys shared by all daemons.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
+
+use ipnet::IpNet;
 
 use super::{Document, Section, value};
 
@@ -50,6 +53,24 @@ pub fn admin_socket(document: &Document<'_>) -> Option<PathBuf> {
     let socket = path.and_then(|path| section.check_socket_path("socket", path));
     section.finish();
     socket
+}
+
+/// Reads `[metrics] listen`, and adds `slot` to its port so that the instances of a node can share
+/// the setting. Returns `None` if the section is absent.
+pub fn metrics_address(document: &Document<'_>, slot: u8, workload_subnets: &[IpNet]) -> Option<SocketAddr> {
+    let mut section = document.optional_section("metrics");
+    let remedy = "use an address of the node itself, such as \"127.0.0.1:9464\"";
+    let address = section.is_present().then(|| section.required("listen", value::listen_address, remedy)).flatten();
+    if let Some(ip) = address.map(|address| address.ip()) {
+        // A wildcard would match every workload address, including those of other instances.
+        if ip.is_unspecified() {
+            section.reject("listen", "is a wildcard, which includes workload addresses", remedy);
+        } else if let Some(subnet) = workload_subnets.iter().find(|subnet| subnet.contains(&ip)) {
+            section.reject("listen", format!("is in the workload subnet {subnet}"), remedy);
+        }
+    }
+    section.finish();
+    address.map(|address| SocketAddr::new(address.ip(), address.port().saturating_add(slot.into())))
 }
 
 /// Reads `[audit] file`, the path of the audit log.

@@ -78,6 +78,7 @@ impl StatusReporter {
             reason: reason.as_str(),
             message: message.to_owned(),
             needs_attention: reason.needs_attention(),
+            is_healthy: matches!(phase, Phase::Healthy | Phase::Serving),
         };
         self.endpoint.status.store(Some(Arc::new(admin_status)));
         self.statuses.push(status);

@@ -62,7 +62,7 @@ fn commands_query_all_instances() {
 
     let metrics = lossy_string(&run_admin(&node, &["metrics"]).stdout);
     assert_eq!(metrics.matches("# TYPE nova_requests_total counter\n").count(), 1, "{metrics}");
-    let mut samples = metrics.lines().filter(|line| !line.starts_with('#'));
+    let mut samples = metrics.lines().filter(|line| !line.starts_with('#') && !line.starts_with("nova_instance_up{"));
     assert!(samples.all(|line| line.contains("supervisor=\"a\"") != line.contains("supervisor=\"b\"")), "{metrics}");
 
     second.kill();
@@ -73,7 +73,7 @@ fn commands_query_all_instances() {
         let output = run_admin(&node, &[command]);
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         let stdout = lossy_string(&output.stdout);
-        assert!(stdout.contains(expected) && stdout.contains("nova_instance_silent{") == (code == 0), "{output:?}");
+        assert!(stdout.contains(expected) && stdout.contains("b/admin.sock\"} 0\n") == (code == 0), "{output:?}");
         let stderr = lossy_string(&output.stderr);
         assert!(stderr.contains("b/admin.sock") && stderr.contains("check that the daemon is running"), "{stderr}");
     }
