@@ -21,7 +21,7 @@ pub fn clients_dir() -> PathBuf {
 
 /// Returns the directory of the SPIRE configuration files.
 pub(crate) fn spire_config_dir() -> PathBuf {
-    clients_dir().with_file_name("spire")
+    clients_dir().with_file_name("e2e").join("spire")
 }
 
 /// Returns Cargo's output directory for the current profile. Test binaries are in its `deps`
