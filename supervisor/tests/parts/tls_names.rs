@@ -314,7 +314,7 @@ async fn fails_closed_after_crl_grace_period() {
     let within_grace = || with_crls(&own, &partner, std::slice::from_ref(&crl), DAY);
     assert_eq!(authenticate(&own, within_grace(), revoked).await, Err(HandshakeError::PeerRevoked));
     assert!(authenticate(&own, within_grace(), valid).await.is_ok());
-    assert!(within_grace().crls().warnings(SystemTime::now())[0].contains("has expired, it is still used"));
+    assert!(within_grace().crls().warnings(SystemTime::now())[0].contains("has expired, but is still used"));
     let past_grace = with_crls(&own, &partner, &[crl], Duration::from_secs(1));
     assert!(past_grace.crls().warnings(SystemTime::now())[0].contains("rejected"));
     assert_eq!(authenticate(&own, past_grace, late).await, Err(HandshakeError::RevocationUnknown));

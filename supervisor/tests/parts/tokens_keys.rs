@@ -217,7 +217,7 @@ fn uses_cached_keys_until_max_age() {
     let fixture = Fixture::with_timing("127.0.0.1", server.port, &loopback_guard(), refresh, max_age);
     wait_until("the initial keys", || fixture.verify(&key).is_none());
     server.set_handler(|stream| respond(stream, "500 Internal Server Error", "", "sorry"));
-    wait_until("the fetch failure warning", || fixture.warning().contains("keeping the previous keys"));
+    wait_until("the fetch failure warning", || fixture.warning().contains("using the previous keys"));
     assert_eq!(fixture.verify(&key), None);
     wait_until("the keys to become stale", || fixture.verify(&key) == Some(TokenError::KeysUnavailable));
     assert!(fixture.warning().contains("stale, so its tokens are rejected"), "{}", fixture.warning());
