@@ -2,15 +2,16 @@ package nova.authz
 
 import rego.v1
 
-# The one policy of every node. It is static: rules are data, compiled by `nova-policy`.
+# The authorization policy for every node. It never changes: `nova-policy` compiles rules into data.
 #
-# Only indexed lookups by (workload, peer), prefix and segment compares: engines disagree on globs and regular
-# expressions. No negation of rules and no default but deny: an error inside a rule makes it undefined, and undefined
-# must never grant anything. `decision` is always an object.
+# It uses only indexed lookups by (workload, peer) and prefix and segment comparisons, because
+# engines disagree on globs and regular expressions. Rules are never negated and the only default is
+# deny: an error makes a rule undefined, and undefined must never grant access. `decision` is always
+# an object.
 
 default decision := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": "no_grant"}
 
-# ---- candidates: the rules of this (workload, peer) pair, whatever the request says
+# ---- Candidates: the rules for this (workload, peer) pair, regardless of the request
 
 candidates contains rule if {
 	input.direction == "egress"
@@ -34,7 +35,7 @@ candidates contains rule if {
 	some rule in entry.rules
 }
 
-# ICMP has no port; the list is one of its own, so no rule for bytes can ever stand for it.
+# ICMP has no port and uses a separate list, so a TCP rule can never allow it.
 candidates contains rule if {
 	input.direction == "egress"
 	destination_is_address
@@ -44,7 +45,7 @@ candidates contains rule if {
 	rule.icmp.types[input.icmp]
 }
 
-# A peer of our own trust domain: its SPIFFE ID counts only when our own trust bundle verified it.
+# A local SPIFFE ID matches only if the local trust bundle verified the peer.
 candidates contains rule if {
 	input.direction == "ingress"
 	input.peer_ca in {"", "spiffe"}
@@ -52,7 +53,8 @@ candidates contains rule if {
 	source_ok(rule)
 }
 
-# A peer of an external CA: looked up under that CA alone, so no CA can speak for another one or for us.
+# External peers are looked up under their own CA, so a CA cannot assert the identities of another
+# CA or of the local trust domain.
 candidates contains rule if {
 	input.direction == "ingress"
 	some rule in data.nova.ingress[input.target][input.port].external[input.peer_ca].exact[input.peer]
@@ -96,7 +98,7 @@ candidates contains rule if {
 	some rule in entry.rules
 }
 
-# Tokens come with requests: before the first one, whoever comes from the right place may connect and bring one.
+# Tokens arrive with requests, so any client from an allowed source address may connect.
 candidates contains rule if {
 	input.direction == "ingress"
 	input.phase == "connect"
@@ -123,35 +125,36 @@ subject_ok(rule) if object.get(rule.jwt, "subject", "") == ""
 subject_ok(rule) if rule.jwt.subject == input.jwt.subject
 
 claims_ok(rule) if {
-	agreeing := {name | some name, wanted in rule.jwt.claims; some value in input.jwt.claims[name]; wanted[value]}
-	count(agreeing) == count(rule.jwt.claims)
+	satisfied := {name | some name, allowed in rule.jwt.claims; some value in input.jwt.claims[name]; allowed[value]}
+	count(satisfied) == count(rule.jwt.claims)
 }
 
 destination := concat(":", [input.dest_host, format_int(input.dest_port, 10)])
 
-# Hosts are canonical (see `host.rs`): a name never has ':' and never consists of digits and dots alone.
+# Hosts are canonical: a DNS name never contains ':' and never consists of only digits and dots.
 destination_is_address if contains(input.dest_host, ":")
 
 destination_is_address if trim(input.dest_host, "0123456789.") == ""
 
-# ---- what the request says
+# ---- Request matching
 
 l7_ok(rule) if {
 	rule.l4 == true
-	accepts(rule)
+	options_ok(rule)
 }
 
 l7_ok(rule) if {
 	method_ok(rule)
 	path_ok(rule, input.path, segments)
 	upgrade_ok(rule)
-	accepts(rule)
+	options_ok(rule)
 	readings_ok(rule)
 }
 
-# What servers read in two ways in the path, as the options of rules that accept it: an escaped slash, which a canonical path
-# spells in this one way, and what the input lists with its other readings. A rule that does not say so matches no such path.
-ambiguous := array.concat(
+# The rule options required by this path's ambiguities: an encoded slash, which is always "%2F" in a
+# canonical path, and each kind of alternative interpretation in `input.readings`. A rule matches
+# only if it enables all of them.
+required_options := array.concat(
 	array.concat(
 		["literal_paths" | input.readings.literal_paths],
 		["encoded_slash" | path := input.path; contains(path, "%2F")],
@@ -159,12 +162,12 @@ ambiguous := array.concat(
 	[option | some option in ["encoded_percent", "empty_segments"]; input.readings[option]],
 )
 
-accepts(_) if count(ambiguous) == 0
+options_ok(_) if count(required_options) == 0
 
-accepts(rule) if {
-	count(ambiguous) > 0
-	agreeing := [option | some option in ambiguous; rule[option] == true]
-	count(agreeing) == count(ambiguous)
+options_ok(rule) if {
+	count(required_options) > 0
+	satisfied := [option | some option in required_options; rule[option] == true]
+	count(satisfied) == count(required_options)
 }
 
 readings := [path | some paths in input.readings; some path in paths]
@@ -173,8 +176,8 @@ readings_ok(_) if count(readings) == 0
 
 readings_ok(rule) if {
 	count(readings) > 0
-	agreeing := [path | some path in readings; path_ok(rule, path, parts(path))]
-	count(agreeing) == count(readings)
+	satisfied := [path | some path in readings; path_ok(rule, path, split_path(path))]
+	count(satisfied) == count(readings)
 }
 
 upgrade_ok(_) if object.get(input, "upgrade", "") == ""
@@ -197,65 +200,68 @@ path_ok(rule, path, _) if {
 	startswith(path, prefix)
 }
 
-path_ok(rule, _, names) if {
+path_ok(rule, _, path_segments) if {
 	some pattern in rule.segs
-	count(names) == count(pattern)
-	segments_ok(pattern, names)
+	count(path_segments) == count(pattern)
+	segments_ok(pattern, path_segments)
 }
 
-path_ok(rule, _, names) if {
+path_ok(rule, _, path_segments) if {
 	some pattern in rule.segs_prefix
-	count(names) > count(pattern)
-	segments_ok(pattern, names)
+	count(path_segments) > count(pattern)
+	segments_ok(pattern, path_segments)
 }
 
-segments := parts(input.path)
+segments := split_path(input.path)
 
-parts(path) := split(trim_prefix(path, "/"), "/") if startswith(path, "/")
+split_path(path) := split(trim_prefix(path, "/"), "/") if startswith(path, "/")
 
-# The target `*` is no path: only a rule that lists it matches it.
-parts("*") := []
+# The request target `*` has no segments, so it matches only a rule that lists it exactly.
+split_path("*") := []
 
-# No `every`: with a function that fails inside, the regorus 0.14.1 machine lets it pass (the interpreter does not).
-segments_ok(pattern, names) if {
-	# It follows from the rest, and ends most patterns without a call for each of their segments.
-	count([i | some i, want in pattern; want != "*"; want != names[i]]) == 0
-	agreeing := [i | some i, want in pattern; segment_ok(want, names[i])]
-	count(agreeing) == count(pattern)
+# Avoids `every`: the regorus 0.14.1 VM treats a function that fails inside it as a success, unlike
+# the interpreter.
+segments_ok(pattern, path_segments) if {
+	# Redundant fast path that rejects most patterns without a function call per segment.
+	count([i | some i, expected in pattern; expected != "*"; expected != path_segments[i]]) == 0
+	satisfied := [i | some i, expected in pattern; segment_ok(expected, path_segments[i])]
+	count(satisfied) == count(pattern)
 }
 
-segment_ok(want, got) if want == got
+segment_ok(expected, actual) if expected == actual
 
-# '*' never covers parameters: servers disagree on whether they belong to the segment.
-segment_ok("*", got) if {
-	got != ""
-	contains(got, ";") == false
-	contains(got, "%3B") == false
+# '*' never matches path parameters, because servers disagree on whether they are part of the
+# segment.
+segment_ok("*", actual) if {
+	actual != ""
+	contains(actual, ";") == false
+	contains(actual, "%3B") == false
 }
 
-# ---- verdict: the lowest rank wins; ranks are unique per bundle
+# ---- Decision: the lowest rank wins, and ranks are unique within a bundle
 
-# A rule that needs more than the asking supervisor can do grants nothing, but it still belongs to the pair.
-able(rule) if count(object.get(rule, "needs", [])) == 0
+# A rule that needs a feature this supervisor lacks grants nothing, but remains a candidate.
+supported(rule) if count(object.get(rule, "needs", [])) == 0
 
-able(rule) if {
-	agreeing := {need | some need in rule.needs; need in input.can}
-	count(agreeing) == count(rule.needs)
+supported(rule) if {
+	satisfied := {need | some need in rule.needs; need in input.can}
+	count(satisfied) == count(rule.needs)
 }
 
-usable := {rule.rank | some rule in candidates; able(rule)}
+usable := {rule.rank | some rule in candidates; supported(rule)}
 
-opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; able(rule)}
+opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; supported(rule)}
 
-matched := {rule.rank: rule | some rule in candidates; l7_ok(rule); able(rule)}
+matched := {rule.rank: rule | some rule in candidates; l7_ok(rule); supported(rule)}
 
-# Rules that may be asked about this path at all.
-accepting := {rule.rank | some rule in candidates; accepts(rule)}
+# Candidates that accept all of the path's ambiguities.
+accepting := {rule.rank | some rule in candidates; options_ok(rule)}
 
-# What no rule of the pair accepts, or else all that no rule accepts together: the first of it is the reason.
-unaccepted := array.concat(
-	[option | some option in ambiguous; count([rule | some rule in candidates; rule[option] == true]) == 0],
-	ambiguous,
+# The first element determines the denial reason: an option that no candidate enables, or else the
+# first required option.
+denied_options := array.concat(
+	[option | some option in required_options; count([rule | some rule in candidates; rule[option] == true]) == 0],
+	required_options,
 )
 
 reasons := {
@@ -290,8 +296,8 @@ decision := granted(matched[min(object.keys(matched))]) if {
 	count(matched) > 0
 }
 
-# Audit mode lets a miss through only when every rule of the pair is in audit mode and could grant, none carries a
-# credential, the request does not turn into uninspected bytes, and some rule accepts its path.
+# Audit mode allows an unmatched request only if every candidate is a usable audit rule without a
+# credential, the request is not an upgrade, and some candidate accepts the path's ambiguities.
 decision := would_deny(audited[min(object.keys(audited))]) if {
 	input.phase == "request"
 	count(matched) == 0
@@ -303,7 +309,7 @@ decision := would_deny(audited[min(object.keys(audited))]) if {
 	object.get(input, "upgrade", "") == ""
 }
 
-decision := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": reasons[unaccepted[0]]} if {
+decision := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": reasons[denied_options[0]]} if {
 	input.phase == "request"
 	count(accepting) == 0
 	count(candidates) > 0
