@@ -16,13 +16,14 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// What the app saw, one line of JSON per call that has ended.
+// recorder writes one JSON line for each completed call.
 type recorder struct {
 	lock sync.Mutex
 	file *os.File
 }
 
-// The app of a guest, or a host outside: the gRPC project's own test server, with reflection. It prints its port and serves until it is ended.
+// serveGRPC runs the gRPC interop test server with reflection, as a guest app or an external host.
+// It prints its port and serves until killed.
 func serveGRPC(address, records string) error {
 	file, err := os.OpenFile(records, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
@@ -41,15 +42,15 @@ func serveGRPC(address, records string) error {
 }
 
 func (r *recorder) unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-	answer, err := handle(ctx, request)
-	return answer, r.ended(ctx, info.FullMethod, err)
+	response, err := handle(ctx, request)
+	return response, r.record(ctx, info.FullMethod, err)
 }
 
 func (r *recorder) stream(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-	return r.ended(stream.Context(), info.FullMethod, handle(server, stream))
+	return r.record(stream.Context(), info.FullMethod, handle(server, stream))
 }
 
-func (r *recorder) ended(ctx context.Context, method string, err error) error {
+func (r *recorder) record(ctx context.Context, method string, err error) error {
 	fields, _ := metadata.FromIncomingContext(ctx)
 	_, hasDeadline := ctx.Deadline()
 	line, _ := json.Marshal(map[string]any{

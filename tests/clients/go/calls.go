@@ -20,7 +20,7 @@ import (
 	"time"
 )
 
-// What tests/transparency asks its clients for; every client reads the same file.
+// task is the tests/transparency task file, which all clients share.
 type task struct {
 	Base    string `json:"base"`
 	Connect string `json:"connect"`
@@ -43,8 +43,8 @@ type call struct {
 	Times  int         `json:"times"`
 }
 
-// What a call got, as far as a client can tell.
-type seen struct {
+// callResult is the outcome of a call as observed by the client.
+type callResult struct {
 	Call     string      `json:"call"`
 	Version  int         `json:"version"`
 	Status   int         `json:"status"`
@@ -72,14 +72,14 @@ func callAll(file string) error {
 		return err
 	}
 	for _, call := range task.Calls {
-		var all sync.WaitGroup
-		got := make([]seen, call.Times)
-		for i := range got {
-			all.Go(func() { got[i] = task.do(client, call) })
+		var wg sync.WaitGroup
+		results := make([]callResult, call.Times)
+		for i := range results {
+			wg.Go(func() { results[i] = task.do(client, call) })
 		}
-		all.Wait()
-		for _, one := range got {
-			line, err := json.Marshal(one)
+		wg.Wait()
+		for _, result := range results {
+			line, err := json.Marshal(result)
 			if err != nil {
 				return err
 			}
@@ -94,7 +94,7 @@ func (t *task) client() (*http.Client, error) {
 	protocols.SetHTTP1(!t.HTTP2)
 	protocols.SetHTTP2(t.HTTP2)
 	protocols.SetUnencryptedHTTP2(t.HTTP2 && strings.HasPrefix(t.Base, "http:"))
-	transport := &http.Transport{Protocols: protocols, ExpectContinueTimeout: patience, MaxIdleConnsPerHost: 200, DisableCompression: true}
+	transport := &http.Transport{Protocols: protocols, ExpectContinueTimeout: callTimeout, MaxIdleConnsPerHost: 200, DisableCompression: true}
 	if strings.HasPrefix(t.Base, "https:") {
 		config, err := target{ca: t.CA, cert: t.Cert, key: t.Key}.tls()
 		if err != nil {
@@ -110,7 +110,7 @@ func (t *task) client() (*http.Client, error) {
 		transport.Proxy = http.ProxyURL(proxy)
 	}
 	if t.Connect != "" {
-		dialer := &net.Dialer{Timeout: patience}
+		dialer := &net.Dialer{Timeout: callTimeout}
 		transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 			_, port, err := net.SplitHostPort(address)
 			if err != nil {
@@ -120,45 +120,45 @@ func (t *task) client() (*http.Client, error) {
 		}
 	}
 	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	return &http.Client{Transport: transport, Timeout: 3 * patience, CheckRedirect: noRedirects}, nil
+	return &http.Client{Transport: transport, Timeout: 3 * callTimeout, CheckRedirect: noRedirects}, nil
 }
 
-func (t *task) do(client *http.Client, call call) seen {
-	got := seen{Call: call.Name}
-	if err := got.take(client, t, call); err != nil {
+func (t *task) do(client *http.Client, call call) callResult {
+	result := callResult{Call: call.Name}
+	if err := result.fetch(client, t, call); err != nil {
 		var timeout interface{ Timeout() bool }
-		got.Error = err.Error()
+		result.Error = err.Error()
 		if errors.As(err, &timeout) && timeout.Timeout() {
-			got.Error = "time-out: " + got.Error
+			result.Error = "timeout: " + result.Error
 		}
 	}
-	return got
+	return result
 }
 
-func (got *seen) take(client *http.Client, t *task, call call) error {
+func (result *callResult) fetch(client *http.Client, t *task, call call) error {
 	request, err := t.request(call)
 	if err != nil {
 		return err
 	}
 	trace := &httptrace.ClientTrace{Got1xxResponse: func(code int, _ textproto.MIMEHeader) error {
-		got.Early = append(got.Early, code)
+		result.Early = append(result.Early, code)
 		return nil
 	}}
 	ctx, cancel := context.WithTimeout(httptrace.WithClientTrace(context.Background(), trace), 2*time.Minute)
 	defer cancel()
-	answer, err := client.Do(request.WithContext(ctx))
+	response, err := client.Do(request.WithContext(ctx))
 	if err != nil {
 		return err
 	}
-	defer answer.Body.Close()
-	got.Status, got.Version = answer.StatusCode, answer.ProtoMajor
-	got.Reason = strings.TrimSpace(strings.TrimPrefix(answer.Status, fmt.Sprint(answer.StatusCode)))
-	got.Fields = list(answer.Header)
+	defer response.Body.Close()
+	result.Status, result.Version = response.StatusCode, response.ProtoMajor
+	result.Reason = strings.TrimSpace(strings.TrimPrefix(response.Status, fmt.Sprint(response.StatusCode)))
+	result.Fields = headerPairs(response.Header)
 	sum, text := sha256.New(), new(bytes.Buffer)
-	length, err := io.Copy(io.MultiWriter(sum, &first{text}), answer.Body)
-	got.Length, got.Sum, got.Trailers = int(length), hex.EncodeToString(sum.Sum(nil)), list(answer.Trailer)
-	if answer.Header.Get("Content-Type") == "application/json" {
-		got.Text = text.String()
+	length, err := io.Copy(io.MultiWriter(sum, &prefixWriter{text}), response.Body)
+	result.Length, result.Sum, result.Trailers = int(length), hex.EncodeToString(sum.Sum(nil)), headerPairs(response.Trailer)
+	if response.Header.Get("Content-Type") == "application/json" {
+		result.Text = text.String()
 	}
 	return err
 }
@@ -172,7 +172,7 @@ func (t *task) request(c call) (*http.Request, error) {
 		}
 		body = bytes.NewReader(file)
 		if !c.Sized {
-			// Nobody can tell its length now.
+			// Hide the length from net/http.
 			body = io.MultiReader(body)
 		}
 	}
@@ -180,12 +180,12 @@ func (t *task) request(c call) (*http.Request, error) {
 	if err != nil {
 		return nil, err
 	}
-	// As it stands in the task, whatever this library would have made of it. Proxies want the host before it.
+	// Send the target verbatim, without normalization. HTTP proxies need the absolute form.
 	request.URL.Opaque, request.URL.RawQuery, _ = strings.Cut(c.Target, "?")
 	if t.Proxy != "" && request.URL.Scheme == "http" && !strings.HasPrefix(t.Proxy, "socks") {
 		request.URL.Opaque = "//" + request.URL.Host + request.URL.Opaque
 	}
-	// Else it says which version it speaks.
+	// The default User-Agent depends on the HTTP version.
 	request.Header.Set("User-Agent", "net/http")
 	for _, field := range c.Fields {
 		request.Header.Add(field[0], field[1])
@@ -193,17 +193,17 @@ func (t *task) request(c call) (*http.Request, error) {
 	return request, nil
 }
 
-func list(fields http.Header) [][2]string {
-	all := [][2]string{}
+func headerPairs(fields http.Header) [][2]string {
+	pairs := [][2]string{}
 	for name, values := range fields {
 		for _, value := range values {
-			all = append(all, [2]string{name, latin1(value)})
+			pairs = append(pairs, [2]string{name, latin1(value)})
 		}
 	}
-	return all
+	return pairs
 }
 
-// Bytes of fields as JSON can carry them: each as the character of the same number.
+// latin1 maps each byte to the code point of the same value, so that JSON can carry it.
 func latin1(value string) string {
 	runes := make([]rune, len(value))
 	for i := range len(value) {
@@ -212,10 +212,10 @@ func latin1(value string) string {
 	return string(runes)
 }
 
-// Keeps the first bytes of what is written.
-type first struct{ buffer *bytes.Buffer }
+// prefixWriter keeps the first 64 KiB written to it.
+type prefixWriter struct{ buffer *bytes.Buffer }
 
-func (f *first) Write(data []byte) (int, error) {
+func (f *prefixWriter) Write(data []byte) (int, error) {
 	if room := 64<<10 - f.buffer.Len(); room > 0 {
 		f.buffer.Write(data[:min(room, len(data))])
 	}

@@ -22,24 +22,25 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Messages are bytes, so that tests/transparency needs no generated code in any language.
-type raw struct{}
+// rawCodec passes messages as bytes, so that no language needs generated code.
+type rawCodec struct{}
 
-func (raw) Marshal(message any) ([]byte, error) { return *message.(*[]byte), nil }
-func (raw) Unmarshal(data []byte, message any) error {
+func (rawCodec) Marshal(message any) ([]byte, error) { return *message.(*[]byte), nil }
+func (rawCodec) Unmarshal(data []byte, message any) error {
 	*message.(*[]byte) = append([]byte{}, data...)
 	return nil
 }
-func (raw) Name() string { return "raw" }
+func (rawCodec) Name() string { return "raw" }
 
-// The gRPC server of tests/transparency: /test.Echo/Echo gives back each message and all metadata that begins with x-, and
-// /test.Echo/Fail ends with the status that the message names. ../python/echo.py is the same in Python.
+// serveEcho runs the gRPC server for tests/transparency. /test.Echo/Echo echoes each message and
+// all x- metadata. /test.Echo/Fail fails with the status code given in the message. Mirrors
+// ../python/echo.py.
 func serveEcho(port, cert, key string) error {
 	listener, err := net.Listen("tcp", "127.0.0.1:"+port)
 	if err != nil {
 		return err
 	}
-	options := []grpc.ServerOption{grpc.ForceServerCodec(raw{}), grpc.UnknownServiceHandler(echo), grpc.MaxRecvMsgSize(1 << 30)}
+	options := []grpc.ServerOption{grpc.ForceServerCodec(rawCodec{}), grpc.UnknownServiceHandler(echo), grpc.MaxRecvMsgSize(1 << 30)}
 	if cert != "" {
 		pair, err := credentials.NewServerTLSFromFile(cert, key)
 		if err != nil {
@@ -52,16 +53,16 @@ func serveEcho(port, cert, key string) error {
 
 func echo(_ any, stream grpc.ServerStream) error {
 	method, _ := grpc.MethodFromServerStream(stream)
-	got, _ := metadata.FromIncomingContext(stream.Context())
-	back := metadata.MD{}
-	for name, values := range got {
+	incoming, _ := metadata.FromIncomingContext(stream.Context())
+	echoed := metadata.MD{}
+	for name, values := range incoming {
 		if strings.HasPrefix(name, "x-") && !strings.HasPrefix(name, "x-forwarded") {
-			back[name] = values
+			echoed[name] = values
 		}
 	}
-	stream.SetTrailer(back)
+	stream.SetTrailer(echoed)
 	if strings.HasSuffix(method, "/Echo") {
-		_ = stream.SetHeader(back)
+		_ = stream.SetHeader(echoed)
 	}
 	for {
 		var message []byte
@@ -72,7 +73,7 @@ func echo(_ any, stream grpc.ServerStream) error {
 		}
 		if strings.HasSuffix(method, "/Fail") {
 			code, _ := strconv.Atoi(string(message))
-			return status.Error(codes.Code(code), "it failed: 100 % \"sûr\"\n\tof it")
+			return status.Error(codes.Code(code), "call failed: 100 % \"sûr\"\n\tsecond line")
 		}
 		if err := stream.SendMsg(&message); err != nil {
 			return err
@@ -80,7 +81,7 @@ func echo(_ any, stream grpc.ServerStream) error {
 	}
 }
 
-// The same calls as in ../python/echo.py.
+// callEcho makes the same calls as ../python/echo.py.
 func callEcho(file string) error {
 	text, err := os.ReadFile(file)
 	if err != nil {
@@ -96,18 +97,18 @@ func callEcho(file string) error {
 	}
 	defer conn.Close()
 	for _, size := range []int{0, 1, 4096, 65_535, 3_000_000} {
-		tellEcho(conn, fmt.Sprintf("%d bytes", size), "Echo", 1, content(size))
+		runEchoCall(conn, fmt.Sprintf("%d bytes", size), "Echo", 1, content(size))
 	}
-	tellEcho(conn, "300 messages", "Echo", 300, content(5000))
-	tellEcho(conn, "no message", "Echo", 0, nil)
+	runEchoCall(conn, "300 messages", "Echo", 300, content(5000))
+	runEchoCall(conn, "no message", "Echo", 0, nil)
 	for _, code := range []int{1, 3, 5, 7, 13, 14, 16} {
-		tellEcho(conn, fmt.Sprintf("status %d", code), "Fail", 1, []byte(strconv.Itoa(code)))
+		runEchoCall(conn, fmt.Sprintf("status %d", code), "Fail", 1, []byte(strconv.Itoa(code)))
 	}
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for range 200 {
-		all.Go(func() { tellEcho(conn, "200 at once", "Echo", 2, content(5000)) })
+		wg.Go(func() { runEchoCall(conn, "200 at once", "Echo", 2, content(5000)) })
 	}
-	all.Wait()
+	wg.Wait()
 	return nil
 }
 
@@ -126,7 +127,7 @@ func (t *task) dialEcho() (*grpc.ClientConn, error) {
 	}
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
-		grpc.WithDefaultCallOptions(grpc.ForceCodec(raw{}), grpc.MaxCallRecvMsgSize(1<<30)),
+		grpc.WithDefaultCallOptions(grpc.ForceCodec(rawCodec{}), grpc.MaxCallRecvMsgSize(1<<30)),
 	}
 	if t.Proxy != "" {
 		return grpc.NewClient(base.Host, options...)
@@ -137,42 +138,42 @@ func (t *task) dialEcho() (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+base.Host, append(options, grpc.WithContextDialer(dial))...)
 }
 
-var printing sync.Mutex
+var printLock sync.Mutex
 
-func tellEcho(conn *grpc.ClientConn, name, method string, times int, message []byte) {
-	ctx, cancel := context.WithTimeout(context.Background(), 3*patience)
+func runEchoCall(conn *grpc.ClientConn, name, method string, times int, message []byte) {
+	ctx, cancel := context.WithTimeout(context.Background(), 3*callTimeout)
 	defer cancel()
 	ctx = metadata.AppendToOutgoingContext(ctx, "x-text", "a, b", "x-text", "c", "x-some-bin", "\x00\xff\x01")
 	sum, length := sha256.New(), 0
-	fields, trailers, err := stream(ctx, conn, method, times, message, func(answer []byte) {
-		length += len(answer)
-		sum.Write(answer)
+	fields, trailers, err := stream(ctx, conn, method, times, message, func(response []byte) {
+		length += len(response)
+		sum.Write(response)
 	})
-	of := status.Convert(err)
+	st := status.Convert(err)
 	line, _ := json.Marshal(map[string]any{
-		"call": name, "grpc-status": uint32(of.Code()), "message": of.Message(), "length": length,
-		"sum": hex.EncodeToString(sum.Sum(nil)), "fields": ours(fields), "trailers": ours(trailers),
+		"call": name, "grpc-status": uint32(st.Code()), "message": st.Message(), "length": length,
+		"sum": hex.EncodeToString(sum.Sum(nil)), "fields": customFields(fields), "trailers": customFields(trailers),
 	})
-	printing.Lock()
-	defer printing.Unlock()
+	printLock.Lock()
+	defer printLock.Unlock()
 	fmt.Println(string(line))
 }
 
-func stream(ctx context.Context, conn *grpc.ClientConn, method string, times int, message []byte, take func([]byte)) (fields, trailers metadata.MD, err error) {
+func stream(ctx context.Context, conn *grpc.ClientConn, method string, times int, message []byte, onMessage func([]byte)) (fields, trailers metadata.MD, err error) {
 	call, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, "/test.Echo/"+method)
 	if err != nil {
 		return nil, nil, err
 	}
 	for range times {
-		var answer []byte
+		var response []byte
 		if err := call.SendMsg(&message); err != nil && err != io.EOF {
 			return nil, call.Trailer(), err
 		}
-		if err := call.RecvMsg(&answer); err != nil {
+		if err := call.RecvMsg(&response); err != nil {
 			fields, _ = call.Header()
 			return fields, call.Trailer(), err
 		}
-		take(answer)
+		onMessage(response)
 	}
 	_ = call.CloseSend()
 	var none []byte
@@ -183,14 +184,14 @@ func stream(ctx context.Context, conn *grpc.ClientConn, method string, times int
 	return fields, call.Trailer(), err
 }
 
-func ours(fields metadata.MD) [][2]string {
-	all := [][2]string{}
+func customFields(fields metadata.MD) [][2]string {
+	pairs := [][2]string{}
 	for name, values := range fields {
 		for _, value := range values {
 			if strings.HasPrefix(name, "x-") {
-				all = append(all, [2]string{name, latin1(value)})
+				pairs = append(pairs, [2]string{name, latin1(value)})
 			}
 		}
 	}
-	return all
+	return pairs
 }

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// The cases of the gRPC project's own interoperability suite; one that does not hold ends the process with its reason.
+// Cases from the gRPC interop suite. A failing case logs the reason and exits the process.
 var interopCases = []struct {
 	name string
 	run  func(context.Context, testgrpc.TestServiceClient, ...grpc.CallOption)
@@ -35,36 +35,36 @@ var interopCases = []struct {
 	{"cancel_after_first_response", interop.DoCancelAfterFirstResponse},
 }
 
-func callGRPC(to target) error {
-	conn, err := dialGRPC(to)
+func callGRPC(dest target) error {
+	conn, err := dialGRPC(dest)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
 	client := testgrpc.NewTestServiceClient(conn)
-	ctx, cancel := context.WithTimeout(context.Background(), 2*patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*callTimeout)
 	defer cancel()
-	denied(ctx, client)
-	for _, it := range interopCases {
-		it.run(ctx, client)
-		report(it.name, map[string]any{"ok": true})
+	callDenied(ctx, client)
+	for _, testCase := range interopCases {
+		testCase.run(ctx, client)
+		report(testCase.name, map[string]any{"ok": true})
 	}
-	together(ctx, client)
-	// The policy knows EmptyCall and the rest of the above, no more: this one has no rule.
-	denied(ctx, client)
+	runConcurrentStreams(ctx, client)
+	// The policy allows only the methods used above. A denial must leave the connection usable.
+	callDenied(ctx, client)
 	interop.DoEmptyUnaryCall(ctx, client)
 	report("after_denied", map[string]any{"ok": true})
 	return nil
 }
 
-func dialGRPC(to target) (*grpc.ClientConn, error) {
-	base, err := url.Parse(to.url)
+func dialGRPC(dest target) (*grpc.ClientConn, error) {
+	base, err := url.Parse(dest.url)
 	if err != nil {
 		return nil, err
 	}
 	transport := insecure.NewCredentials()
 	if base.Scheme == "https" {
-		config, err := to.tls()
+		config, err := dest.tls()
 		if err != nil {
 			return nil, err
 		}
@@ -72,44 +72,44 @@ func dialGRPC(to target) (*grpc.ClientConn, error) {
 	}
 	security := grpc.WithTransportCredentials(transport)
 	if base.Scheme == "unix" {
-		return grpc.NewClient(to.url, security)
+		return grpc.NewClient(dest.url, security)
 	}
-	if to.connect == "" {
+	if dest.connect == "" {
 		return grpc.NewClient(base.Host, security)
 	}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
-		return (&net.Dialer{}).DialContext(ctx, "tcp", net.JoinHostPort(to.connect, base.Port()))
+		return (&net.Dialer{}).DialContext(ctx, "tcp", net.JoinHostPort(dest.connect, base.Port()))
 	}
 	return grpc.NewClient("passthrough:///"+base.Host, security, grpc.WithContextDialer(dial))
 }
 
-// Reads a denial as any gRPC client would: a unary call and a stream to methods without a rule.
-func denied(ctx context.Context, client testgrpc.TestServiceClient) {
+// callDenied reports the status of a unary call and a streaming call that no rule allows.
+func callDenied(ctx context.Context, client testgrpc.TestServiceClient) {
 	_, err := client.UnimplementedCall(ctx, &testgrpc.Empty{})
-	of := status.Convert(err)
-	report("denied_unary", map[string]any{"code": uint32(of.Code()), "message": of.Message()})
+	st := status.Convert(err)
+	report("denied_unary", map[string]any{"code": uint32(st.Code()), "message": st.Message()})
 	stream, err := client.HalfDuplexCall(ctx)
 	if err == nil {
 		_ = stream.Send(&testgrpc.StreamingOutputCallRequest{})
 		_, err = stream.Recv()
 	}
-	of = status.Convert(err)
-	report("denied_stream", map[string]any{"code": uint32(of.Code()), "message": of.Message()})
+	st = status.Convert(err)
+	report("denied_stream", map[string]any{"code": uint32(st.Code()), "message": st.Message()})
 }
 
-// Many bidirectional streams at once on the one connection, each with its own answers in its own order.
-func together(ctx context.Context, client testgrpc.TestServiceClient) {
-	var all sync.WaitGroup
+// runConcurrentStreams multiplexes several bidirectional streams on one connection.
+func runConcurrentStreams(ctx context.Context, client testgrpc.TestServiceClient) {
+	var wg sync.WaitGroup
 	errs := make([]error, 8)
 	opened := make(chan struct{})
 	var ready sync.WaitGroup
 	ready.Add(len(errs))
 	for i := range errs {
-		all.Go(func() { errs[i] = bidirectional(ctx, client, i+1, ready.Done, opened) })
+		wg.Go(func() { errs[i] = bidirectional(ctx, client, i+1, ready.Done, opened) })
 	}
 	ready.Wait()
 	close(opened)
-	all.Wait()
+	wg.Wait()
 	fields := map[string]any{"streams": len(errs)}
 	for _, err := range errs {
 		if err != nil {
@@ -119,7 +119,8 @@ func together(ctx context.Context, client testgrpc.TestServiceClient) {
 	report("together", fields)
 }
 
-// Asks for answers of a size of its own, before and after all other streams are open.
+// bidirectional requests responses of a size unique to this stream, both before and after the other
+// streams have opened.
 func bidirectional(ctx context.Context, client testgrpc.TestServiceClient, size int, ready func(), opened <-chan struct{}) error {
 	once := sync.OnceFunc(ready)
 	defer once()
@@ -132,12 +133,12 @@ func bidirectional(ctx context.Context, client testgrpc.TestServiceClient, size 
 		if err := stream.Send(&testgrpc.StreamingOutputCallRequest{ResponseParameters: parameters}); err != nil {
 			return err
 		}
-		answer, err := stream.Recv()
+		response, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		if got := len(answer.GetPayload().GetBody()); got != size {
-			return fmt.Errorf("%d bytes instead of %d", got, size)
+		if got := len(response.GetPayload().GetBody()); got != size {
+			return fmt.Errorf("got %d bytes, want %d", got, size)
 		}
 		if round == 0 {
 			once()
@@ -148,7 +149,7 @@ func bidirectional(ctx context.Context, client testgrpc.TestServiceClient, size 
 		return err
 	}
 	if _, err := stream.Recv(); err != io.EOF {
-		return fmt.Errorf("instead of the end: %w", err)
+		return fmt.Errorf("expected EOF, got: %w", err)
 	}
 	return nil
 }

@@ -21,15 +21,15 @@ type httpClient struct {
 	base   string
 }
 
-// An answer that was read to its end.
-type answer struct {
+// bufferedResponse is a response whose body has been read completely.
+type bufferedResponse struct {
 	*http.Response
 	body      []byte
 	continued bool
 }
 
-func callHTTP(to target) error {
-	client, err := newHTTP(to)
+func callHTTP(dest target) error {
+	client, err := newHTTP(dest)
 	if err != nil {
 		return err
 	}
@@ -40,36 +40,36 @@ func callHTTP(to target) error {
 	client.plain("none", http.MethodGet, "/v1/orders/none")
 	client.plain("denied", http.MethodDelete, "/v1/orders/42")
 	client.reuse()
-	client.together()
+	client.sendConcurrently()
 	client.deniedUpload()
 	client.client.CloseIdleConnections()
 	return nil
 }
 
-func newHTTP(to target) (*httpClient, error) {
-	base, err := url.Parse(to.url)
+func newHTTP(dest target) (*httpClient, error) {
+	base, err := url.Parse(dest.url)
 	if err != nil {
 		return nil, err
 	}
-	transport := &http.Transport{ExpectContinueTimeout: patience, DisableCompression: true, MaxIdleConnsPerHost: 16}
+	transport := &http.Transport{ExpectContinueTimeout: callTimeout, DisableCompression: true, MaxIdleConnsPerHost: 16}
 	protocols := new(http.Protocols)
-	protocols.SetHTTP1(to.protocol == "h1")
-	protocols.SetHTTP2(to.protocol == "h2")
-	protocols.SetUnencryptedHTTP2(to.protocol == "h2" && base.Scheme == "http")
+	protocols.SetHTTP1(dest.protocol == "h1")
+	protocols.SetHTTP2(dest.protocol == "h2")
+	protocols.SetUnencryptedHTTP2(dest.protocol == "h2" && base.Scheme == "http")
 	transport.Protocols = protocols
 	if base.Scheme == "https" {
-		if transport.TLSClientConfig, err = to.tls(); err != nil {
+		if transport.TLSClientConfig, err = dest.tls(); err != nil {
 			return nil, err
 		}
 	}
-	dialer := &net.Dialer{Timeout: patience}
+	dialer := &net.Dialer{Timeout: callTimeout}
 	transport.DialContext = func(ctx context.Context, network, _ string) (net.Conn, error) {
-		return dialer.DialContext(ctx, network, net.JoinHostPort(to.connect, base.Port()))
+		return dialer.DialContext(ctx, network, net.JoinHostPort(dest.connect, base.Port()))
 	}
-	return &httpClient{client: &http.Client{Transport: transport, Timeout: patience}, base: to.url}, nil
+	return &httpClient{client: &http.Client{Transport: transport, Timeout: callTimeout}, base: dest.url}, nil
 }
 
-func (c *httpClient) send(method, path string, body io.Reader, header http.Header) (*answer, error) {
+func (c *httpClient) send(method, path string, body io.Reader, header http.Header) (*bufferedResponse, error) {
 	request, err := http.NewRequest(method, c.base+path, body)
 	if err != nil {
 		return nil, err
@@ -77,66 +77,66 @@ func (c *httpClient) send(method, path string, body io.Reader, header http.Heade
 	for name, values := range header {
 		request.Header[name] = values
 	}
-	got := &answer{}
-	trace := &httptrace.ClientTrace{Got100Continue: func() { got.continued = true }}
+	result := &bufferedResponse{}
+	trace := &httptrace.ClientTrace{Got100Continue: func() { result.continued = true }}
 	response, err := c.client.Do(request.WithContext(httptrace.WithClientTrace(request.Context(), trace)))
 	if err != nil {
 		return nil, err
 	}
 	defer response.Body.Close()
-	got.Response = response
-	got.body, err = io.ReadAll(response.Body)
-	return got, err
+	result.Response = response
+	result.body, err = io.ReadAll(response.Body)
+	return result, err
 }
 
-func (got *answer) fields() map[string]any {
+func (result *bufferedResponse) fields() map[string]any {
 	return map[string]any{
-		"status": got.StatusCode, "protocol": got.Proto, "length": len(got.body), "type": got.Header.Get("Content-Type"),
-		"decision_id": got.Header.Get("X-Nova-Decision-Id"),
+		"status": result.StatusCode, "protocol": result.Proto, "length": len(result.body), "type": result.Header.Get("Content-Type"),
+		"decision_id": result.Header.Get("X-Nova-Decision-Id"),
 	}
 }
 
 func (c *httpClient) get() {
-	got, err := c.send(http.MethodGet, "/v1/orders/42?color=blue&color=%20red", nil, nil)
+	result, err := c.send(http.MethodGet, "/v1/orders/42?color=blue&color=%20red", nil, nil)
 	if err != nil {
 		failed("get", err)
 		return
 	}
-	fields := got.fields()
-	fields["body"] = string(got.body)
+	fields := result.fields()
+	fields["body"] = string(result.body)
 	report("get", fields)
 }
 
-// A body whose length nobody is told: chunks in HTTP/1.
+// echo sends a body of unknown length, which HTTP/1 encodes as chunked.
 func (c *httpClient) echo(call string, header http.Header) {
 	sent := pattern()
 	body := io.MultiReader(bytes.NewReader(sent))
-	all := http.Header{"Te": {"trailers"}}
+	merged := http.Header{"Te": {"trailers"}}
 	for name, values := range header {
-		all[name] = values
+		merged[name] = values
 	}
-	got, err := c.send(http.MethodPost, "/v1/orders/echo", body, all)
+	result, err := c.send(http.MethodPost, "/v1/orders/echo", body, merged)
 	if err != nil {
 		failed(call, err)
 		return
 	}
-	fields := got.fields()
-	fields["same"] = bytes.Equal(sent, got.body)
-	fields["trailer"] = got.Trailer.Get(textproto.CanonicalMIMEHeaderKey("x-length"))
-	fields["continued"] = got.continued
+	fields := result.fields()
+	fields["same"] = bytes.Equal(sent, result.body)
+	fields["trailer"] = result.Trailer.Get(textproto.CanonicalMIMEHeaderKey("x-length"))
+	fields["continued"] = result.continued
 	report(call, fields)
 }
 
 func (c *httpClient) plain(call, method, path string) {
-	got, err := c.send(method, path, nil, nil)
+	result, err := c.send(method, path, nil, nil)
 	if err != nil {
 		failed(call, err)
 		return
 	}
-	fields := got.fields()
-	fields["content_length"] = got.Header.Get("Content-Length")
+	fields := result.fields()
+	fields["content_length"] = result.Header.Get("Content-Length")
 	if call == "denied" {
-		fields["problem_status"] = problemStatus(got.body)
+		fields["problem_status"] = problemStatus(result.body)
 	}
 	report(call, fields)
 }
@@ -152,39 +152,39 @@ func problemStatus(body []byte) int {
 func (c *httpClient) reuse() {
 	statuses := []int{}
 	for i := range 20 {
-		got, err := c.send(http.MethodGet, "/v1/orders/"+strconv.Itoa(i), nil, nil)
+		result, err := c.send(http.MethodGet, "/v1/orders/"+strconv.Itoa(i), nil, nil)
 		if err != nil {
 			failed("reuse", err)
 			return
 		}
-		statuses = append(statuses, got.StatusCode)
+		statuses = append(statuses, result.StatusCode)
 	}
 	report("reuse", map[string]any{"statuses": statuses})
 }
 
-// The app answers none of these before it has all of them.
-func (c *httpClient) together() {
-	var all sync.WaitGroup
+// sendConcurrently sends requests that the app responds to only once it has received them all.
+func (c *httpClient) sendConcurrently() {
+	var wg sync.WaitGroup
 	statuses := make([]int, 8)
 	for i := range statuses {
-		all.Go(func() {
-			if got, err := c.send(http.MethodGet, "/v1/orders/together", nil, nil); err == nil {
-				statuses[i] = got.StatusCode
+		wg.Go(func() {
+			if result, err := c.send(http.MethodGet, "/v1/orders/together", nil, nil); err == nil {
+				statuses[i] = result.StatusCode
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 	report("together", map[string]any{"statuses": statuses})
 }
 
 func (c *httpClient) deniedUpload() {
-	got, err := c.send(http.MethodPost, "/v2/upload", io.MultiReader(bytes.NewReader(pattern())), nil)
+	result, err := c.send(http.MethodPost, "/v2/upload", io.MultiReader(bytes.NewReader(pattern())), nil)
 	if err != nil {
 		failed("denied_upload", err)
 		return
 	}
-	fields := got.fields()
-	fields["problem_status"] = problemStatus(got.body)
+	fields := result.fields()
+	fields["problem_status"] = problemStatus(result.body)
 	report("denied_upload", fields)
 }
 

@@ -1,5 +1,5 @@
-// Clients that people really use, and the app that gRPC's own clients talk to. Each call prints one line of JSON; whoever
-// starts this judges. An argument list is always: command, then flags.
+// Test clients and servers built on net/http and grpc-go. Clients print one JSON line per call for
+// the test to check. Usage: COMMAND [flags].
 package main
 
 import (
@@ -13,10 +13,10 @@ import (
 	"time"
 )
 
-// No call takes as long, except on a machine that is stuck.
-const patience = 20 * time.Second
+// callTimeout is generous enough to expire only if a call hangs.
+const callTimeout = 20 * time.Second
 
-// Where a client goes and as whom.
+// target holds the destination and the client's credentials.
 type target struct {
 	url, connect, ca, cert, key, protocol, secure, proxy string
 }
@@ -33,59 +33,59 @@ func run(args []string) error {
 		return errors.New("commands: http, proxy, grpc, calls, echo, grpc-app, https-app, origin, echo-server")
 	}
 	flags := flag.NewFlagSet(args[0], flag.ExitOnError)
-	var to target
-	flags.StringVar(&to.url, "url", "", "scheme, name and port")
-	flags.StringVar(&to.connect, "connect", "", "address of the name; without it, through the proxy of the environment")
-	flags.StringVar(&to.ca, "ca", "", "PEM file of the roots")
-	flags.StringVar(&to.cert, "cert", "", "PEM file of the client's chain")
-	flags.StringVar(&to.key, "key", "", "PEM file of its key")
-	flags.StringVar(&to.protocol, "protocol", "h1", "h1 or h2")
-	flags.StringVar(&to.secure, "secure", "", "scheme, name and port of a host with TLS, behind a proxy")
-	flags.StringVar(&to.proxy, "proxy", "", "address of a proxy")
-	records := flags.String("records", "", "file of what the app saw")
-	address := flags.String("address", "", "where the app listens")
-	file := flags.String("task", "", "file of the calls")
-	port := flags.String("port", "", "port of the origin on 127.0.0.1")
+	var dest target
+	flags.StringVar(&dest.url, "url", "", "base URL")
+	flags.StringVar(&dest.connect, "connect", "", "IP address to connect to (default: use the proxy from the environment)")
+	flags.StringVar(&dest.ca, "ca", "", "PEM file of trusted roots")
+	flags.StringVar(&dest.cert, "cert", "", "PEM file of the certificate chain")
+	flags.StringVar(&dest.key, "key", "", "PEM file of the private key")
+	flags.StringVar(&dest.protocol, "protocol", "h1", "h1 or h2")
+	flags.StringVar(&dest.secure, "secure", "", "base URL of an HTTPS server behind the proxy")
+	flags.StringVar(&dest.proxy, "proxy", "", "proxy address")
+	records := flags.String("records", "", "file in which the app records calls")
+	address := flags.String("address", "", "listen address of the app")
+	file := flags.String("task", "", "task file listing the calls")
+	port := flags.String("port", "", "origin server port on 127.0.0.1")
 	if err := flags.Parse(args[1:]); err != nil {
 		return err
 	}
 	switch args[0] {
 	case "http":
-		return callHTTP(to)
+		return callHTTP(dest)
 	case "proxy":
-		return callThroughProxy(to)
+		return callThroughProxy(dest)
 	case "grpc":
-		return callGRPC(to)
+		return callGRPC(dest)
 	case "calls":
 		return callAll(*file)
 	case "echo":
 		return callEcho(*file)
 	case "echo-server":
-		return serveEcho(*port, to.cert, to.key)
+		return serveEcho(*port, dest.cert, dest.key)
 	case "origin":
-		return serveOrigin(*port, to.cert, to.key)
+		return serveOrigin(*port, dest.cert, dest.key)
 	case "grpc-app":
 		return serveGRPC(*address, *records)
 	case "https-app":
-		return serveHTTPS(*address, to.cert, to.key)
+		return serveHTTPS(*address, dest.cert, dest.key)
 	default:
 		return fmt.Errorf("unknown command %q", args[0])
 	}
 }
 
-// The TLS settings that anybody would write: nothing is switched off.
-func (to target) tls() (*tls.Config, error) {
-	pem, err := os.ReadFile(to.ca)
+// tls returns a default TLS configuration with verification enabled.
+func (dest target) tls() (*tls.Config, error) {
+	pem, err := os.ReadFile(dest.ca)
 	if err != nil {
 		return nil, err
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(pem) {
-		return nil, fmt.Errorf("%s holds no certificate", to.ca)
+		return nil, fmt.Errorf("%s contains no certificate", dest.ca)
 	}
 	config := &tls.Config{RootCAs: roots}
-	if to.cert != "" {
-		pair, err := tls.LoadX509KeyPair(to.cert, to.key)
+	if dest.cert != "" {
+		pair, err := tls.LoadX509KeyPair(dest.cert, dest.key)
 		if err != nil {
 			return nil, err
 		}
@@ -94,7 +94,7 @@ func (to target) tls() (*tls.Config, error) {
 	return config, nil
 }
 
-// One line of JSON on standard output.
+// report prints one JSON line.
 func report(call string, fields map[string]any) {
 	fields["call"] = call
 	line, err := json.Marshal(fields)

@@ -14,8 +14,8 @@ import (
 	"time"
 )
 
-// The server of tests/transparency: its answers depend on the request alone. The same paths stand in the servers of the
-// other languages.
+// serveOrigin runs the origin server for tests/transparency. Responses depend only on the request.
+// The servers in the other languages implement the same paths.
 func serveOrigin(port, cert, key string) error {
 	protocols := new(http.Protocols)
 	protocols.SetHTTP1(true)
@@ -37,18 +37,18 @@ func serveOrigin(port, cert, key string) error {
 	handler.HandleFunc("/moved", func(w http.ResponseWriter, r *http.Request) { http.Redirect(w, r, "/seen?again", http.StatusFound) })
 	handler.HandleFunc("/gzip", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Encoding", "gzip")
-		packed := gzip.NewWriter(w)
-		_, _ = packed.Write(content(100_000))
-		_ = packed.Close()
+		compressor := gzip.NewWriter(w)
+		_, _ = compressor.Write(content(100_000))
+		_ = compressor.Close()
 	})
 	handler.HandleFunc("/file", func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("ETag", `"1"`)
 		http.ServeContent(w, r, "file.bin", time.Unix(1_700_000_000, 0), strings.NewReader(string(content(10_000))))
 	})
 	server := &http.Server{Protocols: protocols, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		// The router would clean other paths by a redirect.
+		// Bypass ServeMux, which redirects paths that are not clean.
 		if strings.HasPrefix(r.URL.Path, "/seen") {
-			tellSeen(w, r)
+			describeRequest(w, r)
 			return
 		}
 		handler.ServeHTTP(w, r)
@@ -64,14 +64,15 @@ func serveOrigin(port, cert, key string) error {
 }
 
 func content(size int) []byte {
-	all := make([]byte, size)
-	for i := range all {
-		all[i] = byte(i % 251)
+	data := make([]byte, size)
+	for i := range data {
+		data[i] = byte(i % 251)
 	}
-	return all
+	return data
 }
 
-// Ends the body in the way that the path names. "plain" leaves it to net/http, which is what most handlers do.
+// sendBytes frames the body as the path specifies. "plain" leaves that to net/http, as most
+// handlers do.
 func sendBytes(w http.ResponseWriter, r *http.Request) {
 	size, _ := strconv.Atoi(r.PathValue("size"))
 	body := content(size)
@@ -96,7 +97,7 @@ func sendBytes(w http.ResponseWriter, r *http.Request) {
 		defer func() { w.Header().Set("X-Sum", strconv.Itoa(size)) }()
 		flush()
 	case "late-trailers":
-		// Nobody announced this one.
+		// This trailer is not declared in the Trailer header.
 		defer func() { w.Header().Set(http.TrailerPrefix+"X-Late", strconv.Itoa(size)) }()
 		flush()
 	}
@@ -118,8 +119,8 @@ func sendFields(w http.ResponseWriter, _ *http.Request) {
 	_, _ = io.WriteString(w, "fields")
 }
 
-// Says what arrived.
-func tellSeen(w http.ResponseWriter, r *http.Request) {
+// describeRequest responds with a JSON description of the request.
+func describeRequest(w http.ResponseWriter, r *http.Request) {
 	sum := sha256.New()
 	length, err := io.Copy(sum, r.Body)
 	if err != nil {
@@ -127,7 +128,7 @@ func tellSeen(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(map[string]any{
-		"method": r.Method, "path": latin1(r.URL.Path), "query": latin1(r.URL.RawQuery), "fields": list(r.Header),
-		"trailers": list(r.Trailer), "length": length, "sum": hex.EncodeToString(sum.Sum(nil)),
+		"method": r.Method, "path": latin1(r.URL.Path), "query": latin1(r.URL.RawQuery), "fields": headerPairs(r.Header),
+		"trailers": headerPairs(r.Trailer), "length": length, "sum": hex.EncodeToString(sum.Sum(nil)),
 	})
 }

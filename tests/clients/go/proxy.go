@@ -6,31 +6,31 @@ import (
 	"net/url"
 )
 
-// net/http through a proxy, as HTTP_PROXY and HTTPS_PROXY set it up.
-func callThroughProxy(to target) error {
-	config, err := to.tls()
+// callThroughProxy sends requests through a proxy, as with HTTP_PROXY and HTTPS_PROXY.
+func callThroughProxy(dest target) error {
+	config, err := dest.tls()
 	if err != nil {
 		return err
 	}
-	proxy := &url.URL{Scheme: "http", Host: to.proxy}
+	proxy := &url.URL{Scheme: "http", Host: dest.proxy}
 	client := http.Client{
-		Timeout:   3 * patience,
+		Timeout:   3 * callTimeout,
 		Transport: &http.Transport{Proxy: http.ProxyURL(proxy), TLSClientConfig: config, ForceAttemptHTTP2: true},
 	}
 	for _, step := range []struct{ call, url string }{
-		{"get", to.url + "/files/hello"},
-		{"secure", to.secure + "/files/hello"},
-		{"denied", to.url + "/secret"},
-		{"again", to.url + "/files/hello"},
+		{"get", dest.url + "/files/hello"},
+		{"secure", dest.secure + "/files/hello"},
+		{"denied", dest.url + "/secret"},
+		{"again", dest.url + "/files/hello"},
 	} {
-		answer, err := client.Get(step.url)
+		response, err := client.Get(step.url)
 		if err != nil {
 			failed(step.call, err)
 			continue
 		}
-		_, _ = io.Copy(io.Discard, answer.Body)
-		_ = answer.Body.Close()
-		report(step.call, map[string]any{"status": answer.StatusCode})
+		_, _ = io.Copy(io.Discard, response.Body)
+		_ = response.Body.Close()
+		report(step.call, map[string]any{"status": response.StatusCode})
 	}
 	return nil
 }

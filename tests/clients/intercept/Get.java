@@ -5,7 +5,7 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 
-/** Gets one URL through the proxy of the environment, with the trust store that the environment gives the JVM. */
+/** Fetches a URL using the proxy and JVM trust store configured in the environment. */
 class Get {
     public static void main(String[] arguments) throws Exception {
         URI proxy = URI.create(System.getenv("HTTPS_PROXY"));

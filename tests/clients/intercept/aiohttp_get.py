@@ -1,4 +1,4 @@
-"""Gets one URL with what the environment says of proxies and roots, and nothing else."""
+"""Fetches a URL using only the proxy and trust settings from the environment."""
 
 import asyncio
 import sys
@@ -8,8 +8,8 @@ import aiohttp
 
 async def main(url):
     async with aiohttp.ClientSession(trust_env=True, raise_for_status=True) as session:
-        async with session.get(url, timeout=aiohttp.ClientTimeout(total=20)) as answer:
-            print(await answer.text())
+        async with session.get(url, timeout=aiohttp.ClientTimeout(total=20)) as response:
+            print(await response.text())
 
 
 asyncio.run(main(sys.argv[1]))

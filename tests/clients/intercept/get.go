@@ -1,4 +1,4 @@
-// Gets one URL with what the environment says of proxies and roots, and nothing else.
+// Fetches a URL using only the proxy and trust settings from the environment.
 package main
 
 import (
@@ -9,13 +9,13 @@ import (
 )
 
 func main() {
-	answer, err := http.Get(os.Args[1])
+	response, err := http.Get(os.Args[1])
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
-	defer answer.Body.Close()
-	if _, err := io.Copy(os.Stdout, answer.Body); err != nil {
+	defer response.Body.Close()
+	if _, err := io.Copy(os.Stdout, response.Body); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}

@@ -1,4 +1,4 @@
-// Gets one URL through the proxy of the environment, with Node's own roots and those that the environment adds.
+// Fetches a URL through HTTPS_PROXY, trusting Node's built-in roots and NODE_EXTRA_CA_CERTS.
 import http from "node:http";
 import https from "node:https";
 import tls from "node:tls";
@@ -13,11 +13,11 @@ function fail(error) {
 
 const connect = http.request({ host: proxy.hostname, port: proxy.port, method: "CONNECT", path: url.host });
 connect.on("error", fail);
-connect.on("connect", (answer, socket) => {
-  if (answer.statusCode !== 200) fail(`CONNECT: ${answer.statusCode}`);
+connect.on("connect", (response, socket) => {
+  if (response.statusCode !== 200) fail(`CONNECT: ${response.statusCode}`);
   const createConnection = () => tls.connect({ socket, servername: url.hostname });
   https
-    .get(url, { createConnection }, (answer) => answer.pipe(process.stdout))
+    .get(url, { createConnection }, (response) => response.pipe(process.stdout))
     .on("error", fail);
 });
 connect.end();

@@ -1,11 +1,11 @@
-"""Gets one URL in HTTP/2 with what the environment says of proxies and roots, and nothing else."""
+"""Fetches a URL over HTTP/2 using only the proxy and trust settings from the environment."""
 
 import sys
 
 import httpx
 
 with httpx.Client(http2=True, timeout=20) as client:
-    answer = client.get(sys.argv[1])
-    answer.raise_for_status()
-    assert answer.http_version == "HTTP/2", answer.http_version
-    print(answer.text)
+    response = client.get(sys.argv[1])
+    response.raise_for_status()
+    assert response.http_version == "HTTP/2", response.http_version
+    print(response.text)

@@ -1,9 +1,9 @@
-"""Gets one URL with what the environment says of proxies and roots, and nothing else."""
+"""Fetches a URL using only the proxy and trust settings from the environment."""
 
 import sys
 
 import requests
 
-answer = requests.get(sys.argv[1], timeout=20)
-answer.raise_for_status()
-print(answer.text)
+response = requests.get(sys.argv[1], timeout=20)
+response.raise_for_status()
+print(response.text)

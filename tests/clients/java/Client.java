@@ -1,4 +1,4 @@
-// java.net.http.HttpClient, run from its source. Each call prints one line of JSON; the test judges.
+// Test client using java.net.http.HttpClient, run as a source file. Prints one JSON line per call.
 
 import java.io.ByteArrayInputStream;
 import java.io.InputStream;
@@ -28,8 +28,8 @@ import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
 final class Client {
-    /** No call takes as long, except on a machine that is stuck. */
-    private static final Duration PATIENCE = Duration.ofSeconds(20);
+    /** Generous enough to expire only if a call hangs. */
+    private static final Duration TIMEOUT = Duration.ofSeconds(20);
 
     private static final char[] NO_PASSWORD = new char[0];
 
@@ -46,26 +46,26 @@ final class Client {
     }
 
     public static void main(String[] arguments) throws Exception {
-        Map<String, String> to = new HashMap<>();
+        Map<String, String> options = new HashMap<>();
         for (int i = 0; i + 1 < arguments.length; i += 2) {
-            to.put(arguments[i].substring(2), arguments[i + 1]);
+            options.put(arguments[i].substring(2), arguments[i + 1]);
         }
-        boolean isHttp2 = "h2".equals(to.get("protocol"));
+        boolean isHttp2 = "h2".equals(options.get("protocol"));
         HttpClient.Builder builder = HttpClient.newBuilder()
-                .connectTimeout(PATIENCE)
+                .connectTimeout(TIMEOUT)
                 .version(isHttp2 ? HttpClient.Version.HTTP_2 : HttpClient.Version.HTTP_1_1);
-        if (to.get("url").startsWith("https:")) {
-            builder.sslContext(tls(to));
+        if (options.get("url").startsWith("https:")) {
+            builder.sslContext(tls(options));
         }
-        new Client(builder.build(), to.get("url")).run();
-        // The client's threads would linger.
+        new Client(builder.build(), options.get("url")).run();
+        // Exit explicitly, because the client's threads would keep the JVM alive.
         System.exit(0);
     }
 
     private void run() {
         call("get", () -> {
-            HttpResponse<byte[]> got = send(request("/v1/orders/42?color=blue&color=%20red").GET());
-            return fields(got) + ",\"body\":" + quoted(new String(got.body(), StandardCharsets.UTF_8));
+            HttpResponse<byte[]> response = send(request("/v1/orders/42?color=blue&color=%20red").GET());
+            return fields(response) + ",\"body\":" + quoted(new String(response.body(), StandardCharsets.UTF_8));
         });
         call("echo", () -> echo(request("/v1/orders/echo")));
         call("expect", () -> echo(request("/v1/orders/echo").expectContinue(true)));
@@ -79,36 +79,36 @@ final class Client {
             }
             return "\"statuses\":" + statuses;
         });
-        call("together", this::together);
+        call("together", this::sendConcurrently);
         call("denied_upload", () -> fields(send(request("/v2/upload").POST(chunked()))));
     }
 
-    /** The app answers none of these before it has all of them. */
-    private String together() throws Exception {
-        List<CompletableFuture<HttpResponse<byte[]>>> all = new ArrayList<>();
+    /** The app responds only after it has received all of these requests. */
+    private String sendConcurrently() throws Exception {
+        List<CompletableFuture<HttpResponse<byte[]>>> futures = new ArrayList<>();
         for (int i = 0; i < 8; i++) {
             HttpRequest request = request("/v1/orders/together").GET().build();
-            all.add(http.sendAsync(request, HttpResponse.BodyHandlers.ofByteArray()));
+            futures.add(http.sendAsync(request, HttpResponse.BodyHandlers.ofByteArray()));
         }
         List<Integer> statuses = new ArrayList<>();
-        for (CompletableFuture<HttpResponse<byte[]>> one : all) {
-            statuses.add(one.get().statusCode());
+        for (CompletableFuture<HttpResponse<byte[]>> future : futures) {
+            statuses.add(future.get().statusCode());
         }
         return "\"statuses\":" + statuses;
     }
 
     private String echo(HttpRequest.Builder request) throws Exception {
-        HttpResponse<byte[]> got = send(request.header("TE", "trailers").POST(chunked()));
-        return fields(got) + ",\"same\":" + Arrays.equals(got.body(), body);
+        HttpResponse<byte[]> response = send(request.header("TE", "trailers").POST(chunked()));
+        return fields(response) + ",\"same\":" + Arrays.equals(response.body(), body);
     }
 
-    /** A body whose length the client does not know. */
+    /** Returns a body of unknown length. */
     private HttpRequest.BodyPublisher chunked() {
         return HttpRequest.BodyPublishers.ofInputStream(() -> new ByteArrayInputStream(body));
     }
 
     private HttpRequest.Builder request(String path) {
-        return HttpRequest.newBuilder(URI.create(base + path)).timeout(PATIENCE);
+        return HttpRequest.newBuilder(URI.create(base + path)).timeout(TIMEOUT);
     }
 
     private HttpResponse<byte[]> send(HttpRequest.Builder request) throws Exception {
@@ -125,15 +125,15 @@ final class Client {
         System.out.println("{\"call\":" + quoted(name) + "," + fields + "}");
     }
 
-    private static String fields(HttpResponse<byte[]> got) {
-        String text = new String(got.body(), StandardCharsets.UTF_8);
-        boolean isProblem = got.statusCode() == 403 && text.contains("\"status\":403");
-        return "\"status\":" + got.statusCode()
-                + ",\"protocol\":" + quoted(got.version() == HttpClient.Version.HTTP_2 ? "HTTP/2.0" : "HTTP/1.1")
-                + ",\"length\":" + got.body().length
-                + ",\"content_length\":" + quoted(got.headers().firstValue("content-length").orElse(""))
-                + ",\"type\":" + quoted(got.headers().firstValue("content-type").orElse(""))
-                + ",\"decision_id\":" + quoted(got.headers().firstValue("x-nova-decision-id").orElse(""))
+    private static String fields(HttpResponse<byte[]> response) {
+        String text = new String(response.body(), StandardCharsets.UTF_8);
+        boolean isProblem = response.statusCode() == 403 && text.contains("\"status\":403");
+        return "\"status\":" + response.statusCode()
+                + ",\"protocol\":" + quoted(response.version() == HttpClient.Version.HTTP_2 ? "HTTP/2.0" : "HTTP/1.1")
+                + ",\"length\":" + response.body().length
+                + ",\"content_length\":" + quoted(response.headers().firstValue("content-length").orElse(""))
+                + ",\"type\":" + quoted(response.headers().firstValue("content-type").orElse(""))
+                + ",\"decision_id\":" + quoted(response.headers().firstValue("x-nova-decision-id").orElse(""))
                 + ",\"problem_status\":" + (isProblem ? 403 : 0);
     }
 
@@ -149,24 +149,24 @@ final class Client {
         return quoted.append('"').toString();
     }
 
-    private static SSLContext tls(Map<String, String> to) throws Exception {
+    private static SSLContext tls(Map<String, String> options) throws Exception {
         KeyStore trusted = KeyStore.getInstance(KeyStore.getDefaultType());
         trusted.load(null, null);
         int number = 0;
-        for (Certificate ca : certificates(to.get("ca"))) {
+        for (Certificate ca : certificates(options.get("ca"))) {
             trusted.setCertificateEntry("ca" + number++, ca);
         }
         TrustManagerFactory trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
         trust.init(trusted);
         KeyManagerFactory keys = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
-        KeyStore own = KeyStore.getInstance(KeyStore.getDefaultType());
-        own.load(null, null);
-        if (to.containsKey("cert")) {
-            String pem = Files.readString(Path.of(to.get("key"))).replaceAll("-----[A-Z ]+-----|\\s", "");
+        KeyStore identity = KeyStore.getInstance(KeyStore.getDefaultType());
+        identity.load(null, null);
+        if (options.containsKey("cert")) {
+            String pem = Files.readString(Path.of(options.get("key"))).replaceAll("-----[A-Z ]+-----|\\s", "");
             PKCS8EncodedKeySpec key = new PKCS8EncodedKeySpec(Base64.getDecoder().decode(pem));
-            own.setKeyEntry("own", KeyFactory.getInstance("EC").generatePrivate(key), NO_PASSWORD, certificates(to.get("cert")));
+            identity.setKeyEntry("own", KeyFactory.getInstance("EC").generatePrivate(key), NO_PASSWORD, certificates(options.get("cert")));
         }
-        keys.init(own, NO_PASSWORD);
+        keys.init(identity, NO_PASSWORD);
         SSLContext context = SSLContext.getInstance("TLS");
         context.init(keys.getKeyManagers(), trust.getTrustManagers(), null);
         return context;

@@ -39,21 +39,21 @@ import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
-/** A server or a client of tests/transparency, run from its source. */
+/** Client or server for tests/transparency, run as a source file. */
 public class Peer {
     public static void main(String[] args) throws Exception {
-        Map<String, String> to = new HashMap<>();
-        for (int at = 0; at + 1 < args.length; at += 2) {
-            to.put(args[at].substring(2), args[at + 1]);
+        Map<String, String> options = new HashMap<>();
+        for (int i = 0; i + 1 < args.length; i += 2) {
+            options.put(args[i].substring(2), args[i + 1]);
         }
-        if (to.containsKey("task")) {
-            Calls.run(to.get("task"));
+        if (options.containsKey("task")) {
+            Calls.run(options.get("task"));
         } else {
-            Origin.start(to);
+            Origin.start(options);
         }
     }
 
-    /** TLS that trusts `ca` and shows `cert`; both are files, or empty. */
+    /** Returns a TLS context that trusts `ca` and presents `cert`. Each is a path, or empty. */
     static SSLContext context(String ca, String cert, String key) throws Exception {
         char[] none = new char[0];
         KeyStore store = KeyStore.getInstance(KeyStore.getDefaultType());
@@ -63,8 +63,8 @@ public class Peer {
             var secret = new PKCS8EncodedKeySpec(Base64.getDecoder().decode(text));
             store.setKeyEntry("own", KeyFactory.getInstance("EC").generatePrivate(secret), none, certificates(cert));
         }
-        KeyManagerFactory own = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
-        own.init(store, none);
+        KeyManagerFactory keys = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
+        keys.init(store, none);
         KeyStore roots = KeyStore.getInstance(KeyStore.getDefaultType());
         roots.load(null, none);
         for (Certificate root : ca.isEmpty() ? new Certificate[0] : certificates(ca)) {
@@ -73,7 +73,7 @@ public class Peer {
         TrustManagerFactory trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
         trust.init(roots);
         SSLContext context = SSLContext.getInstance("TLS");
-        context.init(own.getKeyManagers(), ca.isEmpty() ? null : trust.getTrustManagers(), null);
+        context.init(keys.getKeyManagers(), ca.isEmpty() ? null : trust.getTrustManagers(), null);
         return context;
     }
 
@@ -84,25 +84,25 @@ public class Peer {
     }
 
     static String quoted(String text) {
-        return text.chars().mapToObj(letter -> switch (letter) {
-            case '"', '\\' -> "\\" + (char) letter;
-            default -> letter < 32 ? String.format("\\u%04x", letter) : String.valueOf((char) letter);
+        return text.chars().mapToObj(c -> switch (c) {
+            case '"', '\\' -> "\\" + (char) c;
+            default -> c < 32 ? String.format("\\u%04x", c) : String.valueOf((char) c);
         }).collect(Collectors.joining("", "\"", "\""));
     }
 }
 
-/** Calls that tests/transparency lists in a file of lines, by java.net.http. A line of JSON says what each got. */
+/** Runs a tab-separated task file with java.net.http and prints one JSON line per call. */
 class Calls {
     static Map<String, String> task = new HashMap<>();
 
     static void run(String file) throws Exception {
         List<String[]> calls = new ArrayList<>();
         for (String line : Files.readAllLines(Path.of(file))) {
-            String[] words = line.split("\t", -1);
-            if (words[0].equals("call")) {
-                calls.add(words);
+            String[] columns = line.split("\t", -1);
+            if (columns[0].equals("call")) {
+                calls.add(columns);
             } else {
-                task.put(words[0], words[1]);
+                task.put(columns[0], columns[1]);
             }
         }
         var builder = HttpClient.newBuilder().connectTimeout(Duration.ofSeconds(60))
@@ -116,18 +116,18 @@ class Calls {
         }
         HttpClient client = builder.build();
         for (String[] call : calls) {
-            List<CompletableFuture<String>> all = new ArrayList<>();
+            List<CompletableFuture<String>> futures = new ArrayList<>();
             for (int i = 0; i < Integer.parseInt(call[6]); i++) {
-                all.add(send(client, call));
+                futures.add(send(client, call));
             }
-            for (var one : all) {
-                System.out.println("{\"call\":" + Peer.quoted(call[1]) + "," + one.get() + "}");
+            for (var future : futures) {
+                System.out.println("{\"call\":" + Peer.quoted(call[1]) + "," + future.get() + "}");
             }
         }
         System.exit(0);
     }
 
-    /** A call is its name, method, target, file of the body, whether that has a length, times, and fields. */
+    /** Columns of a call: name, method, target, body file, sized flag, repeat count, headers. */
     static CompletableFuture<String> send(HttpClient client, String[] call) {
         try {
             BodyPublisher body = call[4].isEmpty() ? BodyPublishers.noBody() : BodyPublishers.ofFile(Path.of(call[4]));
@@ -136,41 +136,41 @@ class Calls {
             }
             var request = HttpRequest.newBuilder(URI.create(task.get("base") + call[3])).method(call[2], body)
                 .timeout(Duration.ofSeconds(100));
-            for (int at = 7; at + 1 < call.length; at += 2) {
-                request.header(call[at], call[at + 1]);
+            for (int i = 7; i + 1 < call.length; i += 2) {
+                request.header(call[i], call[i + 1]);
             }
             return client.sendAsync(request.build(), HttpResponse.BodyHandlers.ofByteArray())
-                .handle((answer, error) -> error == null ? told(answer) : "\"error\":" + Peer.quoted(error.toString()));
+                .handle((response, error) -> error == null ? summarize(response) : "\"error\":" + Peer.quoted(error.toString()));
         } catch (Exception error) {
             return CompletableFuture.completedFuture("\"error\":" + Peer.quoted(error.toString()));
         }
     }
 
-    static String told(HttpResponse<byte[]> answer) {
-        String fields = answer.headers().map().entrySet().stream()
+    static String summarize(HttpResponse<byte[]> response) {
+        String fields = response.headers().map().entrySet().stream()
             .filter(entry -> !entry.getKey().startsWith(":"))
             .flatMap(entry -> entry.getValue().stream().map(value -> "[" + Peer.quoted(entry.getKey()) + "," + Peer.quoted(value) + "]"))
             .collect(Collectors.joining(","));
-        boolean isJson = answer.headers().firstValue("content-type").orElse("").equals("application/json");
-        String text = isJson ? ",\"text\":" + Peer.quoted(new String(answer.body(), java.nio.charset.StandardCharsets.UTF_8)) : "";
+        boolean isJson = response.headers().firstValue("content-type").orElse("").equals("application/json");
+        String text = isJson ? ",\"text\":" + Peer.quoted(new String(response.body(), java.nio.charset.StandardCharsets.UTF_8)) : "";
         try {
-            String sum = HexFormat.of().formatHex(MessageDigest.getInstance("SHA-256").digest(answer.body()));
-            return "\"version\":" + (answer.version() == HttpClient.Version.HTTP_2 ? 2 : 1) + ",\"status\":" + answer.statusCode()
-                + ",\"length\":" + answer.body().length + ",\"sum\":\"" + sum + "\",\"fields\":[" + fields + "]" + text;
+            String sum = HexFormat.of().formatHex(MessageDigest.getInstance("SHA-256").digest(response.body()));
+            return "\"version\":" + (response.version() == HttpClient.Version.HTTP_2 ? 2 : 1) + ",\"status\":" + response.statusCode()
+                + ",\"length\":" + response.body().length + ",\"sum\":\"" + sum + "\",\"fields\":[" + fields + "]" + text;
         } catch (java.security.NoSuchAlgorithmException error) {
             throw new IllegalStateException(error);
         }
     }
 }
 
-/** The server of tests/transparency in Java: the paths of ../go/origin.go, by com.sun.net.httpserver. */
+/** Origin server using com.sun.net.httpserver. Mirrors ../go/origin.go. */
 class Origin {
-    static void start(Map<String, String> to) throws Exception {
-        var address = new InetSocketAddress(InetAddress.getByName("127.0.0.1"), Integer.parseInt(to.get("port")));
+    static void start(Map<String, String> options) throws Exception {
+        var address = new InetSocketAddress(InetAddress.getByName("127.0.0.1"), Integer.parseInt(options.get("port")));
         HttpServer server;
-        if (to.containsKey("cert")) {
+        if (options.containsKey("cert")) {
             HttpsServer secure = HttpsServer.create(address, 500);
-            secure.setHttpsConfigurator(new HttpsConfigurator(Peer.context("", to.get("cert"), to.get("key"))));
+            secure.setHttpsConfigurator(new HttpsConfigurator(Peer.context("", options.get("cert"), options.get("key"))));
             server = secure;
         } else {
             server = HttpServer.create(address, 500);
@@ -206,15 +206,15 @@ class Origin {
                 }
                 case "gzip" -> {
                     fields.set("Content-Encoding", "gzip");
-                    var packed = new ByteArrayOutputStream();
-                    try (var gzip = new GZIPOutputStream(packed)) {
+                    var compressed = new ByteArrayOutputStream();
+                    try (var gzip = new GZIPOutputStream(compressed)) {
                         gzip.write(content(100_000));
                     }
-                    send(call, 200, packed.toByteArray());
+                    send(call, 200, compressed.toByteArray());
                 }
                 default -> {
                     if (first.startsWith("seen")) {
-                        tellSeen(call);
+                        describeRequest(call);
                     } else {
                         call.sendResponseHeaders(404, -1);
                     }
@@ -223,7 +223,7 @@ class Origin {
         }
     }
 
-    /** A length of 0 means chunks here. */
+    /** A response length of 0 selects chunked encoding. */
     static void sendBytes(HttpExchange call, int size, String end) throws IOException {
         if (end.equals("plain") || end.equals("length")) {
             send(call, 200, content(size));
@@ -252,15 +252,15 @@ class Origin {
     }
 
     static byte[] content(int size) {
-        byte[] all = new byte[size];
+        byte[] data = new byte[size];
         for (int i = 0; i < size; i++) {
-            all[i] = (byte) (i % 251);
+            data[i] = (byte) (i % 251);
         }
-        return all;
+        return data;
     }
 
-    /** Says what arrived. */
-    static void tellSeen(HttpExchange call) throws IOException {
+    /** Responds with a JSON description of the request. */
+    static void describeRequest(HttpExchange call) throws IOException {
         long length = 0;
         MessageDigest sum;
         try {

@@ -13,22 +13,22 @@ import java.util.Map;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
-/** java.net.http through a proxy, in its default version. Each call prints one line of JSON; the test judges. */
+/** Sends requests through a proxy with java.net.http defaults. Prints one JSON line per call. */
 public class Proxy {
     public static void main(String[] args) throws Exception {
-        Map<String, String> to = new HashMap<>();
-        for (int at = 0; at + 1 < args.length; at += 2) {
-            to.put(args[at].substring(2), args[at + 1]);
+        Map<String, String> options = new HashMap<>();
+        for (int i = 0; i + 1 < args.length; i += 2) {
+            options.put(args[i].substring(2), args[i + 1]);
         }
-        String[] proxy = to.get("proxy").split(":");
+        String[] proxy = options.get("proxy").split(":");
         HttpClient client = HttpClient.newBuilder()
             .proxy(ProxySelector.of(new InetSocketAddress(proxy[0], Integer.parseInt(proxy[1]))))
-            .sslContext(trusting(to.get("ca")))
+            .sslContext(tlsContext(options.get("ca")))
             .build();
-        call("get", client, to.get("url") + "/files/hello");
-        call("secure", client, to.get("secure") + "/files/hello");
-        call("denied", client, to.get("url") + "/secret");
-        call("again", client, to.get("url") + "/files/hello");
+        call("get", client, options.get("url") + "/files/hello");
+        call("secure", client, options.get("secure") + "/files/hello");
+        call("denied", client, options.get("url") + "/secret");
+        call("again", client, options.get("url") + "/files/hello");
     }
 
     static void call(String name, HttpClient client, String url) throws Exception {
@@ -37,7 +37,7 @@ public class Proxy {
         System.out.println("{\"call\": \"" + name + "\", \"status\": " + status + "}");
     }
 
-    static SSLContext trusting(String file) throws Exception {
+    static SSLContext tlsContext(String file) throws Exception {
         KeyStore roots = KeyStore.getInstance(KeyStore.getDefaultType());
         roots.load(null);
         try (FileInputStream pem = new FileInputStream(file)) {

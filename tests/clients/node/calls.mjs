@@ -1,4 +1,5 @@
-// Calls that tests/transparency lists in a file, by Node's http, https and http2 modules or by fetch. A line of JSON says what each got.
+// Runs a tests/transparency task file with Node's http, https and http2 modules or with fetch.
+// Prints one JSON line per call.
 
 import { createHash } from "node:crypto";
 import dns from "node:dns";
@@ -19,7 +20,7 @@ if (task.cert) Object.assign(credentials, { cert: readFileSync(task.cert), key: 
 
 const inTunnel = task.proxy && (secure || task.tunnel);
 
-/** A connection to the server, or to the proxy where that is asked for each request. */
+/** Connects to the server, or to the proxy if requests are sent in absolute form. */
 function dial(protocols) {
   const wrap = (socket) =>
     secure ? tls.connect({ socket, ALPNProtocols: protocols, ...credentials }) : socket;
@@ -27,18 +28,18 @@ function dial(protocols) {
   const proxy = new URL(task.proxy);
   if (!inTunnel) return Promise.resolve(net.connect({ host: proxy.hostname, port: proxy.port, noDelay: true }));
   return new Promise((resolve, reject) => {
-    const ask = http.request({ host: proxy.hostname, port: proxy.port, method: "CONNECT", path: base.host });
-    ask.on("connect", (answer, socket) =>
-      answer.statusCode === 200 ? resolve(wrap(socket)) : reject(new Error(`CONNECT: ${answer.statusCode}`)),
+    const connect = http.request({ host: proxy.hostname, port: proxy.port, method: "CONNECT", path: base.host });
+    connect.on("connect", (response, socket) =>
+      response.statusCode === 200 ? resolve(wrap(socket)) : reject(new Error(`CONNECT: ${response.statusCode}`)),
     );
-    ask.on("error", reject).end();
+    connect.on("error", reject).end();
   });
 }
 
 const pairs = (raw) => raw.flatMap((name, i) => (i % 2 ? [] : [[name, raw[i + 1]]]));
 
-/** What became of a body. */
-function summed(parts, fields) {
+/** Returns the length, digest and JSON text of a body. */
+function summarizeBody(parts, fields) {
   const body = Buffer.concat(parts);
   const isJson = fields.some(([name, value]) => name.toLowerCase() === "content-type" && value === "application/json");
   const sum = createHash("sha256").update(body).digest("hex");
@@ -46,12 +47,12 @@ function summed(parts, fields) {
 }
 
 function http1() {
-  class Dialled extends http.Agent {
+  class DialingAgent extends http.Agent {
     createConnection(_, done) {
       dial(["http/1.1"]).then((socket) => done(null, socket), done);
     }
   }
-  const agent = new Dialled({ keepAlive: true });
+  const agent = new DialingAgent({ keepAlive: true });
   const send = (call) =>
     new Promise((resolve, reject) => {
       const path = task.proxy && !inTunnel ? `${task.base}${call.target}` : call.target;
@@ -70,10 +71,10 @@ function http1() {
         response.on("end", () => {
           const fields = pairs(response.rawHeaders);
           const head = { version: 1, status: response.statusCode, reason: response.statusMessage, early, fields };
-          resolve({ ...head, trailers: pairs(response.rawTrailers), ...summed(parts, fields) });
+          resolve({ ...head, trailers: pairs(response.rawTrailers), ...summarizeBody(parts, fields) });
         });
       });
-      // In two pieces, so that no length can be known before.
+      // Write in two parts, so that Node cannot compute a Content-Length.
       if (payload) request.write(payload.subarray(0, 1));
       request.end(payload?.subarray(1));
     });
@@ -83,56 +84,56 @@ function http1() {
 async function http2session() {
   const socket = await dial(["h2"]);
   const session = http2.connect(task.base, { createConnection: () => socket });
-  const gone = new Promise((_, reject) => session.on("error", reject));
-  gone.catch(() => {});
-  const answered = (call) =>
+  const sessionError = new Promise((_, reject) => session.on("error", reject));
+  sessionError.catch(() => {});
+  const sendRequest = (call) =>
     new Promise((resolve, reject) => {
       const head = { ":method": call.method, ":path": call.target };
       for (const [name, value] of call.fields) head[name.toLowerCase()] = value;
       const payload = call.body ? readFileSync(call.body) : undefined;
       if (payload && call.sized) head["content-length"] = payload.length;
       const request = session.request(head, { endStream: !payload });
-      const got = { version: 2, early: [], trailers: [] };
+      const result = { version: 2, early: [], trailers: [] };
       const parts = [];
       const list = (raw) => pairs(raw).filter(([name]) => !name.startsWith(":"));
       request.on("error", reject);
-      request.on("headers", (fields) => got.early.push(fields[":status"]));
-      request.on("response", (fields, _, raw) => Object.assign(got, { status: fields[":status"], fields: list(raw) }));
-      request.on("trailers", (_, __, raw) => Object.assign(got, { trailers: list(raw) }));
+      request.on("headers", (fields) => result.early.push(fields[":status"]));
+      request.on("response", (fields, _, raw) => Object.assign(result, { status: fields[":status"], fields: list(raw) }));
+      request.on("trailers", (_, __, raw) => Object.assign(result, { trailers: list(raw) }));
       request.on("data", (part) => parts.push(part));
       request.on("close", () => {
-        if (got.status && request.rstCode === 0) resolve({ ...got, ...summed(parts, got.fields) });
+        if (result.status && request.rstCode === 0) resolve({ ...result, ...summarizeBody(parts, result.fields) });
         else reject(new Error(`reset with ${request.rstCode}`));
       });
       if (payload) request.write(payload.subarray(0, 1));
       if (payload) request.end(payload.subarray(1));
     });
-  return { send: (call) => Promise.race([gone, answered(call)]), close: () => session.close() };
+  return { send: (call) => Promise.race([sessionError, sendRequest(call)]), close: () => session.close() };
 }
 
-/** fetch finds its way by the system's resolver, and its CA in NODE_EXTRA_CA_CERTS. */
-function fetching() {
+/** fetch uses the system resolver, and reads its CA from NODE_EXTRA_CA_CERTS. */
+function fetchClient() {
   dns.lookup = (_, options, done) =>
     options.all ? done(null, [{ address: task.connect, family: 4 }]) : done(null, task.connect, 4);
   const send = async (call) => {
     const body = call.body ? readFileSync(call.body) : undefined;
     const stream = body && !call.sized ? new Blob([body]).stream() : body;
-    // By itself it asks for one coding more over TLS.
+    // By default, fetch accepts an additional encoding over TLS.
     const headers = [...call.fields, ["accept-encoding", "gzip"]];
     const options = { method: call.method, headers, redirect: "manual", body: stream, duplex: "half" };
     const response = await fetch(`${task.base}${call.target}`, options);
     const fields = [...response.headers];
     const parts = [Buffer.from(await response.arrayBuffer())];
     const head = { version: 1, status: response.status, reason: response.statusText, early: [], fields };
-    return { ...head, trailers: [], ...summed(parts, fields) };
+    return { ...head, trailers: [], ...summarizeBody(parts, fields) };
   };
   return { send, close: () => {} };
 }
 
-const client = values.fetch ? fetching() : task.http2 ? await http2session() : http1();
+const client = values.fetch ? fetchClient() : task.http2 ? await http2session() : http1();
 for (const call of task.calls) {
-  const one = () => client.send(call).catch((error) => ({ error: `${error} ${error.cause ?? ""}` }));
-  const all = await Promise.all(Array.from({ length: call.times }, one));
-  for (const got of all) console.log(JSON.stringify({ call: call.name, ...got }));
+  const sendOne = () => client.send(call).catch((error) => ({ error: `${error} ${error.cause ?? ""}` }));
+  const results = await Promise.all(Array.from({ length: call.times }, sendOne));
+  for (const result of results) console.log(JSON.stringify({ call: call.name, ...result }));
 }
 client.close();

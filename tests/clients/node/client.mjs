@@ -1,4 +1,4 @@
-// Node's own https, http and http2 modules. Each call prints one line of JSON; the test judges.
+// Test client using Node's http, https and http2 modules. Prints one JSON line per call.
 
 import { readFileSync } from "node:fs";
 import http from "node:http";
@@ -9,28 +9,28 @@ import tls from "node:tls";
 import { parseArgs } from "node:util";
 
 const option = { type: "string", default: "" };
-const { values: to } = parseArgs({
+const { values: args } = parseArgs({
   options: { url: option, connect: option, ca: option, cert: option, key: option, protocol: option },
 });
-const base = new URL(to.url);
+const base = new URL(args.url);
 const secure = base.protocol === "https:";
 const body = Buffer.from(Uint8Array.from({ length: 1 << 20 }, (_, i) => i % 251));
 
-const credentials = secure ? { ca: readFileSync(to.ca), servername: base.hostname } : {};
-if (to.cert) {
-  credentials.cert = readFileSync(to.cert);
-  credentials.key = readFileSync(to.key);
+const credentials = secure ? { ca: readFileSync(args.ca), servername: base.hostname } : {};
+if (args.cert) {
+  credentials.cert = readFileSync(args.cert);
+  credentials.key = readFileSync(args.key);
 }
 
-/** HTTP/1.1: an agent that keeps its connections. */
+/** Returns an HTTP/1.1 client with a keep-alive agent. */
 function http1() {
   const module = secure ? https : http;
   const agent = new module.Agent({ keepAlive: true, maxSockets: 1 });
-  const many = new module.Agent({ keepAlive: true });
+  const concurrentAgent = new module.Agent({ keepAlive: true });
   const send = (method, path, headers, payload, agentToUse = agent) =>
     new Promise((resolve, reject) => {
       const request = module.request({
-        host: to.connect,
+        host: args.connect,
         port: base.port,
         method,
         path,
@@ -38,69 +38,69 @@ function http1() {
         headers: { host: base.host, ...headers },
         ...credentials,
       });
-      const got = { continued: false };
+      const result = { continued: false };
       request.on("error", reject);
       request.on("response", (response) => {
         const parts = [];
         response.on("error", reject);
         response.on("data", (part) => parts.push(part));
         response.on("end", () => {
-          Object.assign(got, {
+          Object.assign(result, {
             status: response.statusCode,
             protocol: `HTTP/${response.httpVersion}`,
             headers: response.headers,
             body: Buffer.concat(parts),
             trailers: response.trailers,
           });
-          resolve(got);
+          resolve(result);
         });
       });
-      give(request, headers, payload, got);
+      sendBody(request, headers, payload, result);
     });
-  const close = () => [agent, many].forEach((each) => each.destroy());
-  return { send, many: (method, path) => send(method, path, {}, undefined, many), close };
+  const close = () => [agent, concurrentAgent].forEach((each) => each.destroy());
+  return { send, sendConcurrent: (method, path) => send(method, path, {}, undefined, concurrentAgent), close };
 }
 
-/** HTTP/2: one session. */
+/** Returns an HTTP/2 client with a single session. */
 function http2session() {
   const dial = () =>
     secure
-      ? tls.connect({ host: to.connect, port: base.port, ALPNProtocols: ["h2"], ...credentials })
-      : net.connect({ host: to.connect, port: base.port });
-  const session = http2.connect(to.url, { createConnection: dial });
-  const gone = new Promise((_, reject) => session.on("error", reject));
+      ? tls.connect({ host: args.connect, port: base.port, ALPNProtocols: ["h2"], ...credentials })
+      : net.connect({ host: args.connect, port: base.port });
+  const session = http2.connect(args.url, { createConnection: dial });
+  const sessionError = new Promise((_, reject) => session.on("error", reject));
   const send = (method, path, headers, payload) =>
     Promise.race([
-      gone,
+      sessionError,
       new Promise((resolve, reject) => {
         const request = session.request(
           { ":method": method, ":path": path, ...headers },
           { endStream: payload === undefined },
         );
-        const got = { continued: false, protocol: "HTTP/2.0", trailers: {} };
+        const result = { continued: false, protocol: "HTTP/2.0", trailers: {} };
         const parts = [];
         request.on("error", reject);
-        request.on("response", (fields) => Object.assign(got, { status: fields[":status"], headers: fields }));
-        request.on("trailers", (fields) => Object.assign(got, { trailers: fields }));
+        request.on("response", (fields) => Object.assign(result, { status: fields[":status"], headers: fields }));
+        request.on("trailers", (fields) => Object.assign(result, { trailers: fields }));
         request.on("data", (part) => parts.push(part));
-        request.on("end", () => resolve(Object.assign(got, { body: Buffer.concat(parts) })));
-        give(request, headers, payload, got);
+        request.on("end", () => resolve(Object.assign(result, { body: Buffer.concat(parts) })));
+        sendBody(request, headers, payload, result);
       }),
     ]);
-  return { send, many: (method, path) => send(method, path, {}), close: () => session.close() };
+  return { send, sendConcurrent: (method, path) => send(method, path, {}), close: () => session.close() };
 }
 
-/** Sends the body, at once or when the server says that it wants it. */
-function give(request, headers, payload, got) {
+/** Sends the body, after 100 Continue if the request has an Expect header. */
+function sendBody(request, headers, payload, result) {
   if (payload === undefined) {
     request.end();
   } else if (headers.expect) {
     request.on("continue", () => {
-      got.continued = true;
+      result.continued = true;
       request.end(payload);
     });
   } else {
-    // In two pieces, so that no length can be known before.
+    // Write in two parts, so that Node cannot compute a Content-Length.
     request.write(payload.subarray(0, 1000));
     request.end(payload.subarray(1000));
   }
@@ -116,30 +116,30 @@ async function call(name, run) {
   console.log(JSON.stringify({ call: name, ...fields }));
 }
 
-function fieldsOf(got) {
-  const problem = got.status === 403 ? JSON.parse(got.body).status : 0;
+function responseFields(result) {
+  const problem = result.status === 403 ? JSON.parse(result.body).status : 0;
   return {
-    status: got.status,
-    protocol: got.protocol,
-    length: got.body.length,
-    content_length: got.headers["content-length"] ?? "",
-    type: got.headers["content-type"] ?? "",
-    decision_id: got.headers["x-nova-decision-id"] ?? "",
+    status: result.status,
+    protocol: result.protocol,
+    length: result.body.length,
+    content_length: result.headers["content-length"] ?? "",
+    type: result.headers["content-type"] ?? "",
+    decision_id: result.headers["x-nova-decision-id"] ?? "",
     problem_status: problem,
   };
 }
 
 async function echo(client, headers) {
-  const got = await client.send("POST", "/v1/orders/echo", { te: "trailers", ...headers }, body);
-  const fields = { same: got.body.equals(body), trailer: got.trailers["x-length"] ?? "", continued: got.continued };
-  return { ...fieldsOf(got), ...fields };
+  const result = await client.send("POST", "/v1/orders/echo", { te: "trailers", ...headers }, body);
+  const fields = { same: result.body.equals(body), trailer: result.trailers["x-length"] ?? "", continued: result.continued };
+  return { ...responseFields(result), ...fields };
 }
 
-const client = to.protocol === "h2" ? http2session() : http1();
-const plain = (method, path) => async () => fieldsOf(await client.send(method, path, {}));
+const client = args.protocol === "h2" ? http2session() : http1();
+const plain = (method, path) => async () => responseFields(await client.send(method, path, {}));
 await call("get", async () => {
-  const got = await client.send("GET", "/v1/orders/42?color=blue&color=%20red", {});
-  return { ...fieldsOf(got), body: got.body.toString() };
+  const result = await client.send("GET", "/v1/orders/42?color=blue&color=%20red", {});
+  return { ...responseFields(result), body: result.body.toString() };
 });
 await call("echo", () => echo(client, {}));
 await call("expect", () => echo(client, { expect: "100-continue" }));
@@ -151,10 +151,10 @@ await call("reuse", async () => {
   for (let i = 0; i < 20; i += 1) statuses.push((await client.send("GET", `/v1/orders/${i}`, {})).status);
   return { statuses };
 });
-// The app answers none of these before it has all of them.
+// The app responds only after it has received all of these requests.
 await call("together", async () => {
-  const all = Array.from({ length: 8 }, () => client.many("GET", "/v1/orders/together"));
-  return { statuses: (await Promise.all(all)).map((got) => got.status) };
+  const pending = Array.from({ length: 8 }, () => client.sendConcurrent("GET", "/v1/orders/together"));
+  return { statuses: (await Promise.all(pending)).map((result) => result.status) };
 });
-await call("denied_upload", async () => fieldsOf(await client.send("POST", "/v2/upload", {}, body)));
+await call("denied_upload", async () => responseFields(await client.send("POST", "/v2/upload", {}, body)));
 client.close();

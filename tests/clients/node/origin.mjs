@@ -1,4 +1,4 @@
-// The server of tests/transparency in Node: the paths of ../go/origin.go, with http, https or http2.
+// Origin server for tests/transparency using http, https or http2. Mirrors ../go/origin.go.
 
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
@@ -14,18 +14,18 @@ const pair = values.cert ? { cert: readFileSync(values.cert), key: readFileSync(
 
 const content = (size) => Buffer.from(Uint8Array.from({ length: size }, (_, i) => i % 251));
 
-/** Ends the body in the way that the path names. */
+/** Frames the body as the path specifies. */
 function sendBytes(request, response, size, end) {
   const body = content(size);
-  const is2 = request.httpVersionMajor === 2;
+  const isHttp2 = request.httpVersionMajor === 2;
   if (end === "length") response.setHeader("Content-Length", size);
-  if (end === "close" && !is2) {
+  if (end === "close" && !isHttp2) {
     response.setHeader("Connection", "close");
     response.removeHeader("Transfer-Encoding");
   }
   if (end === "trailers") response.setHeader("Trailer", "X-Sum");
   if (end === "pieces" || end === "close" || end.endsWith("trailers")) {
-    // Nothing, then the rest, then an end of its own: in HTTP/2 an empty DATA frame.
+    // Send the headers, the body and the end separately. In HTTP/2, the end is an empty DATA frame.
     response.flushHeaders();
     response.write(body.subarray(0, size / 2));
     response.write(body.subarray(size / 2));
@@ -65,8 +65,8 @@ function sendFile(request, response) {
   }
 }
 
-/** Says what arrived. */
-function tellSeen(request, response) {
+/** Responds with a JSON description of the request. */
+function describeRequest(request, response) {
   const sum = createHash("sha256");
   let length = 0;
   request.on("data", (part) => {
@@ -92,16 +92,16 @@ function tellSeen(request, response) {
 
 function serve(request, response) {
   const [, first, second, third] = request.url.split("?")[0].split("/");
-  // A caller that went away is not this server's fault.
+  // Ignore client disconnects.
   response.on("error", () => {});
-  if (first === "seen") return tellSeen(request, response);
+  if (first === "seen") return describeRequest(request, response);
   request.resume();
   switch (first) {
     case "bytes":
       return sendBytes(request, response, Number(second), third);
     case "status":
       response.setHeader("X-Kept", "1");
-      // In HTTP/2 nobody has words for a status.
+      // HTTP/2 has no reason phrase.
       if (request.httpVersionMajor === 2) response.writeHead(Number(second));
       else response.writeHead(Number(second), `Status no. ${second}`);
       return response.end();

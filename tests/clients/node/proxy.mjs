@@ -1,12 +1,13 @@
-// Node's http and https through a proxy, as proxy agents do it. Each call prints one line of JSON; the test judges.
+// Sends requests through a proxy in the same way as Node proxy agents. Prints one JSON line per
+// call.
 import fs from "node:fs";
 import http from "node:http";
 import https from "node:https";
 import { parseArgs } from "node:util";
 
 const text = { type: "string" };
-const { values: to } = parseArgs({ options: { url: text, secure: text, proxy: text, ca: text } });
-const [host, port] = to.proxy.split(":");
+const { values: args } = parseArgs({ options: { url: text, secure: text, proxy: text, ca: text } });
+const [host, port] = args.proxy.split(":");
 const agent = new http.Agent({ keepAlive: true });
 const headers = { "User-Agent": "node-test" };
 
@@ -22,19 +23,19 @@ function status(request) {
 }
 
 function plain(path) {
-  const url = new URL(path, to.url);
+  const url = new URL(path, args.url);
   return status(http.request({ host, port, agent, path: url.href, headers: { ...headers, Host: url.host } }));
 }
 
 function secure(path) {
-  const url = new URL(path, to.secure);
+  const url = new URL(path, args.secure);
   return new Promise((resolve, reject) => {
-    // Node names the proxy in Host here, unless told otherwise.
+    // By default, Node puts the proxy's address in the Host header.
     const connect = http.request({ host, port, method: "CONNECT", path: url.host });
     connect.on("error", reject);
-    connect.on("connect", (answer, socket) => {
-      if (answer.statusCode !== 200) return resolve(answer.statusCode);
-      const options = { socket, agent: false, ca: fs.readFileSync(to.ca), servername: url.hostname, headers };
+    connect.on("connect", (response, socket) => {
+      if (response.statusCode !== 200) return resolve(response.statusCode);
+      const options = { socket, agent: false, ca: fs.readFileSync(args.ca), servername: url.hostname, headers };
       const request = https.request(url, options);
       status(request).then((code) => (socket.destroy(), resolve(code)), reject);
     });

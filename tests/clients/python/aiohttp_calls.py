@@ -1,4 +1,4 @@
-"""aiohttp with what the environment says of proxies and roots: a line of JSON for each call, for the test to judge."""
+"""Runs aiohttp calls configured by the environment and prints one JSON line per call."""
 
 import asyncio
 import json
@@ -6,16 +6,16 @@ import sys
 
 import aiohttp
 
-PATIENCE = aiohttp.ClientTimeout(total=60)
+TIMEOUT = aiohttp.ClientTimeout(total=60)
 
 
 async def main():
-    async with aiohttp.ClientSession(timeout=PATIENCE, trust_env=True) as session:
+    async with aiohttp.ClientSession(timeout=TIMEOUT, trust_env=True) as session:
         for call in json.loads(sys.argv[1]):
-            print(json.dumps(await said(session, call)), flush=True)
+            print(json.dumps(await outcome(session, call)), flush=True)
 
 
-async def said(session, call):
+async def outcome(session, call):
     try:
         return {"status": await run(session, **call)}
     except (aiohttp.ClientHttpProxyError, aiohttp.WSServerHandshakeError) as error:
@@ -24,37 +24,37 @@ async def said(session, call):
         return {"error": str(error)}
 
 
-async def run(session, how, url, proxy=None):
-    if how == "untold":
-        # It reads the environment only where it is told to.
-        async with aiohttp.ClientSession(timeout=PATIENCE) as untold:
-            return await get(untold, url)
-    if how == "post":
-        async with session.post(url, data=pieces()) as answer:
-            return answer.status
-    if how == "together":
+async def run(session, action, url, proxy=None):
+    if action == "ignore_env":
+        # aiohttp ignores the environment unless trust_env is set.
+        async with aiohttp.ClientSession(timeout=TIMEOUT) as default_session:
+            return await get(default_session, url)
+    if action == "post":
+        async with session.post(url, data=chunks()) as response:
+            return response.status
+    if action == "concurrent":
         return await asyncio.gather(*(get(session, url) for _ in range(20)))
-    if how == "socket":
-        return await talk(session, url)
+    if action == "websocket":
+        return await websocket_echo(session, url)
     return await get(session, url, proxy=proxy)
 
 
 async def get(session, url, **options):
-    async with session.get(url, **options) as answer:
-        await answer.read()
-        return answer.status
+    async with session.get(url, **options) as response:
+        await response.read()
+        return response.status
 
 
-async def talk(session, url):
-    """The host speaks first, and gives back what it gets."""
+async def websocket_echo(session, url):
+    """Reads the server's greeting, then sends a message and reads its echo."""
     async with session.ws_connect(url) as socket:
         first = await socket.receive_str()
-        await socket.send_str("to you")
+        await socket.send_str("hello")
         return [first, await socket.receive_str()]
 
 
-async def pieces():
-    """Without a length, so that it goes in chunks."""
+async def chunks():
+    """Yields a body of unknown length, which forces chunked encoding."""
     for _ in range(25):
         yield bytes(40_000)
 

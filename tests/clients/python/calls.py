@@ -1,4 +1,4 @@
-"""Calls that tests/transparency lists in a file, by requests or httpx. A line of JSON says what each got."""
+"""Runs a tests/transparency task file with requests or httpx and prints one JSON line per call."""
 
 import argparse
 import hashlib
@@ -16,20 +16,20 @@ with open(arguments.task, encoding="utf-8") as file:
 
 if task["connect"]:
     resolve = socket.getaddrinfo
-    socket.getaddrinfo = lambda host, *more, **options: resolve(task["connect"], *more, **options)
+    socket.getaddrinfo = lambda host, *args, **options: resolve(task["connect"], *args, **options)
 
 
-def body_of(call):
-    """None, bytes whose length is announced, or pieces."""
+def load_body(call):
+    """Returns None, bytes for a sized body, or an iterator for a chunked one."""
     if not call["body"]:
         return None
     with open(call["body"], "rb") as file:
         data = file.read()
-    # An empty piece would be the end for some.
-    return data if call["sized"] else iter([piece for piece in (data[:1], data[1:]) if piece])
+    # Some clients would send an empty chunk as the end of the body.
+    return data if call["sized"] else iter([chunk for chunk in (data[:1], data[1:]) if chunk])
 
 
-def seen(version, status, reason, fields, body):
+def summarize(version, status, reason, fields, body):
     fields = [[name.decode("latin-1"), value.decode("latin-1")] for name, value in fields]
     is_json = any(name.lower() == "content-type" and value == "application/json" for name, value in fields)
     return {
@@ -43,7 +43,7 @@ def seen(version, status, reason, fields, body):
     }
 
 
-def by_requests():
+def requests_sender():
     import requests
     from requests.adapters import HTTPAdapter
 
@@ -57,16 +57,16 @@ def by_requests():
 
     def send(call):
         url, headers = task["base"] + call["target"], dict(call["fields"])
-        options = {"data": body_of(call), "headers": headers, "stream": True, "allow_redirects": False, "timeout": 60}
+        options = {"data": load_body(call), "headers": headers, "stream": True, "allow_redirects": False, "timeout": 60}
         response = session.request(call["method"], url, **options)
         body = response.raw.read(decode_content=False)
         raw = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in response.raw.headers.items()]
-        return seen(1, response.status_code, response.reason, raw, body)
+        return summarize(1, response.status_code, response.reason, raw, body)
 
     return send
 
 
-def by_httpx():
+def httpx_sender():
     import httpx
 
     context = ssl.create_default_context(cafile=task["ca"])
@@ -77,27 +77,27 @@ def by_httpx():
     client = httpx.Client(proxies=task["proxy"] or None, limits=limits, **options)
 
     def send(call):
-        url, content = task["base"] + call["target"], body_of(call)
+        url, content = task["base"] + call["target"], load_body(call)
         with client.stream(call["method"], url, headers=call["fields"], content=content) as response:
             body = b"".join(response.iter_raw())
         version = 2 if response.http_version == "HTTP/2" else 1
-        return seen(version, response.status_code, response.reason_phrase, response.headers.raw, body)
+        return summarize(version, response.status_code, response.reason_phrase, response.headers.raw, body)
 
     return send
 
 
-send = by_requests() if arguments.library == "requests" else by_httpx()
+send = requests_sender() if arguments.library == "requests" else httpx_sender()
 
 
-def one(call):
+def run_call(call):
     try:
         return {"call": call["name"], **send(call)}
-    except Exception as error:  # Whatever it is, it is what the caller sees.
+    except Exception as error:  # Any exception is part of the observed result.
         return {"call": call["name"], "error": repr(error)}
 
 
 for call in task["calls"]:
-    # httpx breaks its own HTTP/2 connection when threads share it, also without anybody in between.
+    # httpx corrupts an HTTP/2 connection that is shared between threads, even without a proxy.
     with ThreadPoolExecutor(1 if task["http2"] else call["times"]) as pool:
-        for got in pool.map(one, [call] * call["times"]):
-            print(json.dumps(got))
+        for result in pool.map(run_call, [call] * call["times"]):
+            print(json.dumps(result))

@@ -1,4 +1,4 @@
-"""The gRPC server of tests/transparency in Python, and the calls of its clients: ../go/echo.go is the same in Go."""
+"""gRPC echo server and client for tests/transparency. Mirrors ../go/echo.go."""
 
 import argparse
 import hashlib
@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import grpc
 
-LARGE = [("grpc.max_receive_message_length", 1 << 30), ("grpc.max_send_message_length", 1 << 30)]
+SIZE_LIMITS = [("grpc.max_receive_message_length", 1 << 30), ("grpc.max_send_message_length", 1 << 30)]
 
 
 def content(size):
@@ -23,28 +23,28 @@ def read(path):
 
 
 class Echo(grpc.GenericRpcHandler):
-    """Messages are bytes, so that no generated code is needed."""
+    """Uses raw byte messages, so that no generated code is needed."""
 
     def service(self, details):
         fails = details.method.endswith("/Fail")
 
-        def answer(messages, context):
-            ours = lambda name: name.startswith("x-") and not name.startswith("x-forwarded")
-            back = [(name, value) for name, value in context.invocation_metadata() if ours(name)]
-            context.set_trailing_metadata(back)
+        def handle(messages, context):
+            is_echoed = lambda name: name.startswith("x-") and not name.startswith("x-forwarded")
+            echoed = [(name, value) for name, value in context.invocation_metadata() if is_echoed(name)]
+            context.set_trailing_metadata(echoed)
             if not fails:
-                context.send_initial_metadata(back)
+                context.send_initial_metadata(echoed)
             for message in messages:
                 if fails:
                     code = next(code for code in grpc.StatusCode if code.value[0] == int(message))
-                    context.abort(code, 'it failed: 100 % "sûr"\n\tof it')
+                    context.abort(code, 'call failed: 100 % "sûr"\n\tsecond line')
                 yield message
 
-        return grpc.stream_stream_rpc_method_handler(answer)
+        return grpc.stream_stream_rpc_method_handler(handle)
 
 
 def serve(port, cert, key):
-    server = grpc.server(ThreadPoolExecutor(250), handlers=[Echo()], options=LARGE + [("grpc.so_reuseport", 0)])
+    server = grpc.server(ThreadPoolExecutor(250), handlers=[Echo()], options=SIZE_LIMITS + [("grpc.so_reuseport", 0)])
     if cert:
         server.add_secure_port(f"127.0.0.1:{port}", grpc.ssl_server_credentials([(read(key), read(cert))]))
     else:
@@ -55,56 +55,56 @@ def serve(port, cert, key):
 
 def dial(task):
     base = urlsplit(task["base"])
-    options = LARGE + [("grpc.default_authority", base.netloc), ("grpc.enable_http_proxy", int(bool(task["proxy"])))]
-    where = f"ipv4:{task['connect']}:{base.port}" if task["connect"] else f"dns:///{base.netloc}"
+    options = SIZE_LIMITS + [("grpc.default_authority", base.netloc), ("grpc.enable_http_proxy", int(bool(task["proxy"])))]
+    address = f"ipv4:{task['connect']}:{base.port}" if task["connect"] else f"dns:///{base.netloc}"
     if task["proxy"]:
         os.environ["grpc_proxy"] = task["proxy"]
     if base.scheme == "http":
-        return grpc.insecure_channel(where, options)
-    own = (read(task["key"]), read(task["cert"])) if task["cert"] else (None, None)
-    trust = grpc.ssl_channel_credentials(read(task["ca"]), *own)
-    return grpc.secure_channel(where, trust, options + [("grpc.ssl_target_name_override", base.hostname)])
+        return grpc.insecure_channel(address, options)
+    identity = (read(task["key"]), read(task["cert"])) if task["cert"] else (None, None)
+    trust = grpc.ssl_channel_credentials(read(task["ca"]), *identity)
+    return grpc.secure_channel(address, trust, options + [("grpc.ssl_target_name_override", base.hostname)])
 
 
-printing = threading.Lock()
+print_lock = threading.Lock()
 
 
-def tell(channel, name, method, times, message):
+def run_call(channel, name, method, times, message):
     metadata = [("x-text", "a, b"), ("x-text", "c"), ("x-some-bin", b"\x00\xff\x01")]
-    total, length = hashlib.sha256(), 0
+    digest, length = hashlib.sha256(), 0
     call = channel.stream_stream(f"/test.Echo/{method}")(iter([message] * times), metadata=metadata, timeout=60)
     try:
-        for answer in call:
-            total.update(answer)
-            length += len(answer)
+        for response in call:
+            digest.update(response)
+            length += len(response)
     except grpc.RpcError:
-        pass  # What it was is in the call.
+        pass  # The status is read from the call below.
     text = lambda value: value.decode("latin-1") if isinstance(value, bytes) else value
-    ours = lambda fields: [[name, text(value)] for name, value in fields or [] if name.startswith("x-")]
-    got = {
+    custom_fields = lambda fields: [[name, text(value)] for name, value in fields or [] if name.startswith("x-")]
+    result = {
         "call": name,
         "grpc-status": call.code().value[0],
         "message": call.details(),
         "length": length,
-        "sum": total.hexdigest(),
-        "fields": ours(call.initial_metadata()),
-        "trailers": ours(call.trailing_metadata()),
+        "sum": digest.hexdigest(),
+        "fields": custom_fields(call.initial_metadata()),
+        "trailers": custom_fields(call.trailing_metadata()),
     }
-    with printing:
-        print(json.dumps(got), flush=True)
+    with print_lock:
+        print(json.dumps(result), flush=True)
 
 
 def call_all(task):
     channel = dial(task)
     for size in (0, 1, 4096, 65_535, 3_000_000):
-        tell(channel, f"{size} bytes", "Echo", 1, content(size))
-    tell(channel, "300 messages", "Echo", 300, content(5000))
-    tell(channel, "no message", "Echo", 0, b"")
+        run_call(channel, f"{size} bytes", "Echo", 1, content(size))
+    run_call(channel, "300 messages", "Echo", 300, content(5000))
+    run_call(channel, "no message", "Echo", 0, b"")
     for code in (1, 3, 5, 7, 13, 14, 16):
-        tell(channel, f"status {code}", "Fail", 1, str(code).encode())
+        run_call(channel, f"status {code}", "Fail", 1, str(code).encode())
     with ThreadPoolExecutor(200) as pool:
         for _ in range(200):
-            pool.submit(tell, channel, "200 at once", "Echo", 2, content(5000))
+            pool.submit(run_call, channel, "200 at once", "Echo", 2, content(5000))
 
 
 parser = argparse.ArgumentParser()

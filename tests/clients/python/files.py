@@ -1,4 +1,4 @@
-"""Python's own server of files, in HTTP/1.0 as it comes, for tests/transparency."""
+"""Python's built-in HTTP/1.0 file server, for tests/transparency."""
 
 import argparse
 import functools
@@ -21,6 +21,6 @@ server = Server(("127.0.0.1", arguments.port), functools.partial(SimpleHTTPReque
 if arguments.cert:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(arguments.cert, arguments.key)
-    # Else one slow handshake holds up all others.
+    # Defer the handshake, so that a slow client does not block the accept loop.
     server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
 server.serve_forever()

@@ -1,4 +1,4 @@
-"""httpx with what the environment says of proxies and roots: a line of JSON for each call, for the test to judge."""
+"""Runs httpx calls configured by the environment and prints one JSON line per call."""
 
 import asyncio
 import json
@@ -6,40 +6,40 @@ import sys
 
 import httpx
 
-PATIENCE = 60
+TIMEOUT = 60
 
 
 def main():
-    with httpx.Client(timeout=PATIENCE, follow_redirects=True) as client:
+    with httpx.Client(timeout=TIMEOUT, follow_redirects=True) as client:
         for call in json.loads(sys.argv[1]):
-            print(json.dumps(said(client, call)), flush=True)
+            print(json.dumps(outcome(client, call)), flush=True)
 
 
-def said(client, call):
+def outcome(client, call):
     try:
         return {"status": run(client, **call)}
     except httpx.HTTPError as error:
         return {"error": str(error)}
 
 
-def run(client, how, url, proxy=None):
+def run(client, action, url, proxy=None):
     if proxy is not None:
-        return httpx.get(url, proxies=proxy, timeout=PATIENCE).status_code
-    if how == "post":
-        return client.post(url, content=pieces()).status_code
-    if how == "together":
-        return asyncio.run(together(url))
+        return httpx.get(url, proxies=proxy, timeout=TIMEOUT).status_code
+    if action == "post":
+        return client.post(url, content=chunks()).status_code
+    if action == "concurrent":
+        return asyncio.run(get_concurrently(url))
     return client.get(url).status_code
 
 
-async def together(url):
-    async with httpx.AsyncClient(timeout=PATIENCE) as client:
-        answers = await asyncio.gather(*(client.get(url) for _ in range(20)))
-        return [answer.status_code for answer in answers]
+async def get_concurrently(url):
+    async with httpx.AsyncClient(timeout=TIMEOUT) as client:
+        responses = await asyncio.gather(*(client.get(url) for _ in range(20)))
+        return [response.status_code for response in responses]
 
 
-def pieces():
-    """Without a length, so that it goes in chunks."""
+def chunks():
+    """Yields a body of unknown length, which forces chunked encoding."""
     for _ in range(25):
         yield bytes(40_000)
 

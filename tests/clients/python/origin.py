@@ -1,4 +1,4 @@
-"""The server of tests/transparency in Python: the paths of ../go/origin.go, by aiohttp."""
+"""aiohttp origin server for tests/transparency. Mirrors ../go/origin.go."""
 
 import argparse
 import gzip
@@ -58,26 +58,26 @@ async def moved(_):
     raise web.HTTPFound("/seen?again")
 
 
-async def packed(_):
+async def send_gzip(_):
     return web.Response(body=gzip.compress(content(100_000), mtime=0), headers={"Content-Encoding": "gzip"})
 
 
-async def seen(request):
-    total, length = hashlib.sha256(), 0
+async def describe_request(request):
+    digest, length = hashlib.sha256(), 0
     async for part in request.content.iter_any():
-        total.update(part)
+        digest.update(part)
         length += len(part)
     path, _, query = request.raw_path.partition("?")
     raw = [[name.decode("latin-1"), value.decode("latin-1")] for name, value in request.raw_headers]
-    arrived = {
+    summary = {
         "method": request.method,
         "path": unquote_to_bytes(path).decode("latin-1"),
         "query": query,
         "fields": raw,
         "length": length,
-        "sum": total.hexdigest(),
+        "sum": digest.hexdigest(),
     }
-    response = web.json_response(arrived)
+    response = web.json_response(summary)
     response.headers["Content-Type"] = "application/json"
     return response
 
@@ -87,8 +87,8 @@ app.router.add_route("*", "/bytes/{size}/{end}", send_bytes)
 app.router.add_route("*", "/status/{code}", status)
 app.router.add_route("*", "/fields", fields)
 app.router.add_route("*", "/moved", moved)
-app.router.add_route("*", "/gzip", packed)
-app.router.add_route("*", "/seen{rest:.*}", seen)
+app.router.add_route("*", "/gzip", send_gzip)
+app.router.add_route("*", "/seen{rest:.*}", describe_request)
 context = None
 if arguments.cert:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)

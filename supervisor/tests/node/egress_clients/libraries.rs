@@ -20,12 +20,12 @@ fn get(url: &str, status: u16) -> Call {
 }
 
 fn call_with(action: &str, url: &str, expected: Result<Value, &'static str>) -> Call {
-    Call { spec: json!({"how": action, "url": url}), expected }
+    Call { spec: json!({"action": action, "url": url}), expected }
 }
 
 /// Returns a GET call that uses an explicitly configured proxy.
 fn get_via_proxy(proxy: String, url: &str, expected: Result<u16, &'static str>) -> Call {
-    Call { spec: json!({"how": "get", "url": url, "proxy": proxy}), expected: expected.map(|status| json!(status)) }
+    Call { spec: json!({"action": "get", "url": url, "proxy": proxy}), expected: expected.map(|status| json!(status)) }
 }
 
 /// Runs the calls common to all libraries, followed by `extra_calls`.
@@ -45,7 +45,7 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
         get(&plain, 200),
         get(&secure, 200),
         call_with("post", &plain, Ok(json!(200))),
-        call_with("together", &plain, Ok(json!(vec![200; 20]))),
+        call_with("concurrent", &plain, Ok(json!(vec![200; 20]))),
         get_via_proxy(proxy_with_login.clone(), &plain, Ok(200)),
         get_via_proxy(proxy_with_login, &secure, Ok(200)),
         get(&format!("http://{}/", local_server.address), 200),
@@ -106,10 +106,10 @@ fn proxies_aiohttp_and_websockets() {
     let fixture = check_library("aiohttp", "Python/", |_| {
         vec![
             // Without proxy settings, aiohttp tries to reach the host directly and fails.
-            call_with("untold", &format!("{PLAIN_URL}/files/hello"), Err("Cannot connect to host plain.test:8080")),
-            call_with("socket", &format!("{}/files/hello", with_scheme("ws:", PLAIN_URL)), Err("403")),
-            call_with("socket", &format!("{}/chat", with_scheme("ws:", PLAIN_URL)), Ok(json!(["welcome", "to you"]))),
-            call_with("socket", &format!("{}/chat", with_scheme("wss:", TLS_URL)), Ok(json!(["welcome", "to you"]))),
+            call_with("ignore_env", &format!("{PLAIN_URL}/files/hello"), Err("Cannot connect to host plain.test:8080")),
+            call_with("websocket", &format!("{}/files/hello", with_scheme("ws:", PLAIN_URL)), Err("403")),
+            call_with("websocket", &format!("{}/chat", with_scheme("ws:", PLAIN_URL)), Ok(json!(["welcome", "hello"]))),
+            call_with("websocket", &format!("{}/chat", with_scheme("wss:", TLS_URL)), Ok(json!(["welcome", "hello"]))),
         ]
     });
     let record = fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("rule", "chat")]));
