@@ -1,10 +1,11 @@
-# Pods with `runtimeClassName: nova` run in a machine of their own without a network card. See docs/kata.md.
+# Pods with `runtimeClassName: nova` each run in a VM without a NIC. See docs/kata.md.
 apiVersion: node.k8s.io/v1
 kind: RuntimeClass
 metadata:
   name: nova
 handler: nova
 scheduling:
-  # For nodes where supervisor and guests can work. docs/kata.md says who sets it.
+  # Selects nodes that can run the supervisor and its guests. docs/kata.md shows how to set the
+  # label.
   nodeSelector:
     nova.io/cap.nova-runtime: "true"

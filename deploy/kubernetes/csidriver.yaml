@@ -1,15 +1,15 @@
-# What a kubelet must know of the driver that gives pods a folder for their Unix socket. See docs/sockets.md.
+# Declares the CSI driver that gives pods a directory for their Unix socket. See docs/sockets.md.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
   name: csi.aether.io
 spec:
-  # Each volume belongs to one pod, on its node: nothing is attached, provisioned or kept.
+  # Volumes are node-local and share their pod's lifetime, so nothing is attached or provisioned.
   attachRequired: false
   volumeLifecycleModes: [Ephemeral]
   storageCapacity: false
   requiresRepublish: false
   seLinuxMount: false
-  # The driver hears whose volume it is, and for which group.
+  # Pass the pod's identity and fsGroup to the driver.
   podInfoOnMount: true
   fsGroupPolicy: File

@@ -1,4 +1,4 @@
-# Delivery to a Unix socket for all pods of a service: see docs/sockets.md.
+# Configures Unix socket delivery for all pods of a Service. See docs/sockets.md.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -32,7 +32,7 @@ spec:
               required: [targetRef, udsSocket]
               properties:
                 targetRef:
-                  description: A service of the policy's namespace.
+                  description: A Service in the same namespace as the policy.
                   type: object
                   required: [kind, name]
                   properties:
@@ -47,8 +47,9 @@ spec:
                       minLength: 1
                 udsSocket:
                   description: >-
-                    Where the pods listen, as <volume>/<file>: a volume of the CSI driver, and a file in it whose name has at most 54 bytes.
-                    The annotation endpoint.aether.io/uds-socket of a pod counts before it.
+                    The socket that the pods listen on, as <volume>/<file>. The volume must use the
+                    CSI driver, and the file name is limited to 54 bytes.
+                    A pod's endpoint.aether.io/uds-socket annotation takes precedence.
                   type: string
                   minLength: 3
                   maxLength: 64

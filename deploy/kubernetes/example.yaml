@@ -1,4 +1,5 @@
-# A service whose pods listen on a Unix socket and on no port, with all rights that Kubernetes calls "restricted". See docs/sockets.md.
+# A Service whose pods listen only on a Unix socket. The pod meets the "restricted" Pod Security
+# Standard. See docs/sockets.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -25,13 +26,13 @@ metadata:
   namespace: shop
   labels: {app: orders, aether.io/managed: "true"}
   annotations:
-    # Says the same as the policy, and would count before it.
+    # Redundant here. If it differed from the policy, the annotation would take precedence.
     endpoint.aether.io/uds-socket: uds/app.sock
 spec:
   securityContext:
     runAsNonRoot: true
     runAsUser: 1000
-    # The group of the volume: the driver refuses a pod without one.
+    # Required: the driver uses it as the volume's group.
     fsGroup: 2000
     seccompProfile: {type: RuntimeDefault}
   containers:

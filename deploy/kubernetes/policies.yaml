@@ -1,5 +1,5 @@
-# The account of `nova-admission policies`, which says which EndpointPolicy counts for each service: see docs/sockets.md. It runs beside whoever
-# places pods.
+# Service account for `nova-admission policies`, which runs alongside the controller and reports the
+# effective EndpointPolicy of each Service. See docs/sockets.md.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

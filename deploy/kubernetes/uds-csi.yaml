@@ -1,10 +1,11 @@
-# The driver on each node. `image` is yours: docs/sockets.md says how to make one. Where the kubelet has another folder than
-# /var/lib/kubelet, change it in the paths below, and add --kubelet-root to the arguments and to the commands of the probes.
+# Runs the CSI driver on every node. Set `image` to your own build; see docs/sockets.md. If the
+# kubelet's root directory is not /var/lib/kubelet, change the paths below and add --kubelet-root to
+# the arguments and to both probe commands.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: nova-uds-csi
-  # One whose pods may be privileged.
+  # The namespace must allow privileged pods.
   namespace: kube-system
   labels:
     app.kubernetes.io/name: nova-uds-csi
@@ -14,7 +15,7 @@ spec:
       app.kubernetes.io/name: nova-uds-csi
   updateStrategy:
     type: RollingUpdate
-    # A driver does not start while another one of its node answers.
+    # The driver does not start while another instance is serving on the same node.
     rollingUpdate:
       maxSurge: 0
       maxUnavailable: 1
@@ -23,10 +24,10 @@ spec:
       labels:
         app.kubernetes.io/name: nova-uds-csi
     spec:
-      # It asks the API nothing.
+      # The driver does not use the Kubernetes API.
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Without it, pods with sockets neither start nor end.
+      # Pods with socket volumes cannot start or terminate while the driver is down.
       priorityClassName: system-node-critical
       tolerations:
         - operator: Exists
@@ -44,17 +45,17 @@ spec:
                 fieldRef:
                   fieldPath: spec.nodeName
           securityContext:
-            # What it mounts must reach the node: Kubernetes allows that to privileged containers only.
+            # Bidirectional mount propagation requires a privileged container.
             privileged: true
             readOnlyRootFilesystem: true
-          # The pod's status shows why it ended.
+          # Show the cause of a crash in the pod status.
           terminationMessagePolicy: FallbackToLogsOnError
           livenessProbe:
             exec:
               command: [nova-uds-csi, --probe]
             periodSeconds: 30
             timeoutSeconds: 5
-          # An update that kubelets refuse stops at the first node.
+          # Stops a rollout at the first node if the kubelet rejects the driver.
           readinessProbe:
             exec:
               command: [nova-uds-csi, --ready]

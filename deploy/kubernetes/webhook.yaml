@@ -1,5 +1,5 @@
-# Tells authors of pods and policies what is wrong with the socket that they ask for: see docs/sockets.md, which also says how its
-# certificate and its image are made. Put the name of your image where it says nova-admission.
+# Admission webhook that validates the Unix socket settings of pods and EndpointPolicies. Set
+# `image` to your own build. docs/sockets.md shows how to create the image and the certificate.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -13,7 +13,7 @@ spec:
     metadata:
       labels: {app: nova-admission}
     spec:
-      # It asks nobody.
+      # The webhook makes no outbound requests.
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -40,7 +40,7 @@ spec:
             - {name: certificate, mountPath: /certificate, readOnly: true}
       volumes:
         - name: certificate
-          # 0440 in decimal, which all readers of YAML understand alike.
+          # Mode 0440, written in decimal because YAML parsers disagree on octal.
           secret: {secretName: nova-admission, defaultMode: 288}
 ---
 apiVersion: v1
@@ -59,14 +59,14 @@ metadata:
   name: nova-admission
 webhooks:
   - name: pods.admission.aether.io
-    # Pods outside of the mesh are not even asked about.
+    # Only pods in the mesh are sent to the webhook.
     objectSelector:
       matchLabels: {aether.io/managed: "true"}
     rules:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
     clientConfig:
       service: {namespace: nova-system, name: nova-admission, path: /validate}
-    # While it is down, pods start: the node judges again, and refuses what is wrong.
+    # Admit pods while the webhook is down. The node validates them again.
     failurePolicy: Ignore
     timeoutSeconds: 5
     sideEffects: None

@@ -1,19 +1,21 @@
 #!/bin/sh
-# Upgrades the two instances of nova-supervisor on this node, a and b, one after the other. While one is replaced, the other serves
-# every workload. docs/upgrade.md says the same in words.
+# Performs a rolling upgrade of this node's two nova-supervisor instances, a and
+# b. While one is replaced, the other serves every workload. See docs/upgrade.md.
 #
 # usage: upgrade.sh [options] PROGRAM
-#   PROGRAM               the new nova-supervisor
-#   --config PATH         configuration of an instance           (/etc/nova/supervisor-%.toml)
-#   --socket PATH         its operator's socket                  (/run/nova/%/admin.sock)
-#   --installed PATH      its program                            (/opt/nova/%/nova-supervisor)
-#   --stop COMMAND        ends it, and returns when it has ended (systemctl stop nova-supervisor@%)
-#   --start COMMAND       starts it                              (systemctl start nova-supervisor@%)
-#   --within COMMAND      runs a program as the instances run: in their network namespace, and as their user, whose folders they are
-#                         (ip netns exec nova setpriv --reuid=nova --regid=nova --init-groups)
-#   --timeout SECONDS    for an instance to be ready            (120)
-#   --settle SECONDS      for guests to find a new instance      (5)
-# In paths and commands, % stands for a or b.
+#   PROGRAM              the new nova-supervisor binary
+#   --config PATH        instance configuration (/etc/nova/supervisor-%.toml)
+#   --socket PATH        admin socket (/run/nova/%/admin.sock)
+#   --installed PATH     installed binary (/opt/nova/%/nova-supervisor)
+#   --stop COMMAND       stops an instance and waits for it to exit
+#                        (systemctl stop nova-supervisor@%)
+#   --start COMMAND      starts an instance (systemctl start nova-supervisor@%)
+#   --within COMMAND     runs a program in the instances' network namespace and
+#                        as their user (ip netns exec nova setpriv --reuid=nova
+#                        --regid=nova --init-groups)
+#   --timeout SECONDS    time for an instance to become ready (120)
+#   --settle SECONDS     time for guests to discover a new instance (5)
+# In paths and commands, % is replaced by a or b.
 set -eu
 
 config=/etc/nova/supervisor-%.toml
@@ -23,7 +25,7 @@ stop='systemctl stop nova-supervisor@%'
 start='systemctl start nova-supervisor@%'
 within='ip netns exec nova setpriv --reuid=nova --regid=nova --init-groups'
 timeout_s=120
-# The relay of a guest looks for an instance that was away every two seconds at the latest.
+# Guest relays retry an unavailable instance at least every two seconds.
 settle=5
 
 usage() {
@@ -46,133 +48,144 @@ while [ $# -gt 1 ]; do
     shift 2
 done
 [ $# -eq 1 ] || usage
-[ -x "$1" ] || { echo "$1 is no program" >&2; exit 2; }
+[ -x "$1" ] || { echo "$1 is not executable" >&2; exit 2; }
 
-# of <text> <instance>: the text for that instance
-of() {
+# expand <template> <instance>: replaces % with the instance name.
+expand() {
     printf '%s\n' "$1" | sed "s|%|$2|g"
 }
 
-# ask <instance> <question...>: its own program asks it
-ask() {
-    asked=$1
+# admin <instance> <command...>: runs an admin command with the instance's installed binary.
+admin() {
+    target=$1
     shift
-    "$(of "$installed" "$asked")" "$@" --socket "$(of "$socket" "$asked")"
+    "$(expand "$installed" "$target")" "$@" --socket "$(expand "$socket" "$target")"
 }
 
-# endpoints <instance> <script>: what the script of sed prints of its endpoints, each of which is a line of JSON with sorted keys
+# endpoints <instance> <script>: runs a sed script over the endpoints, one JSON object per line. The
+# keys of each object are sorted.
 endpoints() {
-    answer=$(ask "$1" endpoints --json 2> /dev/null) || return 1
-    printf '%s\n' "$answer" | sed 's/},{"/}\
+    json=$(admin "$1" endpoints --json 2> /dev/null) || return 1
+    printf '%s\n' "$json" | sed 's/},{"/}\
 {"/g' | sed -n "$2"
 }
 
-# healthy <instance>: the endpoints that it serves and whose apps answer, as workload/pod. An app that is sick blocks no upgrade.
+# healthy <instance>: lists serving endpoints as workload/pod. Unhealthy apps are omitted, so they
+# do not block an upgrade.
 healthy() {
     endpoints "$1" '/"phase":"SERVING"/s/.*"pod_uid":"\([^"]*\)".*"workload":"\([^"]*\)".*/\2\/\1/p'
 }
 
-# lacks <instance>: what calls of apps lack there, a line for each: workload/pod and what
-lacks() {
+# unmet_needs <instance>: lists missing egress prerequisites as "workload/pod prerequisite".
+unmet_needs() {
     rows=$(endpoints "$1" 's/.*"lacks":\[\([^]]*\)\].*"pod_uid":"\([^"]*\)".*"workload":"\([^"]*\)".*/\3\/\2 \1/p') || return 1
-    printf '%s\n' "$rows" | tr '",' '  ' | while read -r endpoint all; do
-        for one in $all; do echo "$endpoint $one"; done
+    printf '%s\n' "$rows" | tr '",' '  ' | while read -r endpoint needs; do
+        for need in $needs; do echo "$endpoint $need"; done
     done
 }
 
-# behind <instance> <other>: what this one lacks and the other one does not. With one that has gone, nothing more can be lost.
-behind() {
-    also=$(lacks "$2") || return 0
-    lacks "$1" | grep -vxF "$also" || :
+# extra_unmet_needs <instance> <other>: lists prerequisites that only <instance> is missing. If
+# <other> is down, stopping it loses nothing, so the list is empty.
+extra_unmet_needs() {
+    other_unmet=$(unmet_needs "$2") || return 0
+    unmet_needs "$1" | grep -vxF "$other_unmet" || :
 }
 
-# missing <instance> <other>: what the other one serves now and this one does not
-missing() {
-    # If the other one has gone meanwhile, what was served before counts.
-    wanted=$(healthy "$2") || wanted=$served
-    has=$(healthy "$1") || has=
-    printf '%s\n' "$wanted" | grep -vxF "$has" || :
+# missing_endpoints <instance> <other>: lists endpoints that only <other> serves.
+missing_endpoints() {
+    # If <other> has stopped in the meantime, use its last known endpoints.
+    expected=$(healthy "$2") || expected=$last_served
+    actual=$(healthy "$1") || actual=
+    printf '%s\n' "$expected" | grep -vxF "$actual" || :
 }
 
-served=
-# able <instance> <other>: whether it is ready and serves all that the other one does
-able() {
-    ask "$1" ready > /dev/null 2>&1 && [ -z "$(missing "$1" "$2")" ] && [ -z "$(behind "$1" "$2")" ]
+last_served=
+# can_take_over <instance> <other>: succeeds if <instance> is ready and serves all endpoints of
+# <other>.
+can_take_over() {
+    admin "$1" ready > /dev/null 2>&1 &&
+        [ -z "$(missing_endpoints "$1" "$2")" ] &&
+        [ -z "$(extra_unmet_needs "$1" "$2")" ]
 }
 
-# takes_over <instance> <other>: waits until it is able to
-takes_over() {
-    present=$(healthy "$2") && served=$present
-    left=$timeout_s
-    until able "$1" "$2"; do
-        [ "$left" -gt 0 ] || return 1
-        left=$((left - 1))
+# wait_for_takeover <instance> <other>: polls can_take_over until the timeout.
+wait_for_takeover() {
+    current=$(healthy "$2") && last_served=$current
+    remaining=$timeout_s
+    until can_take_over "$1" "$2"; do
+        [ "$remaining" -gt 0 ] || return 1
+        remaining=$((remaining - 1))
         sleep 1
     done
 }
 
-# is_way_back <instance> <other>: whether its program is worth keeping: not the new one again, nor one that was tried and never took over
-is_way_back() {
+# should_back_up <instance> <other>: succeeds if the installed binary is a valid rollback target.
+# The new binary is not, and neither is one whose upgrade never completed.
+should_back_up() {
     [ -e "$program.previous" ] || return 0
-    ! cmp -s "$program" "$new" && { [ ! -e "$program.tried" ] || able "$1" "$2"; }
+    ! cmp -s "$program" "$new" && { [ ! -e "$program.tried" ] || can_take_over "$1" "$2"; }
 }
 
-# why <instance> <other>: says why it does not take over
-why() {
-    absent=$(missing "$1" "$2")
-    [ -z "$absent" ] || printf '%s serves these and %s does not:\n%s\n' "$2" "$1" "$absent"
-    absent=$(behind "$1" "$2")
-    [ -z "$absent" ] || printf '%s alone lacks these (a guest needs both host_ports, a credential its store or file):\n%s\n' "$1" "$absent"
-    ask "$1" ready || :
+# explain_failure <instance> <other>: prints the reasons that <instance> cannot take over.
+explain_failure() {
+    lines=$(missing_endpoints "$1" "$2")
+    [ -z "$lines" ] || printf 'endpoints served by %s but not by %s:\n%s\n' "$2" "$1" "$lines"
+    lines=$(extra_unmet_needs "$1" "$2")
+    [ -z "$lines" ] || printf '%s\n' \
+        "prerequisites missing only on $1" \
+        "(a guest needs both host_ports; a credential needs its store or file):" "$lines"
+    admin "$1" ready || :
 }
 
-# The program may be the one that an instance had before, which is about to be replaced. Kept where programs can be run.
-new=$(mktemp "$(of "$installed" a).XXXXXX")
+# Work on a copy, because PROGRAM may be a .previous file that is about to be overwritten. The
+# install directory is known to allow execution.
+new=$(mktemp "$(expand "$installed" a).XXXXXX")
 trap 'rm -f "$new"' EXIT
-trap 'echo "interrupted: run this again, because an instance may be stopped" >&2; exit 130' INT TERM HUP
+trap 'echo "interrupted: an instance may be stopped, so rerun the upgrade" >&2; exit 130' INT TERM HUP
 cp "$1" "$new"
 chmod 0755 "$new"
 
 for instance in a b; do
-    echo "$instance: the new program reads its configuration"
+    echo "$instance: checking the configuration with the new binary"
     # shellcheck disable=SC2086  # a command and its arguments
-    $within "$new" check --config "$(of "$config" "$instance")" || {
-        echo "stopped: nothing was changed; correct the configuration of $instance, or ask for another program" >&2
+    $within "$new" check --config "$(expand "$config" "$instance")" || {
+        echo "aborted: nothing was changed; fix the configuration of $instance or use another binary" >&2
         exit 1
     }
 done
 
-# What an upgrade left behind that ended early comes first, while the other one serves.
+# If an earlier upgrade left b unable to serve, replace b first while a keeps serving.
 order='a b'
-able b a || ! able a b || order='b a'
+can_take_over b a || ! can_take_over a b || order='b a'
 
 for instance in $order; do
     other=$([ "$instance" = a ] && echo b || echo a)
-    program=$(of "$installed" "$instance")
-    echo "$instance: $other must be ready and serve the same endpoints"
-    takes_over "$other" "$instance" || {
-        echo "stopped: $instance was not touched, because $other could not take over; ask it: ready, endpoints" >&2
-        why "$other" "$instance" >&2
+    program=$(expand "$installed" "$instance")
+    echo "$instance: waiting for $other to be ready and serve the same endpoints"
+    wait_for_takeover "$other" "$instance" || {
+        echo "aborted: $instance was not changed because $other cannot take over" >&2
+        echo "check $other with 'nova-supervisor ready' and 'nova-supervisor endpoints'" >&2
+        explain_failure "$other" "$instance" >&2
         exit 1
     }
-    # While it still serves: a full disk must not leave it stopped.
-    if is_way_back "$instance" "$other"; then cp -p "$program" "$program.previous"; fi
+    # Copy before stopping the instance, so that a full disk cannot leave it stopped.
+    if should_back_up "$instance" "$other"; then cp -p "$program" "$program.previous"; fi
     touch "$program.tried"
     cp "$new" "$program.next"
     chmod 0755 "$program.next"
-    echo "$instance: stops when what is open has finished"
-    sh -c "$(of "$stop" "$instance")"
-    # In one step: whoever starts it finds a whole program.
+    echo "$instance: draining connections and stopping"
+    sh -c "$(expand "$stop" "$instance")"
+    # Replace atomically, so that a concurrent start never sees a partial binary.
     mv "$program.next" "$program"
-    echo "$instance: starts with the new program"
-    { sh -c "$(of "$start" "$instance")" && takes_over "$instance" "$other"; } || {
-        echo "stopped: $instance does not serve what $other does; look at its log" >&2
-        why "$instance" "$other" >&2
-        echo "to go back, run this again with $program.previous" >&2
+    echo "$instance: starting the new binary"
+    { sh -c "$(expand "$start" "$instance")" && wait_for_takeover "$instance" "$other"; } || {
+        echo "aborted: $instance does not serve the same endpoints as $other; check its log" >&2
+        explain_failure "$instance" "$other" >&2
+        echo "to roll back, rerun the upgrade with $program.previous" >&2
         exit 1
     }
     rm "$program.tried"
-    echo "$instance: serves $(healthy "$instance" | wc -l) endpoints"
+    echo "$instance: serving $(healthy "$instance" | wc -l) endpoints"
     sleep "$settle"
 done
-echo "both instances run the new program; the one before is kept beside it, with .previous after its name"
+echo "upgrade complete; the old binaries are kept with the suffix .previous"

@@ -1,4 +1,4 @@
-# No trust_domain: that of the node counts.
+# trust_domain is omitted, so the node's trust domain applies.
 endpoints:
   - workload_id: x
     tenant: t

@@ -1,4 +1,5 @@
-# The workloads of this node. A node agent sends the same over the control stream; boot tokens are then made per boot.
+# The workloads on this node. A node agent would send the same data over the control stream, with a
+# fresh boot token for each boot.
 endpoints:
   - workload_id: x
     tenant: t
@@ -16,7 +17,7 @@ endpoints:
     workload_ip: 127.0.0.21
     backend: { hybrid: { file: v.sock, half_close: false } }
     ports:
-      # Without `health` the app is well when it takes a connection.
+      # Without `health`, the app is healthy if it accepts a connection.
       - name: https
         port: 28443
         target_port: 28080

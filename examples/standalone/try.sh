@@ -1,155 +1,155 @@
 #!/bin/sh
-# Does what README.md describes, in a temporary folder, and leaves nothing behind.
-# usage: try.sh [folder of the binaries]      default: target/debug of this repository
+# Runs the steps of README.md in a temporary directory and cleans up afterwards.
+# usage: try.sh [BIN_DIR]      (default: target/debug in this repository)
 set -eu
 
-here=$(CDPATH= cd -- "$(dirname -- "$0")" && pwd)
-bin=${1:-${CARGO_TARGET_DIR:-$here/../../target}/debug}
+script_dir=$(CDPATH= cd -- "$(dirname -- "$0")" && pwd)
+bin=${1:-${CARGO_TARGET_DIR:-$script_dir/../../target}/debug}
 bin=$(CDPATH= cd -- "$bin" && pwd)
 PATH=$bin:$PATH
 for program in nova-supervisor nova-policy nova-relay nova-agent nova-lab curl openssl; do
     command -v "$program" > /dev/null || { echo "$program is missing: run cargo build --bins, install curl and openssl" >&2; exit 2; }
 done
 
-# Short, because the path of a Unix socket has at most 107 bytes.
+# Keep this short: Unix socket paths are limited to 107 bytes.
 work=$(mktemp -d "${TMPDIR:-/tmp}/nova.XXXXXX")
-started=
-finish() {
+pids=
+cleanup() {
     code=$?
     trap - EXIT INT TERM HUP
     if [ "$code" -ne 0 ]; then
         tail -n 20 "$work"/*.log "$work"/*.jsonl >&2 || true
     fi
     # shellcheck disable=SC2086
-    [ -z "$started" ] || kill $started 2> /dev/null || true
+    [ -z "$pids" ] || kill $pids 2> /dev/null || true
     wait
     rm -rf "$work"
     exit "$code"
 }
-trap finish EXIT
+trap cleanup EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM HUP
 
-cp "$here"/*.toml "$here"/*.yaml "$here"/*.json "$here"/*.ext "$work"
+cp "$script_dir"/*.toml "$script_dir"/*.yaml "$script_dir"/*.json "$script_dir"/*.ext "$work"
 cd "$work"
 umask 077
 
-# in_background <name> <command...>: output into <name>.log
-in_background() {
+# spawn <name> <command...>: runs a command in the background, logging to <name>.log.
+spawn() {
     log=$1.log
     shift
     "$@" > "$log" 2>&1 < "${input:-/dev/null}" &
-    started="$started $!"
+    pids="$pids $!"
 }
 
-# eventually <what> <command...>: until it succeeds, a minute at most
-eventually() {
-    what=$1
+# wait_for <description> <command...>: retries a command for up to a minute.
+wait_for() {
+    description=$1
     shift
-    tries=0
+    attempts=0
     until "$@" > /dev/null 2>&1; do
-        tries=$((tries + 1))
+        attempts=$((attempts + 1))
         # shellcheck disable=SC2086
-        if [ "$tries" -gt 300 ] || ! kill -0 $started 2> /dev/null; then
-            echo "failed: $what: not within a minute, or a program ended early" >&2
+        if [ "$attempts" -gt 300 ] || ! kill -0 $pids 2> /dev/null; then
+            echo "failed: timed out or a process exited while waiting for $description" >&2
             exit 1
         fi
         sleep 0.2
     done
 }
 
-# step <what> <wanted> <got>
-step() {
+# check <description> <expected> <actual>
+check() {
     if [ "$2" != "$3" ]; then
-        echo "failed: $1: wanted $2, got $3" >&2
+        echo "failed: $1: expected $2, got $3" >&2
         exit 1
     fi
     echo "ok: $1: $3"
 }
 
-serving() {
+both_serving() {
     [ "$(nova-supervisor endpoints --socket admin.sock --json | grep -o '"stage":"serving"' | wc -l)" -eq 2 ]
 }
 
-# found <pattern> <file>: yes or no
-found() {
+# contains <pattern> <file>: prints yes or no.
+contains() {
     if grep -q -- "$1" "$2"; then echo yes; else echo no; fi
 }
 
-# What a caller outside gets: the status, or "refused" when TLS ends it.
-as_caller() {
-    "$@" || echo refused
+# or_rejected <command...>: runs curl and prints "rejected" if it fails, as on a TLS alert.
+or_rejected() {
+    "$@" || echo rejected
 }
 
-refusals() {
+rejections_logged() {
     grep -q '"reason":"no_client_cert"' audit.jsonl && grep -q '"reason":"peer_untrusted"' audit.jsonl
 }
 
-allowed() {
-    [ "$(curl -s -m 10 -o answer -w '%{http_code}' -x http://127.0.0.1:23128 http://service-a.t.nova:28443/v1/invoices/7)" = 200 ]
+invoice_allowed() {
+    [ "$(curl -s -m 10 -o response -w '%{http_code}' -x http://127.0.0.1:23128 http://service-a.t.nova:28443/v1/invoices/7)" = 200 ]
 }
 
-# 1. A partner's CA with one caller, and a stranger's CA with another.
-for ca in partner stranger; do
+# 1. Create a trusted and an untrusted CA, each with one client certificate.
+for ca in partner untrusted; do
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj "/CN=$ca CA" -addext keyUsage=critical,keyCertSign -keyout $ca-ca.key -out $ca-ca.pem 2>> openssl.log
     openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop -keyout $ca.key -out $ca.csr 2>> openssl.log
     openssl x509 -req -days 1 -in $ca.csr -CA $ca-ca.pem -CAkey $ca-ca.key -CAcreateserial -extfile caller.ext -out $ca.pem 2>> openssl.log
 done
 
-# 2. Key, bundle, check.
+# 2. Build a signed bundle and check the configuration.
 nova-policy keygen --key-id k1 --output key.pem --public keys.json > keygen.log
 nova-policy bundle build --rules rules.yaml --workloads endpoints.yaml --node node-1 --key key.pem --key-id k1 --output bundle.tar.gz > bundle.log
-step "configuration and endpoints are checked" "no mistakes" "$(nova-supervisor check --config supervisor.toml)"
+check "configuration and endpoints are checked" "configuration is valid" "$(nova-supervisor check --config supervisor.toml)"
 
-# 3. The supervisor.
+# 3. Start the supervisor.
 mkdir -p guests/pod-x guests/pod-a guest-x guest-a
-in_background supervisor nova-supervisor run --config supervisor.toml
-eventually "the operator's socket" nova-supervisor policy --socket admin.sock
+spawn supervisor nova-supervisor run --config supervisor.toml
+wait_for "the admin socket" nova-supervisor policy --socket admin.sock
 
-# 4. Two guests, each a muxer and a relay; in service-a an app.
-in_background mux-x nova-agent mux --socket guests/pod-x/v.sock --guest guest-x
-in_background mux-a nova-agent mux --socket guests/pod-a/v.sock --guest guest-a
+# 4. Start a muxer and a relay for each guest, and the app of service-a.
+spawn mux-x nova-agent mux --socket guests/pod-x/v.sock --guest guest-x
+spawn mux-a nova-agent mux --socket guests/pod-a/v.sock --guest guest-a
 input=guest-x.json
-in_background relay-x nova-relay
+spawn relay-x nova-relay
 input=guest-a.json
-in_background relay-a nova-relay
+spawn relay-a nova-relay
 input=
-in_background app nova-lab app --listen 127.0.0.1:28080 --name service-a --records app.jsonl
-eventually "both endpoints serving" serving
-eventually "the proxy of guest x" curl -s -m 10 -o answer -x http://127.0.0.1:23128 http://nobody.t.nova/
+spawn app nova-lab app --listen 127.0.0.1:28080 --name service-a --records app.jsonl
+wait_for "both endpoints to be serving" both_serving
+wait_for "the proxy of guest x" curl -s -m 10 -o response -x http://127.0.0.1:23128 http://unknown.t.nova/
 nova-supervisor ready --socket admin.sock > ready.log
-step "the node is ready" yes "$(found '^ready: node-1' ready.log)"
+check "the node is ready" yes "$(contains '^ready: node-1' ready.log)"
 
-# 5. Calls of guest x.
-status=$(curl -s -m 20 -o answer -w '%{http_code}' -x http://127.0.0.1:23128 http://service-a.t.nova:28443/v1/orders/42)
-step "guest x reads an order" 200 "$status"
-step "the app sees who calls" yes "$(found 'URI=spiffe://dev.invalid/t/t/w/x' app.jsonl)"
-status=$(curl -s -m 20 -D head -o answer -w '%{http_code}' -x http://127.0.0.1:23128 http://service-a.t.nova:28443/v1/invoices/7)
-step "guest x reads an invoice" 403 "$status"
-step "the app has seen it" no "$(found /v1/invoices app.jsonl)"
+# 5. Send requests from guest x.
+status=$(curl -s -m 20 -o response -w '%{http_code}' -x http://127.0.0.1:23128 http://service-a.t.nova:28443/v1/orders/42)
+check "guest x reads an order" 200 "$status"
+check "the app receives the caller's identity" yes "$(contains 'URI=spiffe://dev.invalid/t/t/w/x' app.jsonl)"
+status=$(curl -s -m 20 -D head -o response -w '%{http_code}' -x http://127.0.0.1:23128 http://service-a.t.nova:28443/v1/invoices/7)
+check "guest x reads an invoice" 403 "$status"
+check "the denied request reached the app" no "$(contains /v1/invoices app.jsonl)"
 
-# 6. Why?
+# 6. Explain the denial.
 id=$(sed -n 's/^x-nova-decision-id: *\([0-9a-f-]*\).*/\1/Ip' head)
-eventually "the denial in the audit log" grep -q "$id" audit.jsonl
+wait_for "the denial in the audit log" grep -q "$id" audit.jsonl
 nova-supervisor replay --socket admin.sock "$id" > replay.log
 cat replay.log
-step "replay says that it would be refused now too" yes "$(found '^then: deny (l7_mismatch).*now: deny (l7_mismatch)' replay.log)"
+check "replay still denies the request" yes "$(contains '^then: deny (l7_mismatch).*now: deny (l7_mismatch)' replay.log)"
 
-# 7. Another rule, published under the running supervisor.
+# 7. Publish a new rule while the supervisor is running.
 sed -i 's|paths: \["/v1/orders/\*\*"\]|paths: ["/v1/orders/**", "/v1/invoices/**"]|' rules.yaml
 nova-policy bundle build --rules rules.yaml --workloads endpoints.yaml --node node-1 --key key.pem --key-id k1 --output bundle.tar.gz >> bundle.log
-eventually "the new rule" allowed
-step "guest x reads the invoice without a restart" 200 "$(curl -s -m 20 -o answer -w '%{http_code}' -x http://127.0.0.1:23128 http://service-a.t.nova:28443/v1/invoices/7)"
+wait_for "the new rule" invoice_allowed
+check "guest x reads the invoice without a restart" 200 "$(curl -s -m 20 -o response -w '%{http_code}' -x http://127.0.0.1:23128 http://service-a.t.nova:28443/v1/invoices/7)"
 nova-supervisor replay --socket admin.sock "$id" > replay.log
-step "replay says that it would pass now" yes "$(found '^then: deny (l7_mismatch).*now: allow (rule x-to-a)' replay.log)"
+check "replay now allows the request" yes "$(contains '^then: deny (l7_mismatch).*now: allow (rule x-to-a)' replay.log)"
 
-# 8. Callers from outside, with certificates.
-status=$(as_caller curl -s -m 20 -o answer -w '%{http_code}' --resolve service-a.t.nova:28443:127.0.0.21 --cacert dev-ca.pem --cert partner.pem --key partner.key https://service-a.t.nova:28443/v1/orders/42)
-step "the partner reads an order" 200 "$status"
-status=$(as_caller curl -s -m 20 -o answer -w '' --resolve service-a.t.nova:28443:127.0.0.21 --cacert dev-ca.pem --cert stranger.pem --key stranger.key https://service-a.t.nova:28443/v1/orders/42)
-step "the same name from another CA" refused "$status"
-status=$(as_caller curl -s -m 20 -o answer -w '' --resolve service-a.t.nova:28443:127.0.0.21 --cacert dev-ca.pem https://service-a.t.nova:28443/v1/orders/42)
-step "no certificate" refused "$status"
-eventually "both refusals in the audit log" refusals
-step "the audit log says why" yes "$(found '"reason":"peer_untrusted"' audit.jsonl)"
+# 8. Connect as external clients, with and without certificates.
+status=$(or_rejected curl -s -m 20 -o response -w '%{http_code}' --resolve service-a.t.nova:28443:127.0.0.21 --cacert dev-ca.pem --cert partner.pem --key partner.key https://service-a.t.nova:28443/v1/orders/42)
+check "the partner reads an order" 200 "$status"
+status=$(or_rejected curl -s -m 20 -o response -w '' --resolve service-a.t.nova:28443:127.0.0.21 --cacert dev-ca.pem --cert untrusted.pem --key untrusted.key https://service-a.t.nova:28443/v1/orders/42)
+check "the same SPIFFE ID from another CA" rejected "$status"
+status=$(or_rejected curl -s -m 20 -o response -w '' --resolve service-a.t.nova:28443:127.0.0.21 --cacert dev-ca.pem https://service-a.t.nova:28443/v1/orders/42)
+check "no certificate" rejected "$status"
+wait_for "both rejections in the audit log" rejections_logged
+check "the audit log records the reason" yes "$(contains '"reason":"peer_untrusted"' audit.jsonl)"
 echo "all steps passed"

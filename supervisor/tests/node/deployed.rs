@@ -91,5 +91,5 @@ fn upgrade_checks_config_as_service_user() {
         "deploy/upgrade/upgrade.sh --config /run/%.toml --installed /run/%/nova-supervisor --timeout 0 /run/new || :";
     let output = run_after_boot(&format!("create_netns; create_dirs\n{INSTANCES}{upgrade}"));
     assert_eq!(output.matches("configuration is valid\n").count(), 2, "{output}");
-    assert!(output.contains("a was not touched, because b could not take over"), "no instance is running: {output}");
+    assert!(output.contains("a was not changed because b cannot take over"), "no instance is running: {output}");
 }

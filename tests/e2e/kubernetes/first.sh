@@ -1,25 +1,28 @@
 #!/usr/bin/env bash
-# The first process of a Kubernetes node: makes what the machine is to it, and starts its servers. Only for node.sh.
+# PID 1 of the Kubernetes test node, started by node.sh. Sets up mounts and networking, then starts
+# the servers.
 set -euo pipefail
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+script_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 export PATH=$KUBERNETES:$PACKAGES/usr/bin:$PACKAGES/usr/sbin:$PACKAGES/bin:$PATH
 address=10.88.0.1
 node=node-1
-# /proc is still the one of outside.
-read -r first _ </proc/self/stat
-echo "$first" >"$STATE/first"
+# /proc still belongs to the parent PID namespace, so this reads the outer PID.
+read -r outer_pid _ </proc/self/stat
+echo "$outer_pid" >"$STATE/first"
 
 mount --make-rshared /
 mount -t proc proc /proc
 mount -t tmpfs -o mode=0755 tmpfs /run
 mount --bind "$STATE/log" /var/log
-# The overlay gives /var/lib new folders. It cannot be below another overlay, which containerd makes, so two are plain.
+# The overlay allows new directories in /var/lib. containerd creates overlays, which cannot use
+# another overlay as their upper layer, so these two directories are bind mounts.
 mount -t overlay -o "lowerdir=/var/lib,upperdir=$STATE/over,workdir=$STATE/work" overlay /var/lib
-for folder in kubelet containerd; do
-  mkdir -p "/var/lib/$folder"
-  mount --bind "$STATE/$folder" "/var/lib/$folder"
+for dir in kubelet containerd; do
+  mkdir -p "/var/lib/$dir"
+  mount --bind "$STATE/$dir" "/var/lib/$dir"
 done
-# The kubelet sets these for the whole machine, unless they are what it wants. Another boot id is another boot.
+# Fake the host-wide sysctls that the kubelet would otherwise change. A new boot ID simulates a
+# reboot.
 mkdir /run/sysctl
 while read -r key value; do
   echo "$value" >"/run/sysctl/${key##*/}"
@@ -66,7 +69,7 @@ protectKernelDefaults: true
 resolvConf: ""
 volumePluginDir: /run/flexvolume
 END
-# Nobody else reaches this API server: the users' names are their tokens.
+# The API server is isolated in this namespace, so user names double as tokens.
 cat >/run/kubernetes/tokens.csv <<END
 admin,admin,1,"system:masters"
 kubelet,system:node:$node,2,"system:nodes"
@@ -83,7 +86,7 @@ END
 done
 openssl ecparam -name prime256v1 -genkey -noout -out /run/kubernetes/accounts.key
 
-# Runs a server with its own log and starts it again whenever it ends.
+# Runs a server with its own log file, and restarts it whenever it exits.
 serve() {
   local name=$1
   shift
@@ -94,7 +97,7 @@ serve() {
     sleep 0.2
   done &
 }
-api() { "$here/api.sh" "$@" 2>/dev/null; }
+api() { "$script_dir/api.sh" "$@" 2>/dev/null; }
 wait_until() { until "$@"; do sleep 0.1; done; }
 
 serve etcd etcd --data-dir "$STATE/etcd"
@@ -105,7 +108,7 @@ serve apiserver kube-apiserver --etcd-servers=http://127.0.0.1:2379 --cert-dir=/
   --service-account-issuer=https://$address:6443 --service-account-key-file=/run/kubernetes/accounts.key \
   --service-account-signing-key-file=/run/kubernetes/accounts.key
 
-# The one image, which is also that of sandboxes: one static program.
+# Builds the only image, a static busybox that also serves as the sandbox image.
 import_image() {
   local image=/run/image program
   mkdir -p $image/root/{bin,tmp}
@@ -123,7 +126,7 @@ END
 wait_until ctr version >/dev/null 2>&1
 if [[ -z $(ctr --namespace k8s.io images list --quiet) ]]; then import_image; fi
 
-# There is no controller manager: of what it makes, pods need only this.
+# There is no controller manager, so create the default service account that pods need.
 is_ready() { [[ $(api GET /readyz) == ok ]]; }
 has_account() {
   api POST /api/v1/namespaces/default/serviceaccounts '{metadata: {name: default}, automountServiceAccountToken: false}' |
@@ -134,16 +137,16 @@ wait_until has_account
 serve kubelet kubelet --config=/run/kubelet.yaml --kubeconfig=/run/kubernetes/kubelet.kubeconfig --hostname-override="$node" \
   --node-ip=$address --oom-score-adj=0
 
-# After a reboot the API still has the state of before, with the boot id of before.
+# After a reboot, the API reports the old status until the boot ID is updated.
 is_node_ready() {
-  local found
-  found=$(api GET "/api/v1/nodes/$node")
-  grep --quiet "\"bootID\": \"$(</proc/sys/kernel/random/boot_id)\"" <<<"$found" &&
-    grep --after-context=1 '"type": "Ready"' <<<"$found" | grep --quiet '"status": "True"'
+  local response
+  response=$(api GET "/api/v1/nodes/$node")
+  grep --quiet "\"bootID\": \"$(</proc/sys/kernel/random/boot_id)\"" <<<"$response" &&
+    grep --after-context=1 '"type": "Ready"' <<<"$response" | grep --quiet '"status": "True"'
 }
 wait_until is_node_ready
 touch "$STATE/ready"
-# Whatever loses its parent becomes our child.
+# Reap orphaned processes.
 while :; do
   wait
   sleep 1

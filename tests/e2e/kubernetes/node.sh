@@ -1,19 +1,20 @@
 #!/usr/bin/env bash
-# Keeps a real Kubernetes node (etcd, API server, containerd, kubelet) for as long as somebody holds our standard input. Prints
-# `ready PID`, which is the node's first process, as /proc here has it. The line `reboot` on standard input starts the node again on
-# what was on its disk. All of it lives in namespaces and in memory. The environment says what to run:
+# Runs a Kubernetes node (etcd, API server, containerd, kubelet) until stdin is closed. Prints
+# `ready PID`, with the host PID of the node's init process. The line `reboot` on stdin restarts the
+# node with its disk state intact. Everything lives in namespaces and on tmpfs. Environment
+# variables:
 #
-#   KUBERNETES  folder of kubelet and kube-apiserver
-#   PACKAGES    the Debian packages that a node needs, unpacked
-#   PLUGINS     folder of further CNI plugins
-#   NETWORK     what a pod's network is: a CNI configuration list
+#   KUBERNETES  directory containing kubelet and kube-apiserver
+#   PACKAGES    directory with the required Debian packages, unpacked
+#   PLUGINS     directory with additional CNI plugins
+#   NETWORK     CNI configuration list for the pod network
 set -euo pipefail
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-temporary=${TMPDIR:-/tmp}
+script_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+tmp_dir=${TMPDIR:-/tmp}
 if [[ -e /sys/fs/cgroup/cgroup.controllers ]]; then hierarchies=(/sys/fs/cgroup); else hierarchies=(/sys/fs/cgroup/*/); fi
 
-# Pods live under a cgroup of our own. In version 1 its cpuset starts empty. In version 2 the kubelet wants these controllers in it; they
-# stay enabled for the machine, as after any container.
+# Creates the parent cgroup of the pods. On cgroup v1, its cpuset starts empty. On v2, the kubelet
+# needs these controllers; they stay enabled on the host, as with any container runtime.
 make_cgroups() {
   local hierarchy file controller
   for hierarchy in "${hierarchies[@]}"; do
@@ -29,34 +30,35 @@ make_cgroups() {
   done
 }
 
-# A cgroup can be removed once its last process is gone.
+# Retries, because a cgroup can only be removed after its last process has exited.
 remove_cgroups() {
-  local folders=("${hierarchies[@]/%//$1}")
+  local dirs=("${hierarchies[@]/%//$1}")
   for _ in $(seq 200); do
-    find "${folders[@]}" -depth -type d -exec rmdir {} + 2>/dev/null || :
-    if ! ls -d "${folders[@]}" >/dev/null 2>&1; then return; fi
+    find "${dirs[@]}" -depth -type d -exec rmdir {} + 2>/dev/null || :
+    if ! ls -d "${dirs[@]}" >/dev/null 2>&1; then return; fi
     sleep 0.05
   done
-  echo "cgroups of $1 are left" >&2
+  echo "failed to remove the cgroups of $1" >&2
 }
 
-# What is left where a keeper was killed: nobody holds the lock on its folder any more.
+# Cleans up after killed runs, which no longer hold the lock on their directory.
 sweep() {
-  local folder
-  for folder in "$temporary"/nova-node-*/; do
-    if [[ -d $folder ]] && flock --nonblock "$folder" true; then
-      remove_cgroups "$(basename "$folder")"
-      rmdir "$folder" || :
+  local dir
+  for dir in "$tmp_dir"/nova-node-*/; do
+    if [[ -d $dir ]] && flock --nonblock "$dir" true; then
+      remove_cgroups "$(basename "$dir")"
+      rmdir "$dir" || :
     fi
   done
 }
 
-# The cgroup has the name of the folder. One at a time, so that nobody sweeps away what is not locked yet.
+# The cgroup is named after the directory. Serialize with other runs, so that they cannot sweep the
+# new directory before it is locked.
 if [[ -z ${STATE:-} ]]; then
-  exec 8<"$temporary"
+  exec 8<"$tmp_dir"
   flock 8
   sweep
-  STATE=$(mktemp --directory "$temporary/nova-node-XXXXXX")
+  STATE=$(mktemp --directory "$tmp_dir/nova-node-XXXXXX")
   exec 9<"$STATE" 8<&-
   flock 9
   export STATE
@@ -66,35 +68,35 @@ fi
 export CGROUP=${STATE##*/}
 halt() {
   if kill -0 "${unshare:-}" 2>/dev/null; then
-    # With the first process all others go, and only then `unshare` ends.
+    # Killing PID 1 kills the whole namespace, and `unshare` exits only after that.
     kill -KILL "$(cat "$STATE/first" 2>/dev/null || echo "$unshare")" || :
     wait "$unshare" 2>/dev/null || :
   fi
   remove_cgroups "$CGROUP"
 }
-end() {
+cleanup() {
   halt
   umount --lazy "$STATE" || :
   rmdir "$STATE"
 }
-trap end EXIT
+trap cleanup EXIT
 
 boot() {
   make_cgroups "$CGROUP"
   rm -f "$STATE"/{first,ready}
-  # Killed with us, if we are killed; the next keeper then does the rest.
-  setpriv --pdeathsig KILL unshare --mount --pid --fork --kill-child --net --uts --ipc "$here/first.sh" \
+  # If this script is killed, the node dies with it and the next run cleans up.
+  setpriv --pdeathsig KILL unshare --mount --pid --fork --kill-child --net --uts --ipc "$script_dir/first.sh" \
     </dev/null >"$STATE/log/first" 2>&1 &
   unshare=$!
-  local order status
+  local command status
   until [[ -e $STATE/ready ]]; do
     if ! kill -0 "$unshare" 2>/dev/null || ((SECONDS > 180)); then
       tail -n 15 "$STATE"/log/* >&2
       exit 1
     fi
     status=0
-    read -r -t 0.1 order || status=$?
-    # More than 128 is a timeout, 1 the end of standard input.
+    read -r -t 0.1 command || status=$?
+    # A status above 128 is a timeout, and 1 is EOF.
     if ((status == 1)); then exit; fi
   done
   echo "ready $(<"$STATE/first")"
@@ -103,8 +105,8 @@ boot() {
 mount -t tmpfs -o mode=0755 tmpfs "$STATE"
 mkdir "$STATE"/{log,etcd,kubelet,containerd,over,work}
 boot
-while read -r order; do
-  if [[ $order == reboot ]]; then
+while read -r command; do
+  if [[ $command == reboot ]]; then
     halt
     SECONDS=0
     boot

@@ -30,16 +30,16 @@ const STEPS: [&str; 13] = [
     "configuration and endpoints are checked: configuration is valid",
     "the node is ready: yes",
     "guest x reads an order: 200",
-    "the app sees who calls: yes",
+    "the app receives the caller's identity: yes",
     "guest x reads an invoice: 403",
-    "the app has seen it: no",
-    "replay says that it would be refused now too: yes",
+    "the denied request reached the app: no",
+    "replay still denies the request: yes",
     "guest x reads the invoice without a restart: 200",
-    "replay says that it would pass now: yes",
+    "replay now allows the request: yes",
     "the partner reads an order: 200",
-    "the same name from another CA: refused",
-    "no certificate: refused",
-    "the audit log says why: yes",
+    "the same SPIFFE ID from another CA: rejected",
+    "no certificate: rejected",
+    "the audit log records the reason: yes",
 ];
 /// The example takes seconds. This allows for a heavily loaded machine.
 const TIMEOUT_SECONDS: &str = "240";

@@ -141,7 +141,7 @@ fn aborts_if_peer_cannot_take_over() {
         fs::write(node.path(instance).join("admin.sock.down"), "").unwrap();
     }
     let (ok, output) = node.upgrade(&node.write_stub("new", ""));
-    assert!(!ok && output.contains("a was not touched, because b could not take over"), "{output}");
+    assert!(!ok && output.contains("a was not changed because b cannot take over"), "{output}");
     assert_eq!((node.installed_stubs(), node.service_commands()), (["old", "old"].map(str::to_owned), String::new()));
 }
 
@@ -151,7 +151,7 @@ fn ignores_already_unhealthy_app() {
     node.set_endpoints("a", &[("db", "UNHEALTHY"), ("web", "SERVING")]);
     node.set_endpoints("b", &[("web", "SERVING"), ("db", "SVID_READY")]);
     let (ok, output) = node.upgrade(&node.write_stub("new", ""));
-    assert!(ok && output.contains("a: serves 1 endpoints"), "{output}");
+    assert!(ok && output.contains("a: serving 1 endpoints"), "{output}");
     assert_eq!(node.installed_stubs(), ["new", "new"].map(str::to_owned));
 }
 
@@ -160,7 +160,7 @@ fn reports_endpoints_missing_from_peer() {
     let node = TestNode::new();
     node.set_endpoints("b", &[("web", "SERVING"), ("cache", "SERVING"), ("db", "UNHEALTHY")]);
     let (ok, output) = node.upgrade(&node.write_stub("new", ""));
-    assert!(!ok && output.contains("a serves these and b does not:\ndb/db-1\n"), "{output}");
+    assert!(!ok && output.contains("endpoints served by a but not by b:\ndb/db-1\n"), "{output}");
     assert_eq!((node.installed_stubs(), node.service_commands()), (["old", "old"].map(str::to_owned), String::new()));
 }
 
@@ -195,7 +195,10 @@ fn rolls_back_after_first_instance_fails() {
     let node = TestNode::new();
     let (ok, output) = node.upgrade(&node.write_stub("new", "ready"));
     let previous = node.previous("a");
-    assert!(!ok && output.contains(&format!("to go back, run this again with {}", previous.display())), "{output}");
+    assert!(
+        !ok && output.contains(&format!("to roll back, rerun the upgrade with {}", previous.display())),
+        "{output}"
+    );
     assert_eq!(
         (node.installed_stubs(), node.service_commands()),
         (["new", "old"].map(str::to_owned), "stop-a start-a".to_owned())
@@ -216,7 +219,7 @@ fn resumes_interrupted_upgrade() {
         fs::write(node.path(instance).join("interrupt"), "").unwrap();
         let new = node.write_stub("new", "");
         let (ok, output) = node.upgrade(&new);
-        assert!(!ok && output.contains("run this again"), "{instance}: {output}");
+        assert!(!ok && output.contains("rerun the upgrade"), "{instance}: {output}");
         let (ok, output) = node.upgrade(&new);
         assert!(ok, "{instance}: {output}");
         assert_eq!(node.installed_stubs(), ["new", "new"].map(str::to_owned));
@@ -229,7 +232,10 @@ fn rolls_back_failed_instance_first() {
     let node = TestNode::new();
     let (ok, output) = node.upgrade(&node.write_stub("new", "ready-b"));
     let previous = node.previous("b");
-    assert!(!ok && output.contains(&format!("to go back, run this again with {}", previous.display())), "{output}");
+    assert!(
+        !ok && output.contains(&format!("to roll back, rerun the upgrade with {}", previous.display())),
+        "{output}"
+    );
     assert_eq!(node.installed_stubs(), ["new", "new"].map(str::to_owned));
     let (ok, output) = node.upgrade(&previous);
     assert!(ok && node.service_commands().ends_with("stop-b start-b stop-a start-a"), "{output}");
@@ -276,7 +282,7 @@ fn script_defaults_match_systemd_unit() {
 #[test]
 fn systemd_units_are_documented_and_ordered() {
     let read = |name| fs::read_to_string(deploy_dir().with_file_name("docs").join(name)).unwrap();
-    let guide = read("upgrade.md") + &read("syscalls.md");
+    let guide = read("upgrade.md") + &read("syscalls.md") + &read("guides/node-agent.md");
     for file in fs::read_dir(deploy_dir().join("systemd")).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
         assert!(guide.contains(&format!(" deploy/systemd/{name} ")), "{name}");

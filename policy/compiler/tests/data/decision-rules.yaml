@@ -1,4 +1,4 @@
-# The rules behind decision-cases.json.
+# Rules for the test cases in decision-cases.json.
 external_cas:
   - name: partner-ca
     pem_file: partner-ca.pem

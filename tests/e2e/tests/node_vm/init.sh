@@ -1,5 +1,5 @@
 #!/bin/sh
-# The first process of a machine that is a node.
+# PID 1 of the VM that acts as a node.
 export PATH=/usr/bin:/bin:/sbin
 /bin/busybox --install -s /bin
 mount -t proc none /proc
