@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{HealthPlan, Limits, Workload};
 use crate::host::Host;
-use crate::is_plain_name;
+use crate::{ValueError, is_plain_name};
 
 /// Default time that open connections get to finish during a drain.
 pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -157,13 +157,8 @@ impl Backend {
     ///
     /// # Errors
     /// Fails if `cid` is reserved.
-    pub fn vsock(cid: u32) -> Result<Self, String> {
-        let is_reserved = RESERVED_CIDS.contains(&cid);
-        if is_reserved {
-            Err(format!("vsock_cid {cid} is reserved and never belongs to a guest"))
-        } else {
-            Ok(Self::Vsock { cid })
-        }
+    pub fn vsock(cid: u32) -> Result<Self, ValueError> {
+        if RESERVED_CIDS.contains(&cid) { Err(ValueError::ReservedCid(cid)) } else { Ok(Self::Vsock { cid }) }
     }
 }
 
@@ -181,8 +176,8 @@ impl Dependency {
 ///
 /// # Errors
 /// Fails if the address is malformed, unspecified, link-local, multicast, broadcast or IPv4-mapped.
-pub fn parse_pod_ip(text: &str) -> Result<IpAddr, String> {
-    let ip: IpAddr = text.parse().map_err(|_| format!("{text:?} is not an IP address"))?;
+pub fn parse_pod_ip(text: &str) -> Result<IpAddr, ValueError> {
+    let ip: IpAddr = text.parse().map_err(|_| ValueError::NotAnIp(text.to_owned()))?;
     let is_usable = match ip {
         IpAddr::V4(ip) => {
             let is_this_network = ip.octets()[0] == 0;
@@ -193,46 +188,44 @@ pub fn parse_pod_ip(text: &str) -> Result<IpAddr, String> {
             !(ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some())
         }
     };
-    let error = || format!("{ip} is unspecified, link-local, multicast, broadcast or IPv4-mapped; no pod can own it");
-    if is_usable { Ok(ip) } else { Err(error()) }
+    if is_usable { Ok(ip) } else { Err(ValueError::UnusableIp(ip)) }
 }
 
 /// Parses the second address of a dual-stack pod.
 ///
 /// # Errors
 /// Fails if a pod cannot own the address, or if it is in the same family as `first`.
-pub fn parse_other_pod_ip(first: Option<IpAddr>, text: &str) -> Result<IpAddr, String> {
+pub fn parse_other_pod_ip(first: Option<IpAddr>, text: &str) -> Result<IpAddr, ValueError> {
     let ip = parse_pod_ip(text)?;
     let is_same_family = first.is_some_and(|first| first.is_ipv4() == ip.is_ipv4());
-    if is_same_family { Err(format!("{ip} is of the same family as workload_ip")) } else { Ok(ip) }
+    if is_same_family { Err(ValueError::SameFamily(ip)) } else { Ok(ip) }
 }
 
 /// Parses the guest-side address of a dependency.
 ///
 /// # Errors
 /// Fails unless it is an address in 127.0.1.0/24.
-pub fn parse_dependency_ip(text: &str) -> Result<IpAddr, String> {
-    let ip: IpAddr = text.parse().map_err(|_| format!("{text:?} is not an IP address"))?;
+pub fn parse_dependency_ip(text: &str) -> Result<IpAddr, ValueError> {
+    let ip: IpAddr = text.parse().map_err(|_| ValueError::NotAnIp(text.to_owned()))?;
     let range = IpNet::new_assert([127, 0, 1, 0].into(), 24);
-    if range.contains(&ip) { Ok(ip) } else { Err(format!("{ip} is not in {range}")) }
+    if range.contains(&ip) { Ok(ip) } else { Err(ValueError::DependencyIp(ip)) }
 }
 
 /// Validates a credential name.
 ///
 /// # Errors
 /// Fails unless the name is 1 to 63 of `a-z`, `0-9` and `-`.
-pub fn parse_credential_name(text: &str) -> Result<String, String> {
-    let truncated: String = text.chars().take(64).collect();
-    let error = || format!("{truncated:?} is not a valid credential name: expected 1 to 63 of a-z, 0-9 and '-'");
-    if is_plain_name(text) { Ok(text.to_owned()) } else { Err(error()) }
+pub fn parse_credential_name(text: &str) -> Result<String, ValueError> {
+    is_plain_name(text)
+        .then(|| text.to_owned())
+        .ok_or_else(|| ValueError::CredentialName(text.chars().take(64).collect()))
 }
 
 /// Validates a boot token.
 ///
 /// # Errors
 /// Fails unless the token is 16 bytes long. An all-zero token is rejected as guessable.
-pub fn parse_boot_token(bytes: &[u8]) -> Result<BootToken, String> {
-    let error = |_| format!("the boot token has {} bytes and must have 16", bytes.len());
-    let token = <[u8; 16]>::try_from(bytes).map_err(error)?;
-    if token == [0; 16] { Err("the boot token is all zero".to_owned()) } else { Ok(BootToken(token)) }
+pub fn parse_boot_token(bytes: &[u8]) -> Result<BootToken, ValueError> {
+    let token = <[u8; 16]>::try_from(bytes).map_err(|_| ValueError::TokenLength(bytes.len()))?;
+    if token == [0; 16] { Err(ValueError::ZeroToken) } else { Ok(BootToken(token)) }
 }

@@ -42,15 +42,11 @@ const BOOLEAN_VALUES: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "0
 /// Returns a diagnostic if a variable holds a secret, or a placeholder that the pod may not use.
 /// The diagnostic never includes the secret.
 ///
-/// `credentials` lists the credentials that the pod may use, if known.
-pub(super) fn check_variable(
-    name: &str,
-    value: &str,
-    credentials: Option<&BTreeSet<String>>,
-) -> Option<InvalidFieldError> {
+/// `credentials` lists the credentials that the pod may use.
+pub(super) fn check_variable(name: &str, value: &str, credentials: &BTreeSet<String>) -> Option<InvalidFieldError> {
     let display_name: String = name.chars().take(64).collect();
     if let Some(credential) = placeholder_credential(value) {
-        let is_listed = credentials.is_none_or(|credentials| credentials.contains(credential));
+        let is_listed = credentials.contains(credential);
         let message =
             || format!("variable {display_name} refers to credential {credential:?}, which the pod may not use");
         return (!is_listed).then(|| InvalidFieldError::new("env", message(), "add its name under credentials"));
@@ -94,13 +90,13 @@ fn has_password(value: &str) -> bool {
 }
 
 /// Describes the value if the variable's name marks it as a secret.
-fn classify_by_name(name: &str, value: &str, credentials: Option<&BTreeSet<String>>) -> Option<&'static str> {
+fn classify_by_name(name: &str, value: &str, credentials: &BTreeSet<String>) -> Option<&'static str> {
     let is_reference = REFERENCE_PREFIXES.iter().any(|prefix| value.starts_with(*prefix)) || value.contains("://");
     if value.is_empty() || is_reference || BOOLEAN_VALUES.contains(&value.to_ascii_lowercase().as_str()) {
         return None;
     }
     let credential_name = name.to_ascii_lowercase().replace('_', "-");
-    if credentials.is_some_and(|credentials| credentials.contains(&credential_name)) {
+    if credentials.contains(&credential_name) {
         return Some("the value of the pod's credential of the same name");
     }
     let upper = name.to_ascii_uppercase().replace(['-', '.'], "_");
@@ -115,7 +111,7 @@ mod tests {
     use super::*;
 
     fn check(name: &str, value: &str) -> Option<InvalidFieldError> {
-        check_variable(name, value, Some(&BTreeSet::from(["stripe-live".to_owned()])))
+        check_variable(name, value, &BTreeSet::from(["stripe-live".to_owned()]))
     }
 
     #[test]
@@ -165,10 +161,5 @@ mod tests {
     fn rejects_unlisted_placeholder() {
         let text = check("KEY", "nova_credential_other").unwrap().to_string();
         assert!(text.contains("\"other\"") && text.contains("credentials"), "{text}");
-        assert_eq!(
-            check_variable("KEY", "nova_credential_other", None),
-            None,
-            "without a credential list, any placeholder is accepted"
-        );
     }
 }

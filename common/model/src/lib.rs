@@ -1,22 +1,22 @@
 //! Validated descriptions of endpoints and their workloads.
 //!
 //! ```text
-//!   endpoints.yaml, placements.yaml --read--\
-//!                                            >--> Endpoint { Workload { Port .. }, Guest, Limits .. }
-//!   control protocol (the supervisor) ------/               '--- visible to rules
+//!   endpoints.yaml, placements.yaml --\
+//!   controller assignments ------------+--> spec::PodSpec --Validator--> Placement { Endpoint, .. }
+//!   the agent's stored state ---------/
 //! ```
 //!
-//! Validation lives with each type, so that files and control messages share it. Diagnostics carry
-//! a line and column for a file, and a field name for a message.
+//! The parsers of individual values live with their types, so that the supervisor can apply them to
+//! control messages too. Diagnostics carry a line and column for a file, and a field name otherwise.
 //!
-//! `endpoints.yaml` configures a node without novalet, and `placements.yaml` configures the
-//! reference node agent. The compiler accepts either.
+//! `endpoints.yaml` configures a node without a node agent, and `placements.yaml` configures
+//! `nova-agent`. The compiler accepts either.
 
 #![warn(missing_docs)]
 
-mod check;
 mod endpoint;
 mod env;
+mod error;
 mod health;
 pub mod host;
 mod limits;
@@ -26,12 +26,13 @@ mod proxies;
 mod read;
 mod settings;
 mod socket;
+pub mod spec;
 mod workload;
 pub mod yaml;
 
 use std::collections::BTreeMap;
 
-use nova_proto::ids::{BootToken, SpiffeId};
+use nova_proto::ids::BootToken;
 
 pub use self::endpoint::{
     Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, MAX_CREDENTIALS,
@@ -39,16 +40,18 @@ pub use self::endpoint::{
     parse_pod_ip,
 };
 pub use self::env::PLACEHOLDER;
+pub use self::error::ValueError;
 pub use self::health::{HealthCheck, HealthPlan};
 pub use self::limits::Limits;
 pub use self::port::{MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_socket_file};
-pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy};
-pub use self::read::labels as read_labels;
+pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError};
+pub use self::read::read_labels;
 pub use self::socket::SocketSelection;
-pub use self::workload::{Workload, parse_workload_id, spiffe_id, tenant_of};
+pub use self::workload::{Workload, parse_trust_domain, parse_workload_id, spiffe_id, tenant_of};
 pub use crate::protocol::{Mode, Protocol};
 use nova_daemon::report::Report;
 
+use crate::spec::PodSpec;
 use crate::yaml::{Position, Reader};
 
 /// Trust domain of the development identity source, and the default when a file names none.
@@ -85,15 +88,15 @@ pub struct Placement {
     pub launch: Option<Launch>,
     /// The Unix socket settings of an app that runs as a container.
     pub socket: SocketSelection,
-    /// Position in the file.
+    /// Position in the file. Line 0 means that the source is not a file.
     pub position: Position,
+    /// The spec that this entry was validated from.
+    pub spec: PodSpec,
 }
 
 /// Parameters with which the node agent starts a placement.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Launch {
-    /// Image name. `None` selects the lab's built-in image.
-    pub image: Option<String>,
     /// Command and arguments.
     pub command: Vec<String>,
     /// Memory size of the microVM, in MiB.
@@ -128,32 +131,10 @@ pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) 
     let mut table = Table { trust_domain: trust_domain.to_owned(), endpoints: Vec::new() };
     if let Some(root) = yaml::parse(file, text, &mut report) {
         let mut reader = Reader { file, subject: String::new(), report: &mut report };
-        read_root(&mut reader, &root, &mut table);
-        check::table(&mut reader, &table);
+        read::table(&mut reader, &root, &mut table);
     }
     report.sort();
     (table, report)
-}
-
-fn read_root(reader: &mut Reader<'_>, root: &yaml::Node, table: &mut Table) {
-    let Some(map) = reader.map(root, "the file", &["trust_domain", "endpoints", "socket_policies"]) else { return };
-    if let Some(node) = map.get("trust_domain") {
-        let parse_domain =
-            |text: &str| SpiffeId::new(format!("spiffe://{text}/x")).map(|id| id.trust_domain().to_owned());
-        if let Some(domain) = reader.parse_with(node, "trust_domain", "use a name like prod.example", parse_domain) {
-            table.trust_domain = domain;
-        }
-    }
-    let Some(list) = reader.require(&map, "endpoints", "[]") else { return };
-    for node in reader.list(list, "endpoints", MAX_ENDPOINTS) {
-        reader.subject = String::new();
-        table.endpoints.extend(read::placement(reader, node, &table.trust_domain));
-    }
-    reader.subject = String::new();
-    let policies = read::socket_policies(reader, &map);
-    for placement in &mut table.endpoints {
-        placement.socket.policy = policies.select(&placement.endpoint.workload.id);
-    }
 }
 
 /// Returns whether `text` is a valid name for a credential, owner, external CA or proxy: 1 to 63 of

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nova_proto::ids::SpiffeId;
+use nova_proto::ids::{InvalidIdError, SpiffeId};
 
 /// Maximum number of trusted proxies per port.
 pub const MAX_TRUSTED_PROXIES: usize = 64;
@@ -33,6 +33,26 @@ pub enum ProxyPeer {
     Identity(SpiffeId),
 }
 
+/// An error in the settings of a trusted proxy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages document the variants")]
+pub enum TrustedProxyError {
+    #[error(transparent)]
+    Id(#[from] InvalidIdError),
+    #[error("{0:?} is not an IP address, a CIDR range or a SPIFFE ID")]
+    Peer(String),
+    #[error("{0} matches every address, so any client could spoof forwarding headers")]
+    EveryAddress(IpNet),
+    #[error("{0}: host bits are set, the network is {network}", network = .0.trunc())]
+    HostBits(IpNet),
+    #[error("{0:?} is not a valid header name")]
+    HeaderName(String),
+    #[error("{0} is reserved for the supervisor")]
+    ReservedHeader(String),
+    #[error("more than {MAX_HEADERS} headers")]
+    TooManyHeaders,
+}
+
 impl fmt::Display for ProxyPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -49,40 +69,40 @@ impl TrustedProxy {
     /// # Errors
     /// Fails if `from` is invalid or matches every address, or if a header name is invalid or
     /// reserved, or if there are too many headers.
-    pub fn new<'h>(from: &str, headers: impl IntoIterator<Item = &'h str>) -> Result<Self, String> {
+    pub fn new<'h>(from: &str, headers: impl IntoIterator<Item = &'h str>) -> Result<Self, TrustedProxyError> {
         let from = parse_peer(from)?;
         let mut names = headers.into_iter().map(parse_header_name).collect::<Result<BTreeSet<_>, _>>()?;
         if names.is_empty() {
             names = DEFAULT_HEADERS.map(str::to_owned).into();
         }
         if names.len() > MAX_HEADERS {
-            Err(format!("more than {MAX_HEADERS} headers"))
+            Err(TrustedProxyError::TooManyHeaders)
         } else {
             Ok(Self { from, headers: names })
         }
     }
 }
 
-fn parse_peer(text: &str) -> Result<ProxyPeer, String> {
+fn parse_peer(text: &str) -> Result<ProxyPeer, TrustedProxyError> {
     if text.starts_with("spiffe://") {
-        return SpiffeId::new(text).map(ProxyPeer::Identity).map_err(|error| error.to_string());
+        return Ok(ProxyPeer::Identity(SpiffeId::new(text)?));
     }
     let range = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    let range: IpNet = range.map_err(|_| format!("{text:?} is not an IP address, a CIDR range or a SPIFFE ID"))?;
+    let range: IpNet = range.map_err(|_| TrustedProxyError::Peer(text.to_owned()))?;
     match range.prefix_len() {
-        0 => Err(format!("{text} matches every address, so any client could spoof forwarding headers")),
-        _ if range.trunc() != range => Err(format!("{text}: host bits are set, the network is {}", range.trunc())),
+        0 => Err(TrustedProxyError::EveryAddress(range)),
+        _ if range.trunc() != range => Err(TrustedProxyError::HostBits(range)),
         _ => Ok(ProxyPeer::Range(range)),
     }
 }
 
-fn parse_header_name(text: &str) -> Result<String, String> {
+fn parse_header_name(text: &str) -> Result<String, TrustedProxyError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     let name = text.to_ascii_lowercase();
     if !(3..=64).contains(&name.len()) || !name.bytes().all(is_allowed) {
-        return Err(format!("{text:?} is not a valid header name"));
+        return Err(TrustedProxyError::HeaderName(text.to_owned()));
     }
-    if name.starts_with("x-nova-") { Err(format!("{name} is reserved for the supervisor")) } else { Ok(name) }
+    if name.starts_with("x-nova-") { Err(TrustedProxyError::ReservedHeader(name)) } else { Ok(name) }
 }
 
 #[cfg(test)]
@@ -100,7 +120,7 @@ mod tests {
             ("10.0.0.0/8", vec!["x-nova-decision-id"], "reserved for the supervisor"),
             ("10.0.0.0/8", vec!["x forwarded"], "not a valid header name"),
         ] {
-            let message = TrustedProxy::new(from, headers).expect_err(from);
+            let message = TrustedProxy::new(from, headers).expect_err(from).to_string();
             assert!(message.contains(expected), "{from}: {message}");
         }
         let with_defaults = TrustedProxy::new("10.0.0.7", []).unwrap();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use nova_proto::ids::{InvalidIdError, SpiffeId, TenantId, WorkloadId};
 
-use super::Port;
+use super::{Port, ValueError};
 use crate::host::Host;
 
 /// The policy-relevant attributes of a pod, which are the same for all pods of one workload.
@@ -46,15 +46,22 @@ impl Workload {
 /// # Errors
 /// Fails if the ID is malformed, looks like an IP address, or names the local machine or a metadata
 /// service.
-pub fn parse_workload_id(text: &str) -> Result<WorkloadId, String> {
-    let id = WorkloadId::new(text).map_err(|error| error.to_string())?;
+pub fn parse_workload_id(text: &str) -> Result<WorkloadId, ValueError> {
+    let id = WorkloadId::new(text)?;
     match Host::parse(text) {
-        Ok(host) if host.is_special_name() => {
-            Err(format!("{text:?} is the name of the local machine or of a metadata service"))
-        }
+        Ok(host) if host.is_special_name() => Err(ValueError::SpecialName(text.to_owned())),
         Ok(_) => Ok(id),
-        Err(_) => Err(format!("{text:?} looks like a number or an IP address, so it cannot be used as a host name")),
+        Err(_) => Err(ValueError::NumericName(text.to_owned())),
     }
+}
+
+/// Validates the name of a SPIFFE trust domain.
+///
+/// # Errors
+/// Fails unless `text` can be the authority of a SPIFFE ID.
+pub fn parse_trust_domain(text: &str) -> Result<String, ValueError> {
+    let id = SpiffeId::new(format!("spiffe://{text}/x")).ok().filter(|id| id.trust_domain() == text);
+    id.map(|_| text.to_owned()).ok_or(ValueError::Syntax("a lower-case domain name"))
 }
 
 /// Returns the SPIFFE ID of a workload. The supervisor accepts no other, because rules identify

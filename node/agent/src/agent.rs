@@ -71,9 +71,9 @@ impl Agent {
                 self.pods().reconcile(placements);
                 Vec::new()
             }
-            Err(diagnostics) => {
-                print_diagnostics(&diagnostics, "keeping the current placements");
-                diagnostics
+            Err(report) => {
+                print_diagnostics(&report, "keeping the current placements");
+                report.problems.iter().map(ToString::to_string).collect()
             }
         };
         self.set_diagnostics(diagnostics);

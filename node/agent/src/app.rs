@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::sys::stat::{Mode, umask};
+use nova_daemon::file_watch::{self, FileWatcher};
 use nova_images::ImageSpec;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -31,13 +32,12 @@ use crate::pods::{self, DesiredState, Node};
 use crate::supervisors::{self, DedicatedSupervisors, SupervisorLauncher, SupervisorRecord, Supervisors};
 use crate::syscalls::SyscallIntegration;
 use crate::table::EndpointTable;
-use crate::watch::FileWatch;
 use crate::{admin, capability, controller, dirs, isolation, server, sockets};
 
 /// The store of supervisor records, and the records left in it by a previous agent.
 type SupervisorState = (RecordStore<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);
 
-/// Interval at which the placements file is polled.
+/// Interval at which the progress of a stop request is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time allowed at shutdown for admin clients and supervisors to read the final response.
 const SHUTDOWN_LINGER: Duration = Duration::from_millis(500);
@@ -46,14 +46,14 @@ const SHUTDOWN_LINGER: Duration = Duration::from_millis(500);
 pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
     options.make_absolute()?;
     options.supervisors.resolve_trust_domain();
-    DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)
-        .map_err(anyhow::Error::msg)?;
-    isolation::check(&options).map_err(anyhow::Error::msg)?;
+    DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)?;
+    isolation::check(&options)?;
     // Restrict sockets created by children to owner and group. The setgid directory assigns the
     // supervisor's group.
     umask(Mode::from_bits_truncate(0o007));
     // Start watching before the first read, so that no change is missed.
-    let watch = options.placements.as_deref().map(FileWatch::new);
+    let mut watcher = FileWatcher::default();
+    watcher.next(|| file_watch::versions(options.placements.clone())).await;
     let load_initial = |path: &Path| initial_placements(path, &options);
     let placements = options.placements.as_deref().map(load_initial).transpose()?;
     let _lock = create_dirs(&options)?;
@@ -68,15 +68,15 @@ pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
         FlowManager::open(&options.switch, options.supervisor_netns.as_deref(), &retained_ips).await?.map(Arc::new);
     let node = Arc::new(build_node(&options, children, supervisors, flows)?);
     let previous = node.adopt_all(previous).await;
-    let result = serve(&options, node, previous, placements, watch).await;
+    let result = serve(&options, node, previous, placements, watcher).await;
     clean_up(&options);
     result
 }
 
 fn initial_placements(path: &Path, options: &RunOptions) -> anyhow::Result<Vec<Placement>> {
-    load(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref()).map_err(|diagnostics| {
-        print_diagnostics(&diagnostics, "nothing was started");
-        anyhow::anyhow!("found {} error(s) in {}", diagnostics.len(), path.display())
+    load(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref()).map_err(|report| {
+        print_diagnostics(&report, "nothing was started");
+        anyhow::anyhow!("found {} error(s) in {}", report.problems.len(), path.display())
     })
 }
 
@@ -85,7 +85,7 @@ async fn serve(
     node: Arc<Node>,
     previous: Vec<DesiredState>,
     placements: Option<Vec<Placement>>,
-    watch: Option<FileWatch>,
+    watcher: FileWatcher,
 ) -> anyhow::Result<()> {
     let own_uid = nix::unistd::geteuid().as_raw();
     let mut uids = options.supervisor_uid.clone();
@@ -104,10 +104,10 @@ async fn serve(
     if let Some(placements) = placements {
         agent.pods().reconcile(placements);
     }
-    let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options);
+    let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options, watcher);
     let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
     tracing::info!(socket = %options.control_socket.display(), "ready for supervisor connections");
-    main_loop(&agent, options, watch, &mut signals).await;
+    wait_for_stop(&agent, &mut signals).await;
     background.shutdown().await;
     if options.children.keep && !agent.is_shutting_down() {
         tracing::info!("leaving guests and supervisors running for the next agent with this run directory to adopt");
@@ -128,12 +128,20 @@ async fn serve(
     Ok(())
 }
 
-/// Spawns the OVS flow reconciler, the capability monitor and the controller client.
-fn spawn_background_tasks(agent: &Arc<Agent>, node: Arc<Node>, options: &RunOptions) -> JoinSet<Infallible> {
+/// Spawns the OVS flow reconciler, the capability monitor and the source of placements.
+fn spawn_background_tasks(
+    agent: &Arc<Agent>,
+    node: Arc<Node>,
+    options: &RunOptions,
+    watcher: FileWatcher,
+) -> JoinSet<Infallible> {
     let mut tasks: JoinSet<Infallible> = node.flows.iter().map(|flows| Arc::clone(flows).reconcile_forever()).collect();
     tasks.spawn(capability::monitor(node, agent.missing_capabilities().clone()));
     if let (Some(socket), Some(name)) = (options.controller_options.controller.clone(), options.node.clone()) {
         tasks.spawn(controller::run(Arc::clone(agent), socket, name, options.controller_options.clone()));
+    }
+    if let Some(path) = options.placements.clone() {
+        tasks.spawn(reload_on_change(Arc::clone(agent), path, options.clone(), watcher));
     }
     tasks
 }
@@ -148,31 +156,29 @@ fn serve_dedicated(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::
     Ok(servers)
 }
 
-/// Reloads the placements file on change. Returns on a signal, or once all pods have drained after
-/// a stop request.
-async fn main_loop(
-    agent: &Agent,
-    options: &RunOptions,
-    mut watch: Option<FileWatch>,
-    signals: &mut [tokio::signal::unix::Signal; 2],
-) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let [terminate, interrupt] = signals;
+/// Reloads the placements file whenever it changes. A missing file is ignored, because editors
+/// remove it briefly.
+async fn reload_on_change(
+    agent: Arc<Agent>,
+    path: PathBuf,
+    options: RunOptions,
+    mut watcher: FileWatcher,
+) -> Infallible {
     loop {
+        watcher.next(|| file_watch::versions([path.clone()])).await;
+        if path.exists() && !agent.is_shutting_down() {
+            agent.reload(&path, options.node.as_deref(), options.supervisors.trust_domain.as_deref());
+        }
+    }
+}
+
+/// Returns on a signal, or once all pods have drained after a stop request.
+async fn wait_for_stop(agent: &Agent, [terminate, interrupt]: &mut [tokio::signal::unix::Signal; 2]) {
+    while !(agent.is_shutting_down() && agent.pods().is_empty()) {
         tokio::select! {
-            _ = ticks.tick() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             _ = terminate.recv() => return,
             _ = interrupt.recv() => return,
-        }
-        if agent.is_shutting_down() {
-            if agent.pods().is_empty() {
-                return;
-            }
-        } else if let (Some(path), Some(watch)) = (&options.placements, &mut watch)
-            && watch.poll()
-        {
-            agent.reload(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref());
         }
     }
 }
@@ -187,7 +193,7 @@ fn build_node(
     // sees them disappear.
     let open = if options.children.keep { SyscallIntegration::open } else { SyscallIntegration::new };
     let syscalls = options.syscalls.as_deref().map(|config| open(config, options.syscalls_optional));
-    let syscalls = syscalls.transpose().map_err(anyhow::Error::msg)?;
+    let syscalls = syscalls.transpose()?;
     let table = Arc::new(EndpointTable::new(now_ms()));
     Ok(Node {
         supervisors: build_supervisors(options, supervisors, &table, flows.as_ref())?,

@@ -42,7 +42,7 @@ pub(crate) async fn monitor(node: Arc<Node>, missing: watch::Sender<Vec<MissingC
         missing.send_if_modified(|previous| {
             let changed = *previous != current;
             if changed {
-                tracing::info!(lacks = ?current.iter().map(|capability| &capability.message).collect::<Vec<_>>(), "node capabilities changed");
+                tracing::info!(missing = ?current.iter().map(|capability| &capability.message).collect::<Vec<_>>(), "node capabilities changed");
                 *previous = current;
             }
             changed
@@ -53,17 +53,17 @@ pub(crate) async fn monitor(node: Arc<Node>, missing: watch::Sender<Vec<MissingC
 
 async fn check_node(node: &Node) -> Vec<MissingCapability> {
     let mut missing = Vec::new();
-    if let Err(message) = node.guests.check() {
-        missing.push(MissingCapability { failure: FailureReason::VmBootFailed, message });
+    if let Err(error) = node.guests.check() {
+        missing.push(MissingCapability { failure: FailureReason::VmBootFailed, message: error.to_string() });
     }
     if !has_supervisor(&node.table) {
         let message = describe_missing_supervisor(&node.supervisors.status());
         missing.push(MissingCapability { failure: FailureReason::SupervisorUnavailable, message });
     }
     if let Some(syscalls) = &node.syscalls
-        && let Err(message) = syscalls.check().await
+        && let Err(error) = syscalls.check().await
     {
-        missing.push(MissingCapability { failure: FailureReason::SupervisorUnavailable, message });
+        missing.push(MissingCapability { failure: FailureReason::SupervisorUnavailable, message: error.to_string() });
     }
     missing
 }

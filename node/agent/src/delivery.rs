@@ -19,7 +19,7 @@ use crate::placement::Placement;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketStatus {
     /// The requested socket, as `<volume>/<file>`.
-    pub asked: String,
+    pub requested: String,
     /// Name of the requesting policy, or empty if the pod made the request.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub policy: String,
@@ -57,7 +57,7 @@ impl SocketStatus {
 
     /// Returns a human-readable explanation if the request was rejected.
     pub fn rejection_message(&self) -> Option<String> {
-        let Self { asked: requested, path, reason, remedy, .. } = self;
+        let Self { requested, path, reason, remedy, .. } = self;
         path.is_none().then(|| format!("not delivering to socket {requested}: {reason}; {remedy}"))
     }
 }
@@ -72,12 +72,11 @@ impl SocketDelivery {
     /// once.
     pub(crate) fn resolve(&self, placement: &Placement) -> Option<SocketStatus> {
         let (policy, requested) = placement.requested_socket()?;
-        let status =
-            SocketStatus { asked: requested, policy, path: None, reason: String::new(), remedy: String::new() };
-        Some(match self.socket_path(placement, &status.asked) {
+        let status = SocketStatus { requested, policy, path: None, reason: String::new(), remedy: String::new() };
+        Some(match self.socket_path(placement, &status.requested) {
             Ok(path) => SocketStatus { path: Some(path), ..status },
             Err(reason) => {
-                self.record_rejection(placement.pod_uid(), reason, &status.asked);
+                self.record_rejection(placement.pod_uid(), reason, &status.requested);
                 SocketStatus { reason: reason.to_string(), remedy: remedy(reason).to_owned(), ..status }
             }
         })
@@ -131,8 +130,10 @@ fn remedy(reason: UdsRejectReason) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
-    use crate::load::{from_stored, parse};
+    use crate::load::parse;
 
     const ROOT: &str = "/run/aether/uds";
     const UID: &str = "0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
@@ -144,7 +145,7 @@ mod tests {
             "{header}endpoints:\n  - workload_id: a\n    tenant: t\n    pod_uid: {UID}\n    workload_ip: 10.64.3.21\n    ports: \
              [{{name: https, port: 443, {target}, mode: mtls, protocol: http}}]\n    guest: {{runtime_class: {class}, command: [x]}}\n{extra}"
         );
-        parse("p.yaml", &text, None).unwrap().remove(0)
+        parse("p.yaml", &text, None, None).unwrap().remove(0)
     }
 
     fn delivered(file: &str) -> (Option<PathBuf>, String) {
@@ -209,11 +210,11 @@ mod tests {
     fn resolves_socket_from_stored_placement() {
         let delivery = SocketDelivery::new(Some(ROOT.into()));
         let pod = make_placement(POLICY, "container", "target_port: 8080", VOLUMES);
-        let mut record = pod.to_json();
-        let restored = from_stored(&record).unwrap();
+        let mut record = json!(pod);
+        let restored = Placement::deserialize(&record).unwrap();
         assert_eq!((&restored, outcome(&delivery, &restored)), (&pod, Some(delivered("policy.sock"))));
-        record["endpoints"][0].as_object_mut().unwrap().remove("volumes");
-        let older = from_stored(&record).unwrap();
+        record["pod"].as_object_mut().unwrap().remove("volumes");
+        let older = Placement::deserialize(&record).unwrap();
         assert_eq!(outcome(&delivery, &older), Some((None, "volume_not_declared".to_owned())));
     }
 
@@ -223,7 +224,7 @@ mod tests {
         let page = std::fs::read_to_string(page).unwrap();
         let mut examples = page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
         let example = examples.find(|text| text.contains("runtime_class: container")).unwrap();
-        let placement = parse("sockets.md", example, None).unwrap().remove(0);
+        let placement = parse("sockets.md", example, None, None).unwrap().remove(0);
         assert_eq!(outcome(&SocketDelivery::new(Some(ROOT.into())), &placement), Some(delivered("app.sock")));
         // A placement always has a uid.
         for reason in UdsRejectReason::ALL.into_iter().filter(|reason| *reason != UdsRejectReason::NoUid) {

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::guest::GuestError;
+use crate::syscalls::SyscallError;
 
 /// The reason a pod failed. Reports pair it with a human-readable message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,16 +61,11 @@ impl FailureReason {
     pub(crate) fn from_boot_error(error: &anyhow::Error) -> Self {
         match error.downcast_ref() {
             Some(GuestError::Placement(_)) => Self::InvalidSpec,
-            _ if error.is::<MissingProfileError>() => Self::SyscallProfileMissing,
+            _ if error.is::<SyscallError>() => Self::SyscallProfileMissing,
             _ => Self::VmBootFailed,
         }
     }
 }
-
-/// The syscall supervisor has no profile that would let the app run.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct MissingProfileError(pub(crate) String);
 
 #[cfg(test)]
 mod tests {
@@ -88,7 +84,7 @@ mod tests {
 
     #[test]
     fn classifies_boot_errors() {
-        let error = anyhow::Error::new(MissingProfileError("no profile".to_owned()));
+        let error = anyhow::Error::new(SyscallError::NoImage("a".parse().unwrap()));
         assert_eq!(FailureReason::from_boot_error(&error), FailureReason::SyscallProfileMissing);
         let error = anyhow::Error::new(GuestError::Placement("no command".to_owned()));
         assert_eq!(FailureReason::from_boot_error(&error), FailureReason::InvalidSpec);

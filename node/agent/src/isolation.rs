@@ -4,40 +4,51 @@
 use crate::children::IdRange;
 use crate::cli::{GuestKind, RunOptions};
 
+/// A combination of options that would weaken isolation or have no effect.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum IsolationError {
+    #[error("--vmm-users and --dedicated-users overlap: use disjoint ranges")]
+    Overlap,
+    #[error("{flag} includes {id}, which is already used by a supervisor: choose another range")]
+    SupervisorId { flag: &'static str, id: u32 },
+    #[error("{0} requires root in order to start processes as other users")]
+    NotRoot(&'static str),
+    #[error("--vmm-users only applies to microVMs: remove it, or use --guests microvm")]
+    NotMicrovm,
+    #[error("--ovs-dedicated-ip is required: each dedicated supervisor on the switch needs its own address")]
+    NoDedicatedIp,
+}
+
 /// Rejects UID ranges that overlap each other or a supervisor's ID, and dedicated supervisors that
 /// are attached to the switch without their own addresses.
-pub(crate) fn check(options: &RunOptions) -> Result<(), String> {
+pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
     let ranges =
         [("--vmm-users", options.children.vmm_users), ("--dedicated-users", options.supervisors.dedicated_users)];
     let ranges: Vec<(&str, IdRange)> = ranges.into_iter().filter_map(|(name, range)| Some((name, range?))).collect();
-    if let [(first_flag, first), (second_flag, second)] = ranges[..]
+    if let [(_, first), (_, second)] = ranges[..]
         && first.overlaps(&second)
     {
-        return Err(format!("{first_flag} and {second_flag} overlap: use disjoint ranges"));
+        return Err(IsolationError::Overlap);
     }
     let supervisor_ids = options.dedicated.iter().flat_map(|instance| [instance.uid, instance.gid]);
     let supervisor_ids: Vec<u32> =
         supervisor_ids.chain(options.supervisor_uid.iter().copied()).chain(options.supervisor_gid).collect();
-    for (name, range) in &ranges {
-        if let Some(conflict) = supervisor_ids.iter().find(|id| range.contains(**id)) {
-            return Err(format!(
-                "{name} includes {conflict}, which is already used by a supervisor: choose another range"
-            ));
+    for (flag, range) in ranges {
+        if let Some(&id) = supervisor_ids.iter().find(|id| range.contains(**id)) {
+            return Err(IsolationError::SupervisorId { flag, id });
         }
         if !nix::unistd::geteuid().is_root() {
-            return Err(format!("{name} requires root in order to start processes as other users"));
+            return Err(IsolationError::NotRoot(flag));
         }
     }
     if options.children.vmm_users.is_some() && options.guests != GuestKind::Microvm {
-        return Err("--vmm-users only applies to microVMs: remove it, or use --guests microvm".to_owned());
+        return Err(IsolationError::NotMicrovm);
     }
     if options.switch.bridge.is_some()
         && options.supervisors.dedicated_config.is_some()
         && options.switch.dedicated_ip.is_none()
     {
-        return Err(
-            "--ovs-dedicated-ip is required: each dedicated supervisor on the switch needs its own address".to_owned()
-        );
+        return Err(IsolationError::NoDedicatedIp);
     }
     Ok(())
 }
@@ -49,10 +60,10 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
 
-    fn check_args(extra: &[&str]) -> Result<(), String> {
+    fn check_args(extra: &[&str]) -> Result<(), IsolationError> {
         let base = ["nova-agent", "run", "--placements", "p", "--control-socket", "c", "--guest-root", "g"];
         let Ok(Cli { command: Command::Run(options) }) = Cli::try_parse_from(base.iter().chain(extra)) else {
-            return Err("invalid arguments".to_owned());
+            panic!("invalid arguments");
         };
         check(&options)
     }
@@ -66,7 +77,7 @@ mod tests {
             (vec!["--supervisor-uid", "550"], "includes 550"),
             (vec!["--dedicated", "a=7:600:/s"], "includes 600"),
         ] {
-            let error = check_args(&[&dedicated[..], &extra[..]].concat()).unwrap_err();
+            let error = check_args(&[&dedicated[..], &extra[..]].concat()).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
         assert!(check_args(&["--vmm-users", "600-700", "--guests", "process"]).is_err());
@@ -77,7 +88,7 @@ mod tests {
         let switch_args = ["--ovs-bridge", "b", "--ovs-gateway-mac", "m", "--ovs-resolver", "10.64.99.53"];
         let dedicated = [&switch_args[..], &["--dedicated-config", "t", "--dedicated-dir", "d"]].concat();
         assert_eq!(check_args(&switch_args), Ok(()));
-        assert!(check_args(&dedicated).unwrap_err().contains("--ovs-dedicated-ip"));
+        assert_eq!(check_args(&dedicated), Err(IsolationError::NoDedicatedIp));
         assert_eq!(check_args(&[&dedicated[..], &["--ovs-dedicated-ip", "10.64.99.130"]].concat()), Ok(()));
     }
 }

@@ -22,7 +22,7 @@
 //! | `supervisors` | Supervisors managed by the agent |
 //! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
 //! | `syscalls` | Admission and configuration for syscall supervision |
-//! | `load`, `placement`, `watch` | The placements file |
+//! | `placement`, `load` | Validated pods, and the placements file |
 //! | `controller`, `capability`, `failure` | Controller protocol and status reporting |
 //! | `conform` | Conformance checker for node agents |
 //! | `admin`, `cli`, `app` | Admin socket, command line and startup |
@@ -55,4 +55,3 @@ pub mod sockets;
 pub mod supervisors;
 pub mod syscalls;
 pub mod table;
-pub mod watch;

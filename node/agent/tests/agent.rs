@@ -47,13 +47,13 @@ async fn ignores_invalid_edit() {
         valid.replace("tenant: t", "tenant: T"),
         placement("b", "10.64.3.300", "")
     ));
-    let status = agent.eventually("diagnostics to be reported", |status| !status.mistakes.is_empty()).await;
-    assert_eq!(status.mistakes.len(), 2, "{:#?}", status.mistakes);
+    let status = agent.eventually("diagnostics to be reported", |status| !status.errors.is_empty()).await;
+    assert_eq!(status.errors.len(), 2, "{:#?}", status.errors);
     assert_eq!((status.revision, status.pods.len()), (before, 1));
     agent.write_placements(&format!("{valid}{}", placement("b", "10.64.3.30", "")));
     agent
         .eventually("pod b to be pending", |status| {
-            status.mistakes.is_empty() && phase(status, "b") == Some(PodPhase::Pending)
+            status.errors.is_empty() && phase(status, "b") == Some(PodPhase::Pending)
         })
         .await;
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
-use tonic::{Request as Call, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::common::{Agent, placement};
 
@@ -70,7 +70,7 @@ impl SupervisorControl for ScriptedAgent {
 
     async fn sync_endpoints(
         &self,
-        request: Call<Streaming<SupervisorAck>>,
+        request: Request<Streaming<SupervisorAck>>,
     ) -> Result<Response<Self::SyncEndpointsStream>, Status> {
         let (sender, updates) = mpsc::channel(self.0.len().max(1));
         for update in &self.0 {
@@ -113,7 +113,7 @@ async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
         control_socket: socket,
         agent_uid: None,
         dedicated: String::new(),
-        play: vec![Scenario::NeverHealthy],
+        scenario: vec![Scenario::NeverHealthy],
         cooldown_ms: 1000,
         seconds: 120,
         fail_fast: true,
@@ -123,7 +123,7 @@ async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
     let report = conform::check_agent(&options).await.unwrap();
     server.abort();
     assert!(!report.ok, "{report:?}");
-    report.rules.iter().filter(|verdict| verdict.outcome == Outcome::Broken).map(|verdict| verdict.rule).collect()
+    report.rules.iter().filter(|verdict| verdict.outcome == Outcome::Failed).map(|verdict| verdict.rule).collect()
 }
 
 #[tokio::test]
@@ -134,9 +134,9 @@ async fn detects_nonconforming_agent() {
     for (ops, rule) in [
         (vec![snapshot(vec![pending.clone()]), Op::Upsert(ready)], Rule::ReadyAfterHealthy),
         (vec![Op::Upsert(pending.clone())], Rule::SnapshotFirst),
-        (vec![snapshot(vec![pending.clone()]), remove], Rule::DrainingFirst),
-        (vec![snapshot(vec![pending.clone()]), Op::Upsert(pod(2, State::Pending))], Rule::FreshTokens),
-        (vec![snapshot(vec![pending.clone()]), Op::Upsert(pending)], Rule::NothingTwice),
+        (vec![snapshot(vec![pending.clone()]), remove], Rule::DrainBeforeRemoval),
+        (vec![snapshot(vec![pending.clone()]), Op::Upsert(pod(2, State::Pending))], Rule::UniqueTokens),
+        (vec![snapshot(vec![pending.clone()]), Op::Upsert(pending)], Rule::NoDuplicates),
     ] {
         assert_eq!(violated_rules(ops).await, [rule]);
     }

@@ -68,7 +68,7 @@ async fn reports_disabled_socket_delivery() {
     let socket = status.pods[0].status.socket.as_ref().unwrap();
     assert_eq!((socket.reason.as_str(), socket.policy.as_str()), ("disabled", "all"));
     assert!(socket.remedy.contains("--uds-root"), "{}", socket.remedy);
-    assert_eq!((status.sockets_refused["disabled"], status.sockets_refused["not_csi"]), (1, 0));
+    assert_eq!((status.sockets_rejected["disabled"], status.sockets_rejected["not_csi"]), (1, 0));
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use nova_agent::capability::LABEL;
-use nova_proto::control::endpoint_update::Op as Told;
-use nova_proto::control::supervisor_ack::Kind as Said;
+use nova_proto::control::endpoint_update::Op as UpdateOp;
+use nova_proto::control::supervisor_ack::Kind as AckKind;
 use nova_proto::control::{Applied, Phase, State};
 use nova_proto::node::assignments::Op;
 use nova_proto::node::node_control_server::{NodeControl, NodeControlServer};
@@ -145,7 +145,7 @@ impl FakeController {
     async fn connect_supervisor(&self) -> MockSupervisor {
         let mut supervisor = MockSupervisor::connect(&self.agent.path("control.sock"), 0).await;
         let revision = supervisor.next().await.revision;
-        supervisor.send(Said::Applied(Applied { revision })).await;
+        supervisor.send(AckKind::Applied(Applied { revision })).await;
         supervisor
     }
 }
@@ -221,15 +221,15 @@ async fn restart_stops_only_unassigned_pods() {
     controller.restart_agent("600000");
     let mut supervisor = MockSupervisor::connect(&controller.agent.path("control.sock"), 0).await;
     let first = supervisor.next().await;
-    let Some(Told::Snapshot(snapshot)) = first.op else { panic!("expected a snapshot") };
+    let Some(UpdateOp::Snapshot(snapshot)) = first.op else { panic!("expected a snapshot") };
     assert_eq!(snapshot.endpoints, before, "pods should be kept until the controller sends a snapshot");
-    supervisor.send(Said::Applied(Applied { revision: first.revision })).await;
+    supervisor.send(AckKind::Applied(Applied { revision: first.revision })).await;
     controller.accept_stream();
     controller.assign(vec![pod("b", "10.64.3.22")]).await;
     let draining = supervisor.next_upsert().await;
     assert_eq!((draining.pod_uid.as_str(), draining.state()), ("a", State::Draining));
     supervisor.ack(&draining, Phase::Drained).await;
-    assert!(matches!(supervisor.next().await.op, Some(Told::Remove(key)) if key.pod_uid == "a"));
+    assert!(matches!(supervisor.next().await.op, Some(UpdateOp::Remove(key)) if key.pod_uid == "a"));
     controller.wait_for_state("a", PodState::Stopped).await;
     let status = controller.agent.status();
     assert_eq!((status.pods.len(), status.pods[0].status.generation), (1, 1), "pod b should not have restarted");

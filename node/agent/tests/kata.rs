@@ -124,7 +124,7 @@ async fn attaches_sandbox_after_ip_cooldown() {
     let addresses = root.join("run/state/addresses");
     fs::create_dir_all(&addresses).unwrap();
     // State left behind by a killed agent.
-    fs::write(addresses.join("10.64.3.21.json"), r#"{"pod": "b", "rests_until_ms": null}"#).unwrap();
+    fs::write(addresses.join("10.64.3.21.json"), r#"{"pod": "b", "cooldown_until_ms": null}"#).unwrap();
     fs::create_dir(root.join("vm")).unwrap();
     spawn_fake_shim(&root.join("shims/one"), &root.join("vm/clh.sock"));
     let shims = root.join("shims").display().to_string();

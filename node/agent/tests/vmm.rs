@@ -60,7 +60,7 @@ async fn kills_leftover_processes_before_uid_reuse() {
     let [mut leftover, mut unrelated] = [user, user + 1].map(start);
     let allocator =
         UidAllocator::new(Some(IdRange { first: user, last: user }), env!("CARGO_BIN_EXE_nova-agent").into());
-    assert_eq!(allocator.allocate("next").await, Ok(Some(user)));
+    assert_eq!(allocator.allocate("next").await.unwrap(), Some(user));
     assert!(leftover.try_wait().unwrap().is_some(), "leftover process could read the next pod's image");
     assert!(unrelated.try_wait().unwrap().is_none(), "process of another pod was killed");
     unrelated.kill().and_then(|()| unrelated.wait()).unwrap();

@@ -25,7 +25,7 @@ pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
 
 pub(super) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadId> {
     let remedy = "use the workload_id of the endpoints that this instance serves";
-    nova_model::parse_workload_id(text(value)?).map_err(|message| InvalidValueError::new(message, remedy))
+    nova_model::parse_workload_id(text(value)?).map_err(|error| InvalidValueError::new(error.to_string(), remedy))
 }
 
 /// Parses an asymmetric JWT algorithm. HMAC is rejected because any verifier of such tokens could

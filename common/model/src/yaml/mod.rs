@@ -16,7 +16,7 @@ const MAX_NODES: usize = 4_000_000;
 /// Maximum length of a list. No valid list is longer, so parsing can stop there.
 const MAX_ITEMS: usize = 100_000;
 /// Maximum number of keys in a map, which bounds the quadratic duplicate check.
-const MAX_KEYS: usize = 1_024;
+pub(crate) const MAX_KEYS: usize = 1_024;
 
 /// A position in a source file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]

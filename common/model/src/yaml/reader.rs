@@ -3,7 +3,6 @@
 
 use ipnet::IpNet;
 use nova_daemon::report::{Diagnostic, Report};
-use serde_json::Value as Scalar;
 
 use super::{Node, Position, Value};
 
@@ -155,7 +154,7 @@ impl Reader<'_> {
     }
 
     /// Reads a scalar as an integer or a boolean if possible, and otherwise as a string.
-    pub fn scalar(&mut self, node: &Node, field: &str) -> Option<Scalar> {
+    pub fn scalar(&mut self, node: &Node, field: &str) -> Option<serde_json::Value> {
         let text = self.text(node, field, 64)?;
         let number = text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten();
         Some(match (&node.value, number) {

@@ -49,8 +49,8 @@ pub fn format_status(status: &NodeStatus) -> String {
     lines.extend(
         status.cooldown.iter().map(|(ip, remaining)| format!("address {ip} is in cooldown for {remaining} ms")),
     );
-    lines.extend(status.lacks.iter().map(|missing| format!("cannot run workloads: {missing}")));
-    lines.extend(status.mistakes.iter().map(|diagnostic| format!("placements: {diagnostic}")));
+    lines.extend(status.missing_prerequisites.iter().map(|missing| format!("cannot run workloads: {missing}")));
+    lines.extend(status.errors.iter().map(|diagnostic| format!("placements: {diagnostic}")));
     lines.join("\n")
 }
 

@@ -1,19 +1,13 @@
 //! The agent's admin socket protocol: newline-delimited JSON requests and responses.
 //!
 //! ```text
-//! {"op":"status"}                                          {"ok":true,"status":{...}}
-//! {"op":"drain","pod_uid":"pod-a"}                         {"ok":true,"pod":{...}}      once the
-//! pod has drained
-//! {"op":"restart","pod_uid":"pod-a"}                       {"ok":true,"pod":{...}}      once the
-//! new guest has started
-//! {"op":"sandbox","pod_uid":"pod-a","sandbox":"4f1"}       {"ok":true,"pod":{...}}      once its
-//! containers may start
-//! {"op":"wait","phase":"running","timeout_ms":60000}       {"ok":true,"status":{...}}   once all
-//! pods reach the phase
-//! {"op":"stop"}                                            {"ok":true}                  once all
-//! pods have drained
-//! on failure                                               {"ok":false,"error":"..."}
+//! {"op":"status"}                    {"ok":true,"status":{...}}
+//! {"op":"drain","pod_uid":"pod-a"}   {"ok":true,"pod":{...}}
+//! on failure                         {"ok":false,"error":"..."}
 //! ```
+//!
+//! The response is sent once the operation has completed, which can take minutes. That rules out
+//! `nova_daemon::admin`, which limits requests to 30 seconds and to 16 at a time.
 
 pub mod client;
 pub mod display;
@@ -94,14 +88,14 @@ pub struct NodeStatus {
     /// Addresses in cooldown, with the remaining time in milliseconds.
     pub cooldown: BTreeMap<String, u64>,
     /// Errors in the current placements file. The last valid version stays in effect.
-    pub mistakes: Vec<String>,
+    pub errors: Vec<String>,
     /// Unmet prerequisites for running workloads. The node advertises readiness only while this is
     /// empty.
     #[serde(default)]
-    pub lacks: Vec<String>,
+    pub missing_prerequisites: Vec<String>,
     /// Number of pods whose Unix socket was rejected, by reason.
     #[serde(default)]
-    pub sockets_refused: BTreeMap<String, u64>,
+    pub sockets_rejected: BTreeMap<String, u64>,
     /// Recent lifecycle events, oldest first.
     pub history: Vec<Event>,
 }

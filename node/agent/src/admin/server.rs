@@ -160,9 +160,14 @@ pub(crate) fn node_status(agent: &Agent) -> NodeStatus {
         supervisors: node.supervisors.status(),
         pods: agent.pods().status().into_iter().map(|status| pod_summary(agent, status)).collect(),
         cooldown: cooling.map(|(ip, remaining)| (ip.to_string(), millis(remaining))).collect(),
-        mistakes: agent.diagnostics(),
-        lacks: agent.missing_capabilities().borrow().iter().map(|missing| missing.message.clone()).collect(),
-        sockets_refused: node.delivery.rejection_counts(),
+        errors: agent.diagnostics(),
+        missing_prerequisites: agent
+            .missing_capabilities()
+            .borrow()
+            .iter()
+            .map(|missing| missing.message.clone())
+            .collect(),
+        sockets_rejected: node.delivery.rejection_counts(),
         history: node.history.events(),
     }
 }

@@ -13,6 +13,15 @@ use super::IdRange;
 /// `VMADDR_CID_ANY`.
 const GUEST_CIDS: IdRange = IdRange { first: 3, last: u32::MAX - 1 };
 
+/// An error allocating a CID.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CidError {
+    #[error("failed to generate a random CID: {0}")]
+    Random(getrandom::Error),
+    #[error("no free CID: drain some pods")]
+    Exhausted,
+}
+
 /// Allocates guest CIDs round-robin.
 #[derive(Debug, Default)]
 pub struct CidAllocator(Mutex<Allocations>);
@@ -26,14 +35,14 @@ struct Allocations {
 impl CidAllocator {
     /// Allocates a CID for the pod's next boot. The first is random, so that a restarted agent does
     /// not reuse its predecessor's CIDs.
-    pub fn allocate(&self, pod_uid: &str) -> Result<u32, String> {
+    pub fn allocate(&self, pod_uid: &str) -> Result<u32, CidError> {
         let mut state = self.lock();
         let last = match state.last {
             Some(last) => last,
-            None => getrandom::u32().map_err(|error| format!("failed to generate a random CID: {error}"))?,
+            None => getrandom::u32().map_err(CidError::Random)?,
         };
         let cid = GUEST_CIDS.next_free(Some(last), |cid| state.by_pod.values().any(|taken| *taken == cid));
-        let cid = cid.ok_or("no free CID: drain some pods")?;
+        let cid = cid.ok_or(CidError::Exhausted)?;
         state.by_pod.insert(pod_uid.to_owned(), cid);
         state.last = Some(cid);
         Ok(cid)

@@ -18,6 +18,7 @@ mod markers;
 mod options;
 mod process;
 mod records;
+mod strays;
 mod users;
 
 use std::collections::BTreeMap;
@@ -30,13 +31,13 @@ use serde_json::Value;
 
 use crate::history::now_ms;
 
-pub use cids::CidAllocator;
+pub use cids::{CidAllocator, CidError};
 pub use managed::ManagedProcess;
 pub use markers::ProcessMarkers;
-pub use options::{ChildOptions, IdRange};
+pub use options::{ChildOptions, IdRange, ParseIdRangeError};
 pub use process::ProcessRecord;
 pub use records::RecordStore;
-pub use users::UidAllocator;
+pub use users::{UidAllocator, UidError};
 
 /// Persistent state of a pod. It contains the boot token, so it does not implement `Debug` and is
 /// stored privately.
@@ -63,7 +64,8 @@ impl PodRecord {
 /// The desired state of a pod.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct DesiredPlacement {
-    /// The placement, serialized as a standalone placements file.
+    /// The stored placement. It stays untyped here, so that an unreadable one does not discard the
+    /// rest of the record.
     pub placement: Value,
     /// Whether an operator has drained the pod.
     pub is_drained: bool,
@@ -72,12 +74,12 @@ pub struct DesiredPlacement {
 /// Persistent state of one boot of a guest.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct BootRecord {
-    /// The placement last published to supervisors, serialized as a standalone placements file.
+    /// The stored placement that was last published to supervisors.
     pub placement: Value,
     /// The boot token as 32 hex digits, or `None` if the guest does not outlive the agent.
     pub token: Option<String>,
     /// The endpoint state last published to supervisors, as its protobuf enum value.
-    pub told: i32,
+    pub published_state: i32,
     /// The pod's address, if the agent manages its route.
     pub routed: Option<IpAddr>,
     /// The sandbox ID, if the sandbox was started externally.

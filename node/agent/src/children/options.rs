@@ -48,14 +48,18 @@ impl IdRange {
     }
 }
 
-impl FromStr for IdRange {
-    type Err = String;
+/// The text is not a usable [`IdRange`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected a range such as 70000-70999 that does not include 0 (root)")]
+pub struct ParseIdRangeError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for IdRange {
+    type Err = ParseIdRangeError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIdRangeError> {
         let parsed = text.split_once('-').and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
-        let invalid = || "expected a range such as 70000-70999 that does not include 0 (root)".to_owned();
         let (first, last) =
-            parsed.filter(|(first, last)| 0 < *first && first <= last && *last < u32::MAX).ok_or_else(invalid)?;
+            parsed.filter(|(first, last)| 0 < *first && first <= last && *last < u32::MAX).ok_or(ParseIdRangeError)?;
         Ok(Self { first, last })
     }
 }

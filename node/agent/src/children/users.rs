@@ -5,7 +5,16 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::IdRange;
-use crate::launch::vacate_uid;
+use crate::launch::{VacateError, vacate_uid};
+
+/// An error allocating a UID for a VMM.
+#[derive(Debug, thiserror::Error)]
+pub enum UidError {
+    #[error("no free UID for VMMs: widen --vmm-users")]
+    Exhausted,
+    #[error(transparent)]
+    Vacate(#[from] VacateError),
+}
 
 /// Allocates VMM UIDs round-robin.
 #[derive(Debug)]
@@ -35,23 +44,23 @@ impl UidAllocator {
     /// # Errors
     /// Fails if the range is exhausted, or if processes of the UID's previous holder may have
     /// survived. In the latter case a retry gets a different UID.
-    pub async fn allocate(&self, pod_uid: &str) -> Result<Option<u32>, String> {
+    pub async fn allocate(&self, pod_uid: &str) -> Result<Option<u32>, UidError> {
         let Some(user) = self.choose(pod_uid)? else { return Ok(None) };
         if let Err(error) = vacate_uid(&self.self_exe, user).await {
             self.lock().by_pod.remove(pod_uid);
-            return Err(error);
+            return Err(error.into());
         }
         Ok(Some(user))
     }
 
-    fn choose(&self, pod_uid: &str) -> Result<Option<u32>, String> {
+    fn choose(&self, pod_uid: &str) -> Result<Option<u32>, UidError> {
         let Some(range) = self.range else { return Ok(None) };
         let mut state = self.lock();
         if let Some(user) = state.by_pod.get(pod_uid) {
             return Ok(Some(*user));
         }
         let user = range.next_free(state.last, |user| state.by_pod.values().any(|taken| *taken == user));
-        let user = user.ok_or("no free UID for VMMs: widen --vmm-users")?;
+        let user = user.ok_or(UidError::Exhausted)?;
         state.by_pod.insert(pod_uid.to_owned(), user);
         state.last = Some(user);
         Ok(Some(user))
@@ -105,11 +114,11 @@ mod tests {
     async fn reuses_released_uids_last() {
         let users = UidAllocator::new(Some(RANGE), "/bin/true".into());
         for (pod, user) in [("a", 10), ("b", 11), ("a", 10)] {
-            assert_eq!(users.allocate(pod).await, Ok(Some(user)));
+            assert_eq!(users.allocate(pod).await.unwrap(), Some(user));
         }
         users.release("a").await;
-        assert_eq!((users.allocate("c").await, users.allocate("d").await), (Ok(Some(12)), Ok(Some(10))));
-        assert!(users.allocate("e").await.unwrap_err().contains("--vmm-users"));
+        assert_eq!((users.allocate("c").await.unwrap(), users.allocate("d").await.unwrap()), (Some(12), Some(10)));
+        assert!(matches!(users.allocate("e").await, Err(UidError::Exhausted)));
         assert_eq!(users.peer_uid("b"), 11);
         assert!(users.reserve("b", Some(11)) && !users.reserve("x", Some(13)) && !users.reserve("x", None));
     }
@@ -118,7 +127,7 @@ mod tests {
     async fn skips_uid_that_cannot_be_vacated() {
         let users = UidAllocator::new(Some(RANGE), "/bin/false".into());
         for user in [10, 11] {
-            assert!(users.allocate("a").await.expect_err("cleanup fails").contains(&format!("user {user}:")));
+            assert!(users.allocate("a").await.unwrap_err().to_string().contains(&format!("user {user}:")));
             assert_eq!(users.get("a"), None);
         }
     }
@@ -126,7 +135,7 @@ mod tests {
     #[tokio::test]
     async fn uses_agent_uid_without_range() {
         let users = UidAllocator::new(None, "/bin/false".into());
-        assert_eq!(users.allocate("a").await, Ok(None));
+        assert_eq!(users.allocate("a").await.unwrap(), None);
         assert_eq!(users.peer_uid("a"), nix::unistd::geteuid().as_raw());
     }
 }

@@ -46,9 +46,9 @@ pub async fn run(options: &ConformOptions) -> anyhow::Result<ExitCode> {
 pub async fn check_agent(options: &ConformOptions) -> anyhow::Result<ConformanceReport> {
     let rules = Simulator::new(options).run().await?;
     let is_failure = |verdict: &Verdict| match verdict.outcome {
-        Outcome::Ok => false,
-        Outcome::Broken => true,
-        Outcome::NotSeen => options.complete,
+        Outcome::Passed => false,
+        Outcome::Failed => true,
+        Outcome::NotExercised => options.complete,
     };
     Ok(ConformanceReport { ok: !rules.iter().any(is_failure), rules })
 }
@@ -56,11 +56,11 @@ pub async fn check_agent(options: &ConformOptions) -> anyhow::Result<Conformance
 fn render_table(report: &ConformanceReport) -> String {
     let row = |verdict: &Verdict| {
         let outcome = match verdict.outcome {
-            Outcome::Ok => "ok",
-            Outcome::Broken => "BROKEN",
-            Outcome::NotSeen => "not seen",
+            Outcome::Passed => "passed",
+            Outcome::Failed => "FAILED",
+            Outcome::NotExercised => "not exercised",
         };
-        [outcome, verdict.title, verdict.seen.as_str(), verdict.remedy].map(str::to_owned)
+        [outcome, verdict.title, verdict.observed.as_str(), verdict.remedy].map(str::to_owned)
     };
     terminal::table(["verdict", "rule", "observed", "remedy"], report.rules.iter().map(row).collect(), "no rules")
 }

@@ -18,7 +18,7 @@ pub struct ConformOptions {
     pub dedicated: String,
     /// Scenario to simulate besides normal serving (repeatable)
     #[arg(long, value_enum, default_values_t = [Scenario::SecondSlot, Scenario::LostStream, Scenario::Restart])]
-    pub play: Vec<Scenario>,
+    pub scenario: Vec<Scenario>,
     /// Minimum delay before an IP address is reused, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1000)]
     pub cooldown_ms: u64,

@@ -11,33 +11,33 @@ pub enum Rule {
     /// A stream begins with a snapshot.
     SnapshotFirst,
     /// Revisions increase within a stream.
-    RevisionsGrow,
+    RevisionsIncrease,
     /// The epoch never decreases.
-    EpochStays,
+    EpochMonotonic,
     /// The agent never closes a stream.
-    StreamStays,
+    StreamStaysOpen,
     /// `live_slots` is the number of connected supervisors.
     LiveSlots,
     /// Nothing is sent twice.
-    NothingTwice,
+    NoDuplicates,
     /// Endpoints pass the supervisor's validation.
-    WholeEndpoints,
+    ValidEndpoints,
     /// Each supervisor receives only its own endpoints.
-    OwnEndpoints,
+    EndpointIsolation,
     /// READY comes after HEALTHY.
     ReadyAfterHealthy,
     /// READY never returns to PENDING, and DRAINING is final.
-    StateGoesForward,
+    StateMonotonic,
     /// Identity, address, image and guest are immutable within a generation.
-    FixedInGeneration,
+    ImmutableFields,
     /// A restart increments the generation.
-    GenerationsGrow,
+    GenerationsIncrease,
     /// Every boot has a unique token.
-    FreshTokens,
+    UniqueTokens,
     /// A reconnect does not change any endpoint.
-    UntouchedByReconnect,
+    StableOnReconnect,
     /// DRAINING comes before the removal.
-    DrainingFirst,
+    DrainBeforeRemoval,
     /// Removal waits for DRAINED or for the drain timeout.
     RemovedWhenDrained,
     /// An address belongs to one pod at a time and has a cooldown between pods.
@@ -59,20 +59,20 @@ impl Rule {
     /// All rules, in pod lifecycle order.
     pub const ALL: [Self; 17] = [
         Self::SnapshotFirst,
-        Self::RevisionsGrow,
-        Self::EpochStays,
-        Self::StreamStays,
+        Self::RevisionsIncrease,
+        Self::EpochMonotonic,
+        Self::StreamStaysOpen,
         Self::LiveSlots,
-        Self::NothingTwice,
-        Self::WholeEndpoints,
-        Self::OwnEndpoints,
+        Self::NoDuplicates,
+        Self::ValidEndpoints,
+        Self::EndpointIsolation,
         Self::ReadyAfterHealthy,
-        Self::StateGoesForward,
-        Self::FixedInGeneration,
-        Self::GenerationsGrow,
-        Self::FreshTokens,
-        Self::UntouchedByReconnect,
-        Self::DrainingFirst,
+        Self::StateMonotonic,
+        Self::ImmutableFields,
+        Self::GenerationsIncrease,
+        Self::UniqueTokens,
+        Self::StableOnReconnect,
+        Self::DrainBeforeRemoval,
         Self::RemovedWhenDrained,
         Self::IpCooldown,
     ];
@@ -87,20 +87,20 @@ impl Rule {
                 "send a snapshot of all endpoints first, even if it is empty",
                 "connect",
             ),
-            Self::RevisionsGrow => rule_text(
+            Self::RevisionsIncrease => rule_text(
                 "revisions increase within a stream",
                 "increment the revision on every table change and send it with the update",
                 PLACE_POD,
             ),
-            Self::EpochStays => rule_text(
+            Self::EpochMonotonic => rule_text(
                 "the epoch never decreases",
                 "persist the epoch or derive it from the agent's start time; increase it when generations are reset",
                 "connect",
             ),
-            Self::StreamStays => rule_text(
+            Self::StreamStaysOpen => rule_text(
                 "the agent never closes a stream",
                 "keep the stream open until the supervisor closes it, and accept every kind of acknowledgement",
-                "use --play lost-stream or restart",
+                "use --scenario lost-stream or restart",
             ),
             Self::LiveSlots => rule_text(
                 "live_slots is the number of connected supervisors",
@@ -108,17 +108,17 @@ impl Rule {
                  by this count",
                 PLACE_POD,
             ),
-            Self::NothingTwice => rule_text(
+            Self::NoDuplicates => rule_text(
                 "nothing is sent twice",
                 "send an endpoint only when it changes, and its removal only once",
                 PLACE_POD,
             ),
-            Self::WholeEndpoints => rule_text(
+            Self::ValidEndpoints => rule_text(
                 "endpoints are valid",
                 "correct the field; a supervisor would respond REJECTED with this reason",
                 PLACE_POD,
             ),
-            Self::OwnEndpoints => rule_text(
+            Self::EndpointIsolation => rule_text(
                 "a supervisor receives only its own endpoints",
                 "send dedicated endpoints to the supervisor of their workload, and shared ones to all others",
                 PLACE_POD,
@@ -129,32 +129,32 @@ impl Rule {
                  reached the app and has its SVID",
                 PLACE_POD,
             ),
-            Self::StateGoesForward => rule_text(
+            Self::StateMonotonic => rule_text(
                 "states only advance within a generation",
                 "increment the generation to start over",
                 "place a pod, and wait until it is READY",
             ),
-            Self::FixedInGeneration => rule_text(
+            Self::ImmutableFields => rule_text(
                 "identity, address, image and guest are immutable within a generation",
                 "drain the pod, then send the change with a higher generation",
                 "place a pod, and wait until it is READY",
             ),
-            Self::GenerationsGrow => rule_text(
+            Self::GenerationsIncrease => rule_text(
                 "a restart increments the generation",
                 "count the boots of each pod and persist the count",
                 RESTART_POD,
             ),
-            Self::FreshTokens => rule_text(
+            Self::UniqueTokens => rule_text(
                 "every boot has a unique token",
                 "generate 16 random bytes for each boot and pass them to the guest and the supervisor",
                 RESTART_POD,
             ),
-            Self::UntouchedByReconnect => rule_text(
+            Self::StableOnReconnect => rule_text(
                 "a reconnect does not change endpoints",
                 "leave pods unchanged when a supervisor disconnects or reconnects",
-                "use --play lost-stream or restart while a pod is placed",
+                "use --scenario lost-stream or restart while a pod is placed",
             ),
-            Self::DrainingFirst => rule_text(
+            Self::DrainBeforeRemoval => rule_text(
                 "DRAINING comes before removal",
                 "set DRAINING first, since removal aborts connections immediately",
                 REMOVE_POD,
@@ -199,11 +199,11 @@ impl RuleResults {
         let verdict = |rule: Rule| {
             let RuleText { title, remedy, trigger } = rule.text();
             let (outcome, observed, remedy) = match self.0.get(&rule) {
-                None => (Outcome::NotSeen, String::new(), trigger),
-                Some(None) => (Outcome::Ok, String::new(), ""),
-                Some(Some(observed)) => (Outcome::Broken, observed.clone(), remedy),
+                None => (Outcome::NotExercised, String::new(), trigger),
+                Some(None) => (Outcome::Passed, String::new(), ""),
+                Some(Some(observed)) => (Outcome::Failed, observed.clone(), remedy),
             };
-            Verdict { rule, title, outcome, seen: observed, remedy }
+            Verdict { rule, title, outcome, observed, remedy }
         };
         Rule::ALL.into_iter().map(verdict).collect()
     }
@@ -214,11 +214,11 @@ impl RuleResults {
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// The rule was exercised and always held.
-    Ok,
+    Passed,
     /// The rule was violated at least once.
-    Broken,
+    Failed,
     /// The rule was never exercised.
-    NotSeen,
+    NotExercised,
 }
 
 /// The report entry for one rule.
@@ -229,8 +229,8 @@ pub struct Verdict {
     pub title: &'static str,
     pub outcome: Outcome,
     /// Description of the first violation, or empty.
-    pub seen: String,
-    /// How to fix the agent, or how to exercise the rule if it was not seen.
+    pub observed: String,
+    /// How to fix the agent, or how to exercise the rule if it was not exercised.
     pub remedy: &'static str,
 }
 

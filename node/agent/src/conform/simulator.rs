@@ -60,7 +60,7 @@ impl<'a> Simulator<'a> {
         Self {
             options,
             checker: Checker::new(Expectations { cooldown, dedicated: options.dedicated.clone() }),
-            steps: scenario_steps(&options.play),
+            steps: scenario_steps(&options.scenario),
             streams: BTreeMap::new(),
             events: mpsc::channel(EVENT_QUEUE_CAPACITY),
             scheduled: Vec::new(),
@@ -148,7 +148,7 @@ impl<'a> Simulator<'a> {
         let options = self.options;
         let delta = self.checker.on_update(self.start.elapsed(), slot, update);
         let removals = delta.removed.iter().map(|key| vec![responses::for_removal(key)]);
-        let changes = delta.changed.iter().map(|endpoint| responses::for_endpoint(endpoint, &options.play));
+        let changes = delta.changed.iter().map(|endpoint| responses::for_endpoint(endpoint, &options.scenario));
         let now = Instant::now();
         for statuses in removals.chain(changes) {
             // The new statuses supersede any still scheduled for this pod.
@@ -184,7 +184,7 @@ impl<'a> Simulator<'a> {
     /// Runs the next step once the agent has settled after the previous one.
     async fn advance(&mut self) {
         let require_ready =
-            !self.options.play.iter().any(|scenario| matches!(scenario, Scenario::NoSvid | Scenario::NeverHealthy));
+            !self.options.scenario.iter().any(|scenario| matches!(scenario, Scenario::NoSvid | Scenario::NeverHealthy));
         let is_idle = self.scheduled.is_empty() && self.last_activity.0.elapsed() >= IDLE_THRESHOLD;
         let is_settled = is_idle && self.checker.is_settled(require_ready);
         // Never time out while there are no pods, since there is nothing to observe yet.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::bail;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::{Endpoint, Port, State};
 use nova_proto::ids::{ImageDigest, PodUid, PortName, SpiffeId};
@@ -15,24 +16,26 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
         _ => None,
     };
     let mut errors = Vec::new();
-    let mut record = |reason: &str, result: Result<(), String>| {
+    let mut record = |reason: &str, result: anyhow::Result<()>| {
         if let Err(message) = result {
             errors.push(format!("{reason}: {message}"));
         }
     };
-    record("bad_pod_uid", PodUid::new(endpoint.pod_uid.as_str()).map(drop).map_err(|error| error.to_string()));
-    record("bad_workload", nova_model::parse_workload_id(&endpoint.workload_id).map(drop));
+    record("bad_pod_uid", PodUid::new(endpoint.pod_uid.as_str()).map(drop).map_err(Into::into));
+    record("bad_workload", nova_model::parse_workload_id(&endpoint.workload_id).map(drop).map_err(Into::into));
     record("bad_spiffe_id", check_identity(endpoint));
     record("bad_ip", check_addresses(endpoint));
     if socket.is_none() {
-        record("bad_token", nova_model::parse_boot_token(&endpoint.boot_token).map(drop));
+        record("bad_token", nova_model::parse_boot_token(&endpoint.boot_token).map(drop).map_err(Into::into));
     }
     record("bad_image", check_image(&endpoint.image_digest));
     record("bad_state", require(endpoint.state() != State::Unspecified, "state is not PENDING, READY or DRAINING"));
     let is_known = ["shared", "dedicated"].contains(&endpoint.isolation.as_str());
     record("unknown_isolation", require(is_known, "isolation is neither shared nor dedicated"));
-    let credentials =
-        endpoint.credentials.iter().try_for_each(|name| nova_model::parse_credential_name(name).map(drop));
+    let credentials = endpoint
+        .credentials
+        .iter()
+        .try_for_each(|name| nova_model::parse_credential_name(name).map(drop).map_err(Into::into));
     record("bad_credential", credentials);
     for port in &endpoint.ports {
         record("bad_port", check_port(port));
@@ -43,12 +46,14 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
     let is_unique = names.len() == endpoint.ports.len() && numbers.len() == endpoint.ports.len();
     record("duplicate_port", require(is_unique, "two ports have the same name or number"));
     match &endpoint.backend {
-        Some(Backend::VsockCid(cid)) => record("bad_cid", nova_model::Backend::vsock(*cid).map(drop)),
+        Some(Backend::VsockCid(cid)) => {
+            record("bad_cid", nova_model::Backend::vsock(*cid).map(drop).map_err(Into::into))
+        }
         Some(Backend::Hybrid(hybrid)) => {
-            record("bad_socket", nova_model::parse_socket_file(&hybrid.file).map(drop).map_err(str::to_owned));
+            record("bad_socket", nova_model::parse_socket_file(&hybrid.file).map(drop).map_err(Into::into));
         }
         Some(Backend::Uds(uds)) => {
-            record("bad_socket", SocketFile::new(&uds.file).map(drop).map_err(|error| error.to_string()));
+            record("bad_socket", SocketFile::new(&uds.file).map(drop).map_err(Into::into));
         }
         // The backend may be added after the endpoint, but must be present by READY.
         None => record("waiting_for_backend", require(endpoint.state() != State::Ready, "READY without a guest")),
@@ -56,34 +61,34 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
     errors.join("; ")
 }
 
-fn require(condition: bool, message: &str) -> Result<(), String> {
-    if condition { Ok(()) } else { Err(message.to_owned()) }
+fn require(condition: bool, message: &str) -> anyhow::Result<()> {
+    if condition { Ok(()) } else { bail!("{message}") }
 }
 
 /// Checks that the SPIFFE ID belongs to the workload.
-fn check_identity(endpoint: &Endpoint) -> Result<(), String> {
-    let id = SpiffeId::new(endpoint.spiffe_id.as_str()).map_err(|error| error.to_string())?;
+fn check_identity(endpoint: &Endpoint) -> anyhow::Result<()> {
+    let id = SpiffeId::new(endpoint.spiffe_id.as_str())?;
     // An invalid workload ID is reported separately.
     let Ok(workload) = nova_model::parse_workload_id(&endpoint.workload_id) else { return Ok(()) };
     let is_own = nova_model::tenant_of(&id, &workload).is_some();
     require(is_own, &format!("{id} is not spiffe://<trust domain>/t/<tenant>/w/{workload}"))
 }
 
-fn check_addresses(endpoint: &Endpoint) -> Result<(), String> {
+fn check_addresses(endpoint: &Endpoint) -> anyhow::Result<()> {
     let first = nova_model::parse_pod_ip(&endpoint.workload_ip)?;
     match endpoint.additional_ips.as_slice() {
         [] => Ok(()),
-        [other] => nova_model::parse_other_pod_ip(Some(first), other).map(drop),
-        _ => Err("additional_ips has more than one address".to_owned()),
+        [other] => Ok(nova_model::parse_other_pod_ip(Some(first), other).map(drop)?),
+        _ => bail!("additional_ips has more than one address"),
     }
 }
 
-fn check_image(digest: &str) -> Result<(), String> {
-    if digest.is_empty() { Ok(()) } else { ImageDigest::new(digest).map(drop).map_err(|error| error.to_string()) }
+fn check_image(digest: &str) -> anyhow::Result<()> {
+    if digest.is_empty() { Ok(()) } else { Ok(ImageDigest::new(digest).map(drop)?) }
 }
 
 /// Checks a port's target. `socket` is the backend socket of an app on the node.
-fn check_target(port: &Port, socket: Option<&str>) -> Result<(), String> {
+fn check_target(port: &Port, socket: Option<&str>) -> anyhow::Result<()> {
     if let Some(socket) = socket {
         let matches_backend = port.target_unix.is_empty() || port.target_unix == socket;
         return require(matches_backend, "target_unix differs from the backend's socket");
@@ -92,8 +97,8 @@ fn check_target(port: &Port, socket: Option<&str>) -> Result<(), String> {
     require(has_one, "a port must have exactly one of target_port and target_unix")
 }
 
-fn check_port(port: &Port) -> Result<(), String> {
-    PortName::new(port.name.as_str()).map_err(|error| error.to_string())?;
+fn check_port(port: &Port) -> anyhow::Result<()> {
+    PortName::new(port.name.as_str())?;
     require((1..=65535).contains(&port.port), "port number must be between 1 and 65535")
 }
 

@@ -97,11 +97,11 @@ impl SlotView {
             }
             Some(last) => {
                 let violation = (*revision <= last).then(|| format!("revision {revision} followed {last}"));
-                cx.results.record(Rule::RevisionsGrow, violation);
+                cx.results.record(Rule::RevisionsIncrease, violation);
             }
         }
         let violation = (*epoch < self.epoch).then(|| format!("epoch {epoch} followed {}", self.epoch));
-        cx.results.record(Rule::EpochStays, violation);
+        cx.results.record(Rule::EpochMonotonic, violation);
         if *epoch > self.epoch {
             // Generations restart in a new epoch.
             self.boots.clear();
@@ -118,17 +118,17 @@ impl SlotView {
                     self.apply_snapshot(&snapshot.endpoints, cx, &mut delta);
                     let is_same = is_same_table && self.live_slots == live_slots && delta == EndpointDelta::default();
                     let violation = is_same.then(|| "received a snapshot without changes".to_owned());
-                    cx.results.record(Rule::NothingTwice, violation);
+                    cx.results.record(Rule::NoDuplicates, violation);
                 }
             }
             Some(Op::Upsert(endpoint)) => {
                 let is_known = self.pods.get(&endpoint.pod_uid).is_some_and(|tracked| tracked.endpoint == *endpoint);
                 let violation = is_known.then(|| format!("{} was resent unchanged", label(endpoint)));
-                cx.results.record(Rule::NothingTwice, violation);
+                cx.results.record(Rule::NoDuplicates, violation);
                 self.endpoint(endpoint, false, cx, &mut delta);
             }
             Some(Op::Remove(key)) => self.remove(key, cx, &mut delta),
-            None => cx.results.record(Rule::WholeEndpoints, Some(format!("revision {revision} has no operation"))),
+            None => cx.results.record(Rule::ValidEndpoints, Some(format!("revision {revision} has no operation"))),
         }
         (self.revision, self.epoch, self.live_slots) = (Some(*revision), (*epoch).max(self.epoch), live_slots);
         delta
@@ -140,7 +140,7 @@ impl SlotView {
         let before = std::mem::take(&mut self.pods);
         for endpoint in endpoints {
             if let Some(tracked) = before.get(&endpoint.pod_uid).filter(|_| is_same_table) {
-                cx.results.record(Rule::UntouchedByReconnect, reconnect_violation(&tracked.endpoint, endpoint));
+                cx.results.record(Rule::StableOnReconnect, reconnect_violation(&tracked.endpoint, endpoint));
             }
             self.endpoint(endpoint, true, cx, &mut EndpointDelta::default());
         }
@@ -169,11 +169,11 @@ impl SlotView {
         }
         let diagnostics = validate::diagnostics(endpoint);
         let violation = (!diagnostics.is_empty()).then(|| format!("{}: {diagnostics}", label(endpoint)));
-        cx.results.record(Rule::WholeEndpoints, violation);
+        cx.results.record(Rule::ValidEndpoints, violation);
         let dedicated_to = if endpoint.isolation == "dedicated" { endpoint.workload_id.as_str() } else { "" };
         let is_foreign = dedicated_to != cx.expected.dedicated;
         let violation = is_foreign.then(|| format!("{} is {}", label(endpoint), endpoint.isolation));
-        cx.results.record(Rule::OwnEndpoints, violation);
+        cx.results.record(Rule::EndpointIsolation, violation);
         let same_boot = tracked.filter(|tracked| tracked.endpoint.generation == endpoint.generation);
         if let Some(tracked) = same_boot {
             check_change(&tracked.endpoint, endpoint, cx.results);
@@ -197,12 +197,12 @@ impl SlotView {
         let Endpoint { pod_uid, generation, boot_token, .. } = endpoint;
         if let Some((last, token)) = self.boots.get(pod_uid).filter(|(last, _)| last != generation) {
             let violation = (generation < last).then(|| format!("{} followed generation {last}", label(endpoint)));
-            results.record(Rule::GenerationsGrow, violation);
+            results.record(Rule::GenerationsIncrease, violation);
             // An app without a guest has no boot token.
             if !boot_token.is_empty() {
                 let violation =
                     (token == boot_token).then(|| format!("{} reuses the token of generation {last}", label(endpoint)));
-                results.record(Rule::FreshTokens, violation);
+                results.record(Rule::UniqueTokens, violation);
             }
         }
         self.boots.insert(pod_uid.clone(), (*generation, boot_token.clone()));
@@ -230,16 +230,16 @@ impl SlotView {
         delta.removed.push(key.clone());
         let label = format!("{} (generation {})", key.pod_uid, key.generation);
         let Some(tracked) = self.pods.get(&key.pod_uid) else {
-            return cx.results.record(Rule::NothingTwice, Some(format!("{label} was removed but does not exist")));
+            return cx.results.record(Rule::NoDuplicates, Some(format!("{label} was removed but does not exist")));
         };
         if tracked.endpoint.generation != key.generation {
             let current = tracked.endpoint.generation;
             let violation =
                 format!("{label} was removed, but the current generation is {current} and remains in place");
-            return cx.results.record(Rule::DrainingFirst, Some(violation));
+            return cx.results.record(Rule::DrainBeforeRemoval, Some(violation));
         }
         let violation = tracked.draining_since.is_none().then(|| format!("{label} was removed without DRAINING"));
-        cx.results.record(Rule::DrainingFirst, violation);
+        cx.results.record(Rule::DrainBeforeRemoval, violation);
         if let Some(since) = tracked.draining_since {
             let timeout_ms = tracked.endpoint.drain_timeout_ms.unwrap_or(DRAIN_TIMEOUT_MS);
             let elapsed = cx.at.saturating_sub(since);
@@ -269,9 +269,9 @@ fn check_change(before: &Endpoint, after: &Endpoint, results: &mut RuleResults) 
     let names = [before.state().as_str_name(), after.state().as_str_name()];
     let violation =
         (after.state() < before.state()).then(|| format!("{} went from {} to {}", label(after), names[0], names[1]));
-    results.record(Rule::StateGoesForward, violation);
+    results.record(Rule::StateMonotonic, violation);
     let field = changed_immutable_field(before, after);
-    results.record(Rule::FixedInGeneration, field.map(|field| format!("{} changed its {field}", label(after))));
+    results.record(Rule::ImmutableFields, field.map(|field| format!("{} changed its {field}", label(after))));
 }
 
 /// Describes a forbidden change to an endpoint across a reconnect, if any.

@@ -6,7 +6,7 @@ use nova_proto::ids::WorkloadId;
 use nova_proto::node::assignments::Op;
 use nova_proto::node::{Assignments, PodAssignment, PodKey, Snapshot, SocketPolicy};
 
-use super::spec::{self, InvalidPod};
+use super::spec;
 use crate::capability::MissingCapability;
 use crate::failure::FailureReason;
 use crate::placement::Placement;
@@ -100,9 +100,9 @@ impl AssignmentState {
         let (valid, invalid) = spec::check(&self.trust_domain, &self.policies, &self.pods);
         let mut previous = std::mem::take(&mut self.placed);
         let mut rejected = Vec::new();
-        for InvalidPod { pod_uid, diagnostics: message } in invalid {
+        for (pod_uid, error) in invalid {
             self.placed.extend(previous.remove_entry(&pod_uid));
-            rejected.push(RejectedPod { pod_uid, failure: FailureReason::InvalidSpec, message });
+            rejected.push(RejectedPod { pod_uid, failure: FailureReason::InvalidSpec, message: error.to_string() });
         }
         for placement in valid {
             let pod_uid = placement.pod_uid().to_owned();

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nova_proto::control::{EndpointStatus, Phase as Said};
-use nova_proto::node::{PodState, PodStatus as Report};
+use nova_proto::control::{EndpointStatus, Phase as EndpointPhase};
+use nova_proto::node::{PodState, PodStatus as PodReport};
 use tokio::time::Instant;
 
 use super::assigned::RejectedPod;
@@ -24,7 +24,7 @@ type FailureDetail = (FailureReason, String);
 
 /// Builds the report for `pod` from the supervisors' statuses in `slots`. `is_late` means that its
 /// start timeout has expired.
-pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: bool) -> Report {
+pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: bool) -> PodReport {
     let (state, problem) = match pod.phase {
         // Generation 0 has never started.
         Phase::Stopped if pod.generation > 0 => (PodState::Stopped, None),
@@ -43,7 +43,7 @@ pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: boo
         || (String::new(), info_message(pod)),
         |(failure, message)| (failure.as_str().to_owned(), message),
     );
-    Report { pod_uid: pod.pod_uid.clone(), generation: pod.generation, state: state as i32, reason, message }
+    PodReport { pod_uid: pod.pod_uid.clone(), generation: pod.generation, state: state as i32, reason, message }
 }
 
 /// Returns the informational message for a pod that has not failed.
@@ -54,14 +54,14 @@ fn info_message(pod: &PodStatus) -> String {
 
 /// Merges rejected assignments into `reports`. An existing pod keeps its state, and any other is
 /// reported as failed.
-pub(super) fn add_rejected(reports: &mut Vec<Report>, rejected: &[RejectedPod]) {
+pub(super) fn add_rejected(reports: &mut Vec<PodReport>, rejected: &[RejectedPod]) {
     for RejectedPod { pod_uid, failure, message } in rejected {
         let (reason, message) = (failure.as_str().to_owned(), message.clone());
         match reports.iter_mut().find(|report| report.pod_uid == *pod_uid) {
             Some(report) => (report.reason, report.message) = (reason, message),
             None => {
                 let state = PodState::Failed as i32;
-                reports.push(Report { pod_uid: pod_uid.clone(), generation: 0, state, reason, message });
+                reports.push(PodReport { pod_uid: pod_uid.clone(), generation: 0, state, reason, message });
             }
         }
     }
@@ -71,8 +71,9 @@ pub(super) fn add_rejected(reports: &mut Vec<Report>, rejected: &[RejectedPod]) 
 /// the start timeout.
 fn startup_failure(slots: &[SlotEndpointStatus], is_late: bool) -> Option<FailureDetail> {
     let statuses = live_statuses(slots);
-    let is_progressing =
-        |status: &&EndpointStatus| matches!(status.phase(), Said::Healthy | Said::Listening | Said::Serving);
+    let is_progressing = |status: &&EndpointStatus| {
+        matches!(status.phase(), EndpointPhase::Healthy | EndpointPhase::Listening | EndpointPhase::Serving)
+    };
     let Some(first) = statuses.first() else { return is_late.then(no_supervisor) };
     if statuses.iter().any(is_progressing) || !(is_late || statuses.iter().all(|status| is_permanent(status))) {
         return None;
@@ -86,8 +87,8 @@ fn running_failure(slots: &[SlotEndpointStatus]) -> Option<FailureDetail> {
     if statuses.is_empty() && !slots.iter().any(|slot| slot.live) {
         return Some(no_supervisor());
     }
-    let is_unhealthy = |status: &&&EndpointStatus| status.phase() == Said::Unhealthy;
-    let is_serving = statuses.iter().any(|status| status.phase() == Said::Serving);
+    let is_unhealthy = |status: &&&EndpointStatus| status.phase() == EndpointPhase::Unhealthy;
+    let is_serving = statuses.iter().any(|status| status.phase() == EndpointPhase::Serving);
     statuses
         .iter()
         .find(is_unhealthy)
@@ -105,7 +106,7 @@ fn no_supervisor() -> FailureDetail {
 
 fn is_permanent(status: &EndpointStatus) -> bool {
     status.reason == "svid_timeout"
-        || (status.phase() == Said::Rejected && !TRANSIENT_REASONS.contains(&status.reason.as_str()))
+        || (status.phase() == EndpointPhase::Rejected && !TRANSIENT_REASONS.contains(&status.reason.as_str()))
 }
 
 fn failure_of(status: &EndpointStatus) -> FailureReason {
@@ -114,7 +115,9 @@ fn failure_of(status: &EndpointStatus) -> FailureReason {
         ("waiting_for_policy", _) => FailureReason::PolicyMissing,
         ("route_missing", _) => FailureReason::SupervisorRefused,
         ("audit_unavailable", _) => FailureReason::SupervisorUnavailable,
-        (_, Said::SvidReady | Said::Unhealthy) | ("presence_lost", _) => FailureReason::HealthCheckFailed,
+        (_, EndpointPhase::SvidReady | EndpointPhase::Unhealthy) | ("presence_lost", _) => {
+            FailureReason::HealthCheckFailed
+        }
         _ => FailureReason::SupervisorRefused,
     }
 }
@@ -127,7 +130,7 @@ fn status_message(status: &EndpointStatus) -> String {
 /// The reports last sent to the controller, used to send only changes.
 #[derive(Debug, Default)]
 pub(super) struct ReportTracker {
-    reports: BTreeMap<String, Report>,
+    reports: BTreeMap<String, PodReport>,
     /// The generation and start time of each starting pod.
     starts: BTreeMap<String, (u64, Instant)>,
 }
@@ -153,7 +156,7 @@ impl ReportTracker {
 
     /// Returns the reports that have changed, plus a STOPPED report for each pod that has
     /// disappeared.
-    pub(super) fn changes(&mut self, reports: Vec<Report>) -> Vec<Report> {
+    pub(super) fn changes(&mut self, reports: Vec<PodReport>) -> Vec<PodReport> {
         let mut previous = std::mem::take(&mut self.reports);
         let mut changes = Vec::new();
         for report in reports {
@@ -168,7 +171,7 @@ impl ReportTracker {
             if last.state == state {
                 continue;
             }
-            changes.push(Report { pod_uid, generation: last.generation, state, ..Report::default() });
+            changes.push(PodReport { pod_uid, generation: last.generation, state, ..PodReport::default() });
         }
         changes
     }
@@ -196,7 +199,7 @@ mod tests {
         }
     }
 
-    fn slot(number: u32, live: bool, phase: Said, reason: &str) -> SlotEndpointStatus {
+    fn slot(number: u32, live: bool, phase: EndpointPhase, reason: &str) -> SlotEndpointStatus {
         let status = EndpointStatus { phase: phase as i32, reason: reason.into(), ..EndpointStatus::default() };
         SlotEndpointStatus { slot: SlotKey { dedicated: String::new(), slot: number }, live, status: Some(status) }
     }
@@ -216,7 +219,10 @@ mod tests {
             (Phase::Draining, PodState::Terminating),
             (Phase::Stopped, PodState::Stopped),
         ] {
-            assert_eq!(state_and_reason(phase, &[slot(0, true, Said::Serving, "")], false), (state, String::new()));
+            assert_eq!(
+                state_and_reason(phase, &[slot(0, true, EndpointPhase::Serving, "")], false),
+                (state, String::new())
+            );
         }
         let mut new = pod(Phase::Stopped);
         new.generation = 0;
@@ -226,12 +232,12 @@ mod tests {
     #[test]
     fn derives_failure_from_supervisor_status() {
         for (phase, reason, early, late) in [
-            (Said::Waiting, "waiting_for_svid", None, "svid_timeout"),
-            (Said::Waiting, "svid_timeout", Some("svid_timeout"), "svid_timeout"),
-            (Said::SvidReady, "guest_refused", None, "health_check_failed"),
-            (Said::SvidReady, "waiting_for_policy", None, "policy_missing"),
-            (Said::Rejected, "bad_ip", Some("supervisor_refused"), "supervisor_refused"),
-            (Said::Rejected, "ip_in_use", None, "supervisor_refused"),
+            (EndpointPhase::Waiting, "waiting_for_svid", None, "svid_timeout"),
+            (EndpointPhase::Waiting, "svid_timeout", Some("svid_timeout"), "svid_timeout"),
+            (EndpointPhase::SvidReady, "guest_refused", None, "health_check_failed"),
+            (EndpointPhase::SvidReady, "waiting_for_policy", None, "policy_missing"),
+            (EndpointPhase::Rejected, "bad_ip", Some("supervisor_refused"), "supervisor_refused"),
+            (EndpointPhase::Rejected, "ip_in_use", None, "supervisor_refused"),
         ] {
             let slots = [slot(0, true, phase, reason)];
             let expected = early.map_or((PodState::Creating, ""), |reason| (PodState::Failed, reason));
@@ -246,28 +252,29 @@ mod tests {
                 "{reason} after the timeout"
             );
         }
-        let disconnected = [slot(0, false, Said::Healthy, "")];
+        let disconnected = [slot(0, false, EndpointPhase::Healthy, "")];
         assert_eq!(
             state_and_reason(Phase::Pending, &disconnected, true),
             (PodState::Failed, "supervisor_unavailable".to_owned())
         );
-        let other_slot = [slot(0, true, Said::Waiting, "svid_timeout"), slot(1, true, Said::Healthy, "")];
+        let other_slot =
+            [slot(0, true, EndpointPhase::Waiting, "svid_timeout"), slot(1, true, EndpointPhase::Healthy, "")];
         assert_eq!(state_and_reason(Phase::Pending, &other_slot, true), (PodState::Creating, String::new()));
     }
 
     #[test]
     fn reports_unhealthy_pod_as_running() {
-        let unhealthy = slot(0, true, Said::Unhealthy, "upstream_timeout");
+        let unhealthy = slot(0, true, EndpointPhase::Unhealthy, "upstream_timeout");
         let one = std::slice::from_ref(&unhealthy);
         assert_eq!(state_and_reason(Phase::Running, one, false), (PodState::Running, "health_check_failed".to_owned()));
-        let other = [unhealthy.clone(), slot(1, true, Said::Serving, "")];
+        let other = [unhealthy.clone(), slot(1, true, EndpointPhase::Serving, "")];
         assert_eq!(state_and_reason(Phase::Running, &other, false), (PodState::Running, String::new()));
-        let full = [slot(0, true, Said::Unhealthy, "audit_unavailable")];
+        let full = [slot(0, true, EndpointPhase::Unhealthy, "audit_unavailable")];
         assert_eq!(
             state_and_reason(Phase::Running, &full, false),
             (PodState::Running, "supervisor_unavailable".to_owned())
         );
-        let disconnected = [slot(0, false, Said::Serving, "")];
+        let disconnected = [slot(0, false, EndpointPhase::Serving, "")];
         assert_eq!(
             state_and_reason(Phase::Running, &disconnected, false),
             (PodState::Running, "supervisor_unavailable".to_owned())
@@ -277,7 +284,7 @@ mod tests {
     #[test]
     fn reports_each_change_once() {
         let mut tracker = ReportTracker::default();
-        let running = report(&pod(Phase::Running), &[slot(0, true, Said::Serving, "")], false);
+        let running = report(&pod(Phase::Running), &[slot(0, true, EndpointPhase::Serving, "")], false);
         assert_eq!(tracker.changes(vec![running.clone()]).len(), 1);
         assert!(tracker.changes(vec![running.clone()]).is_empty());
         tracker.reset_stream();

@@ -1,92 +1,39 @@
-//! Validates controller assignments by rendering them as a placements file, so that both sources
-//! share one parser and its diagnostics.
+//! Converts controller assignments to pod specs and validates them.
 
-use nova_daemon::report::Diagnostic;
+use nova_model::DEV_TRUST_DOMAIN;
+use nova_model::spec::{
+    DependencySpec, GuestSpec, PodSpec, PortSpec, SocketPolicySpec, SpecError, Validator, VolumeSpec,
+};
 use nova_proto::node::{ContainerSpec, Dependency, PodAssignment, Port, SocketPolicy, Volume};
-use serde_json::{Value, json};
 
-use crate::load;
 use crate::placement::Placement;
 
-/// File name used in diagnostics.
-const SOURCE: &str = "assignments";
-/// Line number of the first pod. Each pod occupies one line.
-const FIRST_LINE: usize = 2;
-
-/// A pod whose assignment failed validation.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct InvalidPod {
-    pub(super) pod_uid: String,
-    /// All diagnostics, each with its field and remedy.
-    pub(super) diagnostics: String,
-}
-
-/// Splits `pods` into valid placements and invalid pods. If two pods conflict, the first wins.
+/// Splits `pods` into valid placements and the errors of the others, by pod UID. If two pods
+/// conflict, the first wins. Invalid policies are ignored, so that they fail no pod.
 pub(super) fn check(
     trust_domain: &str,
     policies: &[SocketPolicy],
     pods: &[PodAssignment],
-) -> (Vec<Placement>, Vec<InvalidPod>) {
-    let header = render_header(trust_domain, policies);
-    let mut rows: Vec<(String, String)> =
-        pods.iter().map(|pod| (pod.pod_uid.clone(), pod_to_json(pod).to_string())).collect();
-    let mut invalid = Vec::new();
-    while !rows.is_empty() {
-        let errors = match load::parse_placements(SOURCE, &render_document(&header, &rows), None, None) {
-            Ok(placements) => return (placements, invalid),
-            Err(errors) => errors,
-        };
-        let lines = FIRST_LINE..FIRST_LINE + rows.len();
-        let global: Vec<String> =
-            errors.iter().filter(|error| !lines.contains(&error.line)).map(format_diagnostic).collect();
-        let mut remaining = Vec::new();
-        for (index, (pod_uid, row)) in rows.into_iter().enumerate() {
-            let pod_errors = errors.iter().filter(|error| error.line == index + FIRST_LINE);
-            let pod_errors = pod_errors.map(|error| with_field(error, &row));
-            let diagnostics: Vec<String> = global.iter().cloned().chain(pod_errors).collect();
-            if diagnostics.is_empty() {
-                remaining.push((pod_uid, row));
-            } else {
-                invalid.push(InvalidPod { pod_uid, diagnostics: diagnostics.join("; ") });
-            }
-        }
-        rows = remaining;
-    }
-    (Vec::new(), invalid)
-}
-
-/// Renders the whole document as JSON, which is also valid YAML.
-fn render_document(header: &str, rows: &[(String, String)]) -> String {
-    let rows: Vec<&str> = rows.iter().map(|(_, row)| row.as_str()).collect();
-    format!("{{{header}\"endpoints\": [\n{}\n]}}\n", rows.join(",\n"))
-}
-
-/// Renders the top-level fields that precede the pods on line 1. Invalid policies are omitted so
-/// that they fail no pod.
-fn render_header(trust_domain: &str, policies: &[SocketPolicy]) -> String {
-    let policies = policies.iter().map(|SocketPolicy { name, workload_id, uds_socket }| {
-        json!({ "name": name, "workload_id": workload_id, "uds_socket": uds_socket })
-    });
-    let valid: Vec<Value> = policies.filter(is_valid_policy).collect();
-    let policies = format!("\"socket_policies\": {}, ", Value::from(valid));
-    if trust_domain.is_empty() { policies } else { format!("\"trust_domain\": {}, {policies}", json!(trust_domain)) }
-}
-
-fn is_valid_policy(policy: &Value) -> bool {
-    let document = json!({ "socket_policies": [policy], "endpoints": [] }).to_string();
-    match load::parse_placements(SOURCE, &document, None, None) {
-        Ok(_) => true,
-        Err(errors) => {
-            let reason = errors.iter().map(format_diagnostic).collect::<Vec<_>>().join("; ");
-            tracing::warn!(%policy, reason, "ignoring invalid socket policy from the controller");
-            false
+) -> (Vec<Placement>, Vec<(String, SpecError)>) {
+    let mut validator = Validator::new(if trust_domain.is_empty() { DEV_TRUST_DOMAIN } else { trust_domain });
+    for policy in policies {
+        let SocketPolicy { name, workload_id, uds_socket } = policy.clone();
+        if let Err(error) = validator.add_policy(SocketPolicySpec { name, workload_id, uds_socket }) {
+            tracing::warn!(policy = policy.name, %error, "ignoring invalid socket policy from the controller");
         }
     }
+    let (mut valid, mut invalid) = (Vec::new(), Vec::new());
+    for pod in pods {
+        match Placement::new(&mut validator, pod_spec(pod.clone())) {
+            Ok(placement) => valid.push(placement),
+            Err(error) => invalid.push((pod.pod_uid.clone(), error)),
+        }
+    }
+    (valid, invalid)
 }
 
-/// Converts an assignment to JSON. The exhaustive destructuring makes a new protobuf field a
-/// compile error until it is handled.
-fn pod_to_json(pod: &PodAssignment) -> Value {
+/// The exhaustive destructuring makes a new protobuf field a compile error until it is handled.
+fn pod_spec(pod: PodAssignment) -> PodSpec {
     let PodAssignment { pod_uid, workload_id, tenant, labels, workload_ip, generation, spec } = pod;
     let ContainerSpec {
         runtime_class,
@@ -103,103 +50,42 @@ fn pod_to_json(pod: &PodAssignment) -> Value {
         identity_front,
         uds_socket,
         volumes,
-    } = spec.clone().unwrap_or_default();
-    let mut guest = json!({
-        "runtime_class": runtime_class, "identity_front": identity_front, "command": command, "env": env,
-    });
-    set_if_present(&mut guest, "image", image.into(), "");
-    set_if_present(&mut guest, "memory_mib", memory_mib.into(), 0);
-    let mut row = json!({
-        "workload_id": workload_id, "tenant": tenant, "labels": labels, "pod_uid": pod_uid, "workload_ip": workload_ip,
-        "ports": ports.iter().map(port).collect::<Vec<_>>(), "credentials": credentials,
-        "dependencies": dependencies.iter().map(dependency).collect::<Vec<_>>(), "guest": guest,
-    });
-    set_if_present(&mut row, "generation", (*generation).into(), 0);
-    set_if_present(&mut row, "image", image_digest.into(), "");
-    set_if_present(&mut row, "isolation", isolation.into(), "");
-    set_if_present(&mut row, "uds_socket", uds_socket.into(), "");
-    if !volumes.is_empty() {
-        row["volumes"] = volumes.iter().map(|Volume { name, csi }| json!({ "name": name, "csi": csi })).collect();
-    }
-    set_if_present(&mut row, "drain_timeout_ms", drain_timeout_ms.into(), Value::Null);
-    row
-}
-
-/// Converts a port to JSON. An unset target stays 0 and is rejected, because protobuf cannot
-/// distinguish an omitted target from one meant to equal the port.
-fn port(port: &Port) -> Value {
-    let Port { name, port, target_port, mode, protocol, target_unix } = port;
-    let mut row = json!({ "name": name, "port": port, "mode": mode });
-    // If both targets are set, pass both so that the parser reports the conflict.
-    if *target_port != 0 || target_unix.is_empty() {
-        row["target_port"] = (*target_port).into();
-    }
-    set_if_present(&mut row, "target_unix", target_unix.as_str().into(), "");
-    set_if_present(&mut row, "protocol", protocol.as_str().into(), "");
-    row
-}
-
-fn dependency(dependency: &Dependency) -> Value {
-    let Dependency { host, port, guest_ip } = dependency;
-    json!({ "host": host, "port": port, "guest_ip": guest_ip })
-}
-
-/// Sets `key` unless `value` equals `absent`.
-fn set_if_present(row: &mut Value, key: &str, value: Value, absent: impl Into<Value>) {
-    if value != absent.into() {
-        row[key] = value;
+    } = spec.unwrap_or_default();
+    let (image, memory_mib) = (present(image), present(memory_mib.into()));
+    let dependency =
+        |Dependency { host, port, guest_ip }| DependencySpec { host, port: port.into(), guest_ip: Some(guest_ip) };
+    PodSpec {
+        workload_id,
+        tenant,
+        labels,
+        pod_uid,
+        generation: present(generation),
+        workload_ip,
+        ports: ports.into_iter().map(port_spec).collect(),
+        drain_timeout_ms: drain_timeout_ms.map(u64::from),
+        dependencies: dependencies.into_iter().map(dependency).collect(),
+        credentials,
+        isolation: present(isolation),
+        // An assignment must name its runtime class, so an empty one is not treated as absent.
+        guest: Some(GuestSpec { image, command, memory_mib, env, runtime_class: Some(runtime_class), identity_front }),
+        image: present(image_digest),
+        uds_socket: present(uds_socket),
+        volumes: volumes.into_iter().map(|Volume { name, csi }| VolumeSpec { name, csi }).collect(),
+        ..PodSpec::default()
     }
 }
 
-fn with_field(error: &Diagnostic, row: &str) -> String {
-    match field_at(row, error.column) {
-        field if field.is_empty() => format_diagnostic(error),
-        field => format!("{field}: {}", format_diagnostic(error)),
-    }
+/// An unset target stays 0 and is rejected, because protobuf cannot distinguish an omitted target
+/// from one meant to equal the port.
+fn port_spec(Port { name, port, target_port, mode, protocol, target_unix }: Port) -> PortSpec {
+    let target_port = (target_port != 0 || target_unix.is_empty()).then_some(target_port.into());
+    let (target_unix, protocol) = (present(target_unix), present(protocol));
+    PortSpec { name, port: port.into(), target_port, target_unix, mode, protocol, ..PortSpec::default() }
 }
 
-fn format_diagnostic(error: &Diagnostic) -> String {
-    format!("{} (remedy: {})", error.message, error.remedy)
-}
-
-/// Returns the path of the JSON field at the 1-based `column`, such as `ports[1].mode`.
-fn field_at(json: &str, column: usize) -> String {
-    /// An enclosing object with its current key, or an enclosing array with its current index.
-    enum Container {
-        Object(String),
-        Array(usize),
-    }
-    let mut stack: Vec<Container> = Vec::new();
-    // `string` is the last string read. `in_string` is `None` outside a string and `Some(true)`
-    // after a backslash.
-    let (mut string, mut in_string) = (String::new(), None);
-    for ch in json.chars().take(column.saturating_sub(1)) {
-        match (in_string, ch) {
-            (None, '"') => (string, in_string) = (String::new(), Some(false)),
-            (Some(false), '"') => in_string = None,
-            (Some(escaped), _) => {
-                in_string = Some(!escaped && ch == '\\');
-                string.push(ch);
-            }
-            (None, '{') => stack.push(Container::Object(String::new())),
-            (None, '[') => stack.push(Container::Array(0)),
-            (None, '}' | ']') => drop(stack.pop()),
-            (None, ':' | ',') => match stack.last_mut() {
-                Some(Container::Object(key)) => {
-                    *key = if ch == ':' { std::mem::take(&mut string) } else { String::new() }
-                }
-                Some(Container::Array(index)) => *index += 1,
-                None => {}
-            },
-            (None, _) => {}
-        }
-    }
-    stack.iter().fold(String::new(), |path, part| match part {
-        Container::Object(key) if key.is_empty() => path,
-        Container::Object(key) if path.is_empty() => key.clone(),
-        Container::Object(key) => format!("{path}.{key}"),
-        Container::Array(index) => format!("{path}[{index}]"),
-    })
+/// Returns `None` for the zero value, which protobuf uses for an absent field.
+fn present<T: Default + PartialEq>(value: T) -> Option<T> {
+    (value != T::default()).then_some(value)
 }
 
 #[cfg(test)]
@@ -242,7 +128,7 @@ mod tests {
         change(bad_pod.spec.as_mut().unwrap());
         let (valid, mut invalid) = check("", &[], &[pod("b", "10.64.3.22"), bad_pod]);
         assert_eq!(valid.len(), 1, "the other pod must be unaffected");
-        invalid.remove(0).diagnostics
+        invalid.remove(0).1.to_string()
     }
 
     #[test]
@@ -256,7 +142,7 @@ mod tests {
                     - {name: https, port: 443, target_port: 8080, mode: mtls, protocol: http}\n      \
                     - {name: admin, port: 8443, target_port: 8080, mode: mtls, protocol: http}\n    guest:\n      \
                     command: [/nova/nova-lab, 'a \"quoted\" word: [x, {y}]']\n      env: {GREETING: \"tab\\tand ü\"}\n";
-        assert_eq!(valid, load::parse("p.yaml", file, None).unwrap());
+        assert_eq!(valid, crate::load::parse("p.yaml", file, None, None).unwrap());
     }
 
     #[test]
@@ -272,7 +158,28 @@ mod tests {
         }
         assert_eq!(all.matches("(remedy: ").count(), 4, "{all}");
         let duplicate = diagnostics(|spec| spec.ports[1].port = 443);
-        assert!(duplicate.starts_with("ports[1]: port 443 is there twice"), "{duplicate}");
+        assert!(duplicate.starts_with("ports[1]: duplicate port 443"), "{duplicate}");
+    }
+
+    #[test]
+    fn applies_all_checks() {
+        type Change = fn(&mut ContainerSpec);
+        let cases: [(Change, &str); 7] = [
+            (|spec| spec.image = "nginx".into(), "guest.image: guest.image is not supported"),
+            (|spec| spec.runtime_class.clear(), "guest.runtime_class: "),
+            (|spec| spec.command = vec![String::new(); 257], "guest.command: command has 257 items"),
+            (|spec| spec.command[1] = "x".repeat(4097), "guest.command[1]: command is 4097 bytes long"),
+            (|spec| spec.env = (0..1025).map(|n| (format!("V{n}"), String::new())).collect(), "guest.env: env has"),
+            (|spec| spec.ports[0].target_unix = "a".into(), "ports[0]: a port cannot have both"),
+            (
+                |spec| (spec.runtime_class, spec.image_digest) = ("container".into(), format!("sha256:{:064}", 1)),
+                "image: image requires a syscall profile",
+            ),
+        ];
+        for (change, expected) in cases {
+            let text = diagnostics(change);
+            assert!(text.starts_with(expected), "{text}");
+        }
     }
 
     #[test]
@@ -282,10 +189,7 @@ mod tests {
         assert!(!text.contains("hunter2"), "{text}");
         let mut bad_pod = pod("a", "10.64.3.21");
         bad_pod.spec.as_mut().unwrap().env.insert("DB_PASSWORD".into(), "hunter2".into());
-        assert!(
-            !format!("{bad_pod:?}").contains("Debug output must not contain the secret"),
-            "it could get into a log"
-        );
+        assert!(!format!("{bad_pod:?} {:?}", pod_spec(bad_pod.clone())).contains("hunter2"));
     }
 
     #[test]
@@ -294,14 +198,14 @@ mod tests {
             check("", &[], &[pod("a", "10.64.3.21"), pod("b", "10.64.3.21"), pod("c", "10.64.3.22")]);
         let valid: Vec<&str> = valid.iter().map(Placement::pod_uid).collect();
         assert_eq!(valid, ["a", "c"]);
-        assert!(invalid[0].pod_uid == "b" && invalid[0].diagnostics.contains("already used by a"), "{invalid:?}");
+        assert!(invalid[0].0 == "b" && invalid[0].1.to_string().contains("already used by a"), "{invalid:?}");
     }
 
     #[test]
     fn invalid_trust_domain_fails_all_pods() {
         let (valid, invalid) = check("not a domain", &[], &[pod("a", "10.64.3.21"), pod("b", "10.64.3.22")]);
         assert!(valid.is_empty());
-        assert!(invalid.len() == 2 && invalid[1].diagnostics.contains("trust_domain"), "{invalid:?}");
+        assert!(invalid.len() == 2 && invalid[1].1.to_string().contains("trust_domain"), "{invalid:?}");
     }
 
     #[test]

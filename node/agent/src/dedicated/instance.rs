@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use nova_model::parse_workload_id;
+use nova_model::{ValueError, parse_workload_id};
 use nova_proto::ids::WorkloadId;
 
 /// A dedicated supervisor, written as `service-a=1002:1002:/run/nova-service-a/agent.sock`.
@@ -19,22 +19,34 @@ pub struct DedicatedInstance {
     pub socket: PathBuf,
 }
 
+/// An error in a `--dedicated` option.
+#[derive(Debug, thiserror::Error)]
+pub enum InstanceError {
+    #[error("expected WORKLOAD=UID:GID:SOCKET, such as service-a=1002:1002:/run/nova-service-a/agent.sock")]
+    Syntax,
+    #[error(transparent)]
+    Workload(#[from] ValueError),
+    #[error(
+        "--dedicated {workload}: {kind} {id} is shared with another supervisor, so each could access the other's \
+         resources: assign a unique one"
+    )]
+    SharedId { workload: WorkloadId, kind: &'static str, id: u32 },
+}
+
 impl DedicatedInstance {
     /// Rejects instances that share a UID or GID with each other or with the shared supervisor.
     ///
     /// The agent's own UID is not checked, so that a lab without isolation can use it.
-    pub fn check_unique_ids(instances: &[Self], shared_uids: &[u32], shared_gid: Option<u32>) -> Result<(), String> {
+    pub fn check_unique_ids(
+        instances: &[Self],
+        shared_uids: &[u32],
+        shared_gid: Option<u32>,
+    ) -> Result<(), InstanceError> {
         let (mut uids, mut gids) = (BTreeSet::from_iter(shared_uids), BTreeSet::from_iter(&shared_gid));
         for Self { workload, uid, gid, .. } in instances {
-            for (is_unique, id) in
-                [(uids.insert(uid), format!("user {uid}")), (gids.insert(gid), format!("group {gid}"))]
-            {
+            for (is_unique, kind, &id) in [(uids.insert(uid), "user", uid), (gids.insert(gid), "group", gid)] {
                 if !is_unique {
-                    let risk = "each could access the other's resources";
-                    return Err(format!(
-                        "--dedicated {workload}: {id} is shared with another supervisor, so {risk}: assign a \
-                         unique one"
-                    ));
+                    return Err(InstanceError::SharedId { workload: workload.clone(), kind, id });
                 }
             }
         }
@@ -43,17 +55,14 @@ impl DedicatedInstance {
 }
 
 impl FromStr for DedicatedInstance {
-    type Err = String;
+    type Err = InstanceError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || {
-            "expected WORKLOAD=UID:GID:SOCKET, such as service-a=1002:1002:/run/nova-service-a/agent.sock".to_owned()
-        };
-        let (workload, rest) = text.split_once('=').ok_or_else(invalid)?;
-        let [uid, gid, socket] = rest.splitn(3, ':').collect::<Vec<_>>()[..] else { return Err(invalid()) };
-        let number = |text: &str| text.parse::<u32>().map_err(|_| invalid());
+    fn from_str(text: &str) -> Result<Self, InstanceError> {
+        let (workload, rest) = text.split_once('=').ok_or(InstanceError::Syntax)?;
+        let [uid, gid, socket] = rest.splitn(3, ':').collect::<Vec<_>>()[..] else { return Err(InstanceError::Syntax) };
+        let number = |text: &str| text.parse::<u32>().map_err(|_| InstanceError::Syntax);
         if socket.is_empty() {
-            return Err(invalid());
+            return Err(InstanceError::Syntax);
         }
         Ok(Self { workload: parse_workload_id(workload)?, uid: number(uid)?, gid: number(gid)?, socket: socket.into() })
     }
@@ -82,7 +91,10 @@ mod tests {
                 format!("{name}={ids}:/run/{name}.sock").parse::<DedicatedInstance>().unwrap()
             };
             let instances: Vec<DedicatedInstance> = ids.iter().zip(["a", "b"]).map(parse).collect();
-            DedicatedInstance::check_unique_ids(&instances, &[1001], Some(2001)).err().unwrap_or_default()
+            DedicatedInstance::check_unique_ids(&instances, &[1001], Some(2001))
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default()
         };
         assert_eq!(check(&["1002:1002", "1003:1003"]), "");
         for (ids, expected) in [

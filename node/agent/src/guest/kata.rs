@@ -115,8 +115,8 @@ impl KataGuests {
     }
 
     /// Adopts a sandbox configured by a previous agent process.
-    pub(super) async fn adopt(&self, id: &str) -> Result<Guest, String> {
-        let address = self.locate(id).await.map_err(|error| error_chain::format_error_chain(&error))?;
+    pub(super) async fn adopt(&self, id: &str) -> Result<Guest, GuestError> {
+        let address = self.locate(id).await?;
         Ok(self.guest(id, address, Vec::new()))
     }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use nova_kata::shim::GuestLocation;
+use nova_kata::shim::{GuestLocation, ShimError};
 
 pub use accel::Accel;
 pub use kata::{KataGuests, KataOptions};
@@ -46,6 +46,15 @@ pub enum GuestError {
     /// The placement requires a feature that this kind of guest lacks.
     #[error("{0}")]
     Placement(String),
+    /// A file needed to start guests has disappeared.
+    #[error("cannot start guests: {0} is missing; reinstall it")]
+    MissingFile(PathBuf),
+    /// A process of a guest exited before it could be adopted.
+    #[error("its {} has exited, see {}", .0.name, .0.log.display())]
+    Exited(ProcessRecord),
+    /// The Kata sandbox could not be located.
+    #[error(transparent)]
+    Sandbox(#[from] ShimError),
     /// An I/O operation failed.
     #[error("cannot {operation} {path}: {source}")]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
@@ -186,7 +195,7 @@ impl GuestRuntime {
 
     /// Adopts the surviving parts of a guest recorded by a previous agent. The second value
     /// describes any part that is no longer running.
-    pub async fn adopt(&self, record: &PodRecord) -> (Guest, Option<String>) {
+    pub async fn adopt(&self, record: &PodRecord) -> (Guest, Option<GuestError>) {
         let sandbox = record.boot.as_ref().and_then(|boot| boot.sandbox.as_deref());
         let (Self::Kata(kata), Some(sandbox)) = (self, sandbox) else { return Guest::adopt(&record.processes) };
         match kata.adopt(sandbox).await {
@@ -208,7 +217,7 @@ impl GuestRuntime {
     }
 
     /// Checks that the files needed to start a guest still exist.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), GuestError> {
         let needed = match self {
             Self::None | Self::Kata(_) => Vec::new(),
             Self::Process(process) => process.required_files(),
@@ -216,7 +225,7 @@ impl GuestRuntime {
         };
         match needed.iter().find(|path| !path.exists()) {
             None => Ok(()),
-            Some(path) => Err(format!("cannot start guests: {} is missing; reinstall it", path.display())),
+            Some(path) => Err(GuestError::MissingFile(path.to_path_buf())),
         }
     }
 
@@ -241,13 +250,13 @@ impl GuestRuntime {
 impl Guest {
     /// Adopts the surviving processes of a guest. The second value describes a process that has
     /// exited, if any.
-    fn adopt(processes: &[ProcessRecord]) -> (Self, Option<String>) {
+    fn adopt(processes: &[ProcessRecord]) -> (Self, Option<GuestError>) {
         let (mut children, mut missing) = (Vec::new(), None);
         // Helpers were started before the guest and must stop after it.
         for process in processes.iter().rev() {
             match ManagedProcess::adopt(process, ADOPTED_GRACE_PERIOD) {
                 Some(managed) => children.push(managed),
-                None => missing = Some(format!("its {} has exited, see {}", process.name, process.log.display())),
+                None => missing = Some(GuestError::Exited(process.clone())),
             }
         }
         (Self { children, sandbox: None }, missing)

@@ -36,7 +36,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::{getpid, getppid};
 use serde::{Deserialize, Serialize};
 
-pub use vacate::{kill_user_processes, vacate_uid};
+pub use vacate::{VacateError, kill_user_processes, vacate_uid};
 
 /// Name of the hidden subcommand.
 pub const SUBCOMMAND: &str = "launch";

@@ -4,12 +4,12 @@
 //! could not distinguish them from the new owner, so they could read its image and receive its
 //! keys.
 
-use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::thread::sleep;
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -24,11 +24,19 @@ const SUBCOMMAND: &str = "vacate";
 const KILL_TIMEOUT_SECS: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The processes of a UID could not be killed.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to kill the processes of user {user}: {cause}; see `ps -U {user}`")]
+pub struct VacateError {
+    user: u32,
+    cause: io::Error,
+}
+
 /// Kills every process of `user` and waits until none remain, by running `self_exe` as that user.
 ///
 /// # Errors
 /// Fails if a process may have survived. The UID must not be reassigned in that case.
-pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), String> {
+pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), VacateError> {
     let run_helper = async {
         loop {
             let mut command = Command::new(self_exe);
@@ -37,14 +45,13 @@ pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), String> {
                 Ok(status) if status.success() => return Ok(()),
                 // The target processes can kill the helper first, so retry.
                 Ok(status) if status.signal().is_some() => {}
-                Ok(status) => return Err(status.to_string()),
-                Err(error) => return Err(error.to_string()),
+                Ok(status) => return Err(io::Error::other(status.to_string())),
+                Err(error) => return Err(error),
             }
         }
     };
     let result = timeout(Duration::from_secs(KILL_TIMEOUT_SECS.into()), run_helper).await;
-    let result = result.unwrap_or_else(|_| Err(format!("timed out after {KILL_TIMEOUT_SECS} s")));
-    result.map_err(|cause| format!("failed to kill the processes of user {user}: {cause}; see `ps -U {user}`"))
+    result.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|cause| VacateError { user, cause })
 }
 
 /// Entry point of the helper process, which must be single-threaded.

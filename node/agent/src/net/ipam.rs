@@ -38,7 +38,7 @@ struct LeaseRecord {
     /// The most recent holder.
     pod: String,
     /// End of the cooldown as Unix time in milliseconds, or `None` while the address is held.
-    rests_until_ms: Option<u64>,
+    cooldown_until_ms: Option<u64>,
 }
 
 impl LeaseRecord {
@@ -47,7 +47,7 @@ impl LeaseRecord {
     fn remaining_cooldown(&self, cooldown: Duration) -> Duration {
         let time_until = |until: u64| Duration::from_millis(until.saturating_sub(now_ms()));
         // Clamp in case the clock was set back.
-        self.rests_until_ms.map_or(cooldown, time_until).min(cooldown)
+        self.cooldown_until_ms.map_or(cooldown, time_until).min(cooldown)
     }
 }
 
@@ -127,8 +127,8 @@ impl Ipam {
     }
 
     /// Must be called with the leases locked, so that a stale state cannot overwrite a newer one.
-    fn persist(&self, ip: IpAddr, pod: &str, rests_until_ms: Option<u64>) {
-        self.records.update(&ip.to_string(), |record| *record = LeaseRecord { pod: pod.to_owned(), rests_until_ms });
+    fn persist(&self, ip: IpAddr, pod: &str, cooldown_until_ms: Option<u64>) {
+        self.records.update(&ip.to_string(), |record| *record = LeaseRecord { pod: pod.to_owned(), cooldown_until_ms });
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Lease>> {

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use nova_daemon::error_chain::format_error_chain;
 use nova_proto::control::State;
 use nova_proto::ids::BootToken;
 use serde::Deserialize;
@@ -17,7 +18,6 @@ use super::{DesiredState, Goal, Node, PodDirs};
 use crate::children::{PodRecord, ProcessRecord};
 use crate::guest::Guest;
 use crate::history::Step;
-use crate::load;
 use crate::net::flows::DedicatedNetwork;
 use crate::placement::Placement;
 use crate::table::SlotKey;
@@ -40,7 +40,7 @@ pub(crate) struct AdoptedGuest {
 /// Returns the addresses of guests that may be adopted.
 pub(crate) fn adoptable_addresses(records: &BTreeMap<String, PodRecord>) -> impl Iterator<Item = IpAddr> {
     let boots = records.values().filter_map(|record| record.boot.as_ref());
-    boots.filter_map(|boot| load::from_stored(&boot.placement).ok()).map(|placement| placement.endpoint.ip)
+    boots.filter_map(|boot| Placement::deserialize(&boot.placement).ok()).map(|placement| placement.endpoint.ip)
 }
 
 impl Node {
@@ -57,7 +57,9 @@ impl Node {
             self.restore_generation(&pod_uid, record.generation);
             let desired = DesiredState::from_record(&pod_uid, record.placed.as_ref());
             let (guest, missing) = self.guests.adopt(&record).await;
-            match missing.map_or_else(|| self.check_adoptable(&pod_uid, &record), Err) {
+            match missing
+                .map_or_else(|| self.check_adoptable(&pod_uid, &record), |error| Err(format_error_chain(&error)))
+            {
                 Ok((placement, token, published_state)) => {
                     // An externally started VM reports its own CID.
                     if let Some(cid) = guest.cid().or_else(|| record.boot.as_ref()?.cid) {
@@ -84,7 +86,7 @@ impl Node {
         futures_util::future::join_all(cleanups).await;
         for placement in adopted {
             if let Err(error) = self.ensure_supervisor(&placement).await {
-                self.history.record(placement.pod_uid(), 0, Step::Failed, error);
+                self.history.record(placement.pod_uid(), 0, Step::Failed, format_error_chain(&error));
             }
         }
         pods
@@ -113,11 +115,11 @@ impl Node {
             return Err("this agent runs without --keep".into());
         }
         let placement =
-            load::from_stored(&boot.placement).map_err(|reason| format!("invalid stored placement: {reason}"))?;
+            Placement::deserialize(&boot.placement).map_err(|reason| format!("invalid stored placement: {reason}"))?;
         let token = hex::decode(token).ok().and_then(|token| token.try_into().ok()).map(BootToken);
         let token = token.ok_or("invalid stored boot token")?;
         let published_state =
-            State::try_from(boot.told).ok().filter(|published_state| *published_state != State::Unspecified);
+            State::try_from(boot.published_state).ok().filter(|published_state| *published_state != State::Unspecified);
         let published_state = published_state.ok_or("invalid stored endpoint state")?;
         if boot.link != self.link_record(&placement) {
             return Err("this agent uses different ports or a different guest backend".into());
@@ -156,7 +158,7 @@ impl Node {
     /// Stops a guest that cannot be adopted and releases its node resources. Its address is already
     /// in cooldown.
     async fn abandon(&self, pod_uid: String, record: PodRecord, guest: Guest, reason: String) {
-        let placement = record.boot.as_ref().and_then(|boot| load::from_stored(&boot.placement).ok());
+        let placement = record.boot.as_ref().and_then(|boot| Placement::deserialize(&boot.placement).ok());
         if let Some((flows, placement)) = self.flows.as_ref().zip(placement)
             && let Err(error) = flows.remove(placement.endpoint.ip).await
         {

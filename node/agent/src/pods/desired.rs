@@ -1,10 +1,11 @@
 //! The desired state of a pod and its persistence across agent restarts.
 
 use nova_model::State;
+use serde::Deserialize;
+use serde_json::json;
 
 use super::Node;
 use crate::children::DesiredPlacement;
-use crate::load;
 use crate::placement::Placement;
 
 /// The desired state of a pod.
@@ -50,13 +51,13 @@ impl DesiredState {
     /// being removed or the record is invalid.
     pub(super) fn from_record(pod_uid: &str, placed: Option<&DesiredPlacement>) -> Option<Self> {
         let DesiredPlacement { placement, is_drained } = placed?;
-        match load::from_stored(placement) {
+        match Placement::deserialize(placement) {
             Ok(placement) if *is_drained => Some(Self { goal: Goal::Stopped, ..Self::new(placement) }),
             Ok(placement) => Some(Self::new(placement)),
             Err(error) => {
                 tracing::warn!(
                     pod = pod_uid,
-                    error,
+                    %error,
                     "ignoring pod with an invalid stored placement until it is placed again"
                 );
                 None
@@ -65,8 +66,7 @@ impl DesiredState {
     }
 
     fn to_record(&self) -> Option<DesiredPlacement> {
-        let placed =
-            || DesiredPlacement { placement: self.placement.to_json(), is_drained: self.goal == Goal::Stopped };
+        let placed = || DesiredPlacement { placement: json!(self.placement), is_drained: self.goal == Goal::Stopped };
         matches!(self.goal, Goal::AsPlaced | Goal::Stopped).then(placed)
     }
 }

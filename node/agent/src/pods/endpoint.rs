@@ -43,7 +43,7 @@ pub(super) fn endpoint(
         image_digest: endpoint.image.as_ref().map(ToString::to_string).unwrap_or_default(),
         drain_timeout_ms: Some(u32::try_from(endpoint.drain_timeout.as_millis()).unwrap_or(u32::MAX)),
         backend: Some(backend),
-        delivery: requested.map(|socket| socket.asked.clone()).unwrap_or_default(),
+        delivery: requested.map(|socket| socket.requested.clone()).unwrap_or_default(),
         ..control::Endpoint::default()
     }
 }
@@ -93,7 +93,7 @@ fn trusted_proxy(proxy: &TrustedProxy) -> control::TrustedProxy {
 }
 
 fn health(check: &HealthCheck, plan: &HealthPlan) -> control::HealthCheck {
-    let plan_json = plan.written();
+    let plan_json = plan.overrides();
     let read_u32 = |key: &str| plan_json.get(key).and_then(Value::as_u64).and_then(|value| u32::try_from(value).ok());
     control::HealthCheck {
         http_path: if let HealthCheck::Http(path) = check { path.clone() } else { String::new() },
@@ -114,7 +114,7 @@ fn dependency(dependency: &Dependency) -> control::Dependency {
 
 /// Converts limits through JSON. Their keys match the message fields, which a test verifies.
 fn limits(limits: &Limits) -> control::Limits {
-    serde_json::from_value(Value::Object(limits.written())).unwrap_or_default()
+    serde_json::from_value(Value::Object(limits.overrides())).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -133,7 +133,7 @@ mod tests {
             let is_set = [Value::from(2048), Value::from(true)].iter().any(|value| all.set(key, value).is_ok());
             assert!(is_set, "{key}");
         }
-        assert_eq!(serde_json::to_value(limits(&all)).unwrap(), Value::Object(all.written()));
-        assert_eq!(all.written().len(), Limits::KEYS.len());
+        assert_eq!(serde_json::to_value(limits(&all)).unwrap(), Value::Object(all.overrides()));
+        assert_eq!(all.overrides().len(), Limits::KEYS.len());
     }
 }

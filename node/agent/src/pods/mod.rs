@@ -26,7 +26,7 @@ use crate::net::flows::FlowManager;
 use crate::net::ipam::Ipam;
 use crate::net::routes::Routes;
 use crate::placement::Placement;
-use crate::supervisors::Supervisors;
+use crate::supervisors::{StartError, Supervisors};
 use crate::syscalls::SyscallIntegration;
 use crate::table::EndpointTable;
 use actor::PodActor;
@@ -98,7 +98,7 @@ impl Node {
     }
 
     /// Ensures that the pod's supervisor is running, if the agent manages it.
-    async fn ensure_supervisor(&self, placement: &Placement) -> Result<(), String> {
+    async fn ensure_supervisor(&self, placement: &Placement) -> Result<(), StartError> {
         self.supervisors.assign(placement.pod_uid(), self.managed_workload(placement)).await
     }
 

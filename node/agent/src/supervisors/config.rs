@@ -31,11 +31,24 @@ pub(super) struct InstanceParams<'a> {
     pub(super) has_credentials: bool,
 }
 
+/// An error in the configuration template.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TemplateError {
+    #[error(transparent)]
+    Parse(#[from] toml::de::Error),
+    #[error(transparent)]
+    Serialize(#[from] toml::ser::Error),
+    #[error("{0} must be a table: use [{0}]")]
+    NotATable(&'static str),
+    #[error("managed routes require a dedicated network: set [routes] mode = \"external\"")]
+    ManagedRoutes,
+}
+
 /// Renders the instance's `supervisor.toml`.
-pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<String, String> {
+pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<String, TemplateError> {
     let workload = params.instance.workload.as_str();
     let expanded = template.replace(WORKLOAD_PLACEHOLDER, workload);
-    let mut table = expanded.parse::<Table>().map_err(|error| error.to_string())?;
+    let mut table = expanded.parse::<Table>()?;
     let agent_uid = nix::unistd::geteuid().as_raw();
     let socket = || path_value(&params.instance.socket);
     let private_path = |name: &str| path_value(&params.private_dir.join(name));
@@ -70,7 +83,7 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
     let has_managed_routes = table.get("routes").and_then(|routes| routes.get("mode")?.as_str()) == Some("managed");
     if has_managed_routes && params.address.is_none() {
         // Instances with different run directories would remove each other's routes as stale.
-        return Err("managed routes require a dedicated network: set [routes] mode = \"external\"".to_owned());
+        return Err(TemplateError::ManagedRoutes);
     }
     if let Some(address) = params.address {
         // Override any bind address copied from the shared configuration.
@@ -78,13 +91,13 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
     }
     set(&mut table, "audit", vec![("file", private_path("audit.jsonl"))])?;
     set(&mut table, "admin", vec![("socket", private_path("admin.sock"))])?;
-    toml::to_string(&table).map_err(|error| error.to_string())
+    Ok(toml::to_string(&table)?)
 }
 
 /// Sets keys in a section, creating the section if necessary.
-fn set(table: &mut Table, section: &str, values: Vec<(&str, Value)>) -> Result<(), String> {
+fn set(table: &mut Table, section: &'static str, values: Vec<(&str, Value)>) -> Result<(), TemplateError> {
     let entry = table.entry(section).or_insert_with(|| Table::new().into());
-    let keys = entry.as_table_mut().ok_or_else(|| format!("{section} must be a table: use [{section}]"))?;
+    let keys = entry.as_table_mut().ok_or(TemplateError::NotATable(section))?;
     keys.extend(values.into_iter().map(|(key, value)| (key.to_owned(), value)));
     Ok(())
 }
@@ -118,7 +131,7 @@ servers = [\"10.64.99.53\"]
 bind = \"10.64.99.2\"
 ";
 
-    fn render_table(template: &str) -> Result<Table, String> {
+    fn render_table(template: &str) -> Result<Table, TemplateError> {
         let workload = "service-a".parse().unwrap();
         let instance =
             DedicatedInstance { workload, uid: 1002, gid: 1002, socket: "/run/own/service-a/agent.sock".into() };
@@ -158,6 +171,6 @@ admin = {socket = \"/run/own/service-a/own/admin.sock\"}
     #[test]
     fn rejects_invalid_template() {
         assert!(render_table("[node").is_err());
-        assert!(render_table("node = 1").expect_err("node is not a table").contains("[node]"));
+        assert!(matches!(render_table("node = 1"), Err(TemplateError::NotATable("node"))));
     }
 }

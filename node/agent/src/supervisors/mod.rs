@@ -1,16 +1,15 @@
 //! Supervisors managed by the agent: the shared instances, and one per dedicated workload. A
 //! supervisor that exits is restarted with backoff.
 //!
-//! ```text
-//! --supervisor a.toml --supervisor b.toml    both shared slots, for the lifetime of the agent
-//! --dedicated-config template.toml           one per workload, from before its first pod until its
-//! last is gone:
-//!     <dir>/<workload>/supervisor.toml           the template plus per-instance settings
-//!     <dir>/<workload>/agent.sock                serves its endpoints, SVIDs and credentials
-//!     <dir>/<workload>/own/                      private: its bundle store, logs and admin socket
-//!     /run/netns/nova-<address>                  its network namespace, if workloads are behind
-//!     Open vSwitch
-//! ```
+//! `--supervisor` fills a shared slot for the lifetime of the agent. `--dedicated-config` runs one
+//! supervisor per workload, from before its first pod starts until its last pod is gone:
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `<dir>/<workload>/supervisor.toml` | The template plus per-instance settings |
+//! | `<dir>/<workload>/agent.sock` | Socket that serves its endpoints, SVIDs and credentials |
+//! | `<dir>/<workload>/own/` | Its private bundle store, logs and admin socket |
+//! | `/run/netns/nova-<address>` | Its network namespace, if workloads are behind Open vSwitch |
 
 mod config;
 mod dedicated;
@@ -27,6 +26,7 @@ use nova_proto::ids::WorkloadId;
 use serde::{Deserialize, Serialize};
 
 pub use dedicated::DedicatedSupervisors;
+pub(crate) use dedicated::StartError;
 pub use managed::{SupervisorLauncher, SupervisorStatus};
 pub use options::SupervisorOptions;
 
@@ -43,7 +43,7 @@ pub struct SupervisorRecord {
     pub config: PathBuf,
     pub process: Option<ProcessRecord>,
     /// Index of a dedicated instance, which determines its ports and network.
-    pub number: Option<u32>,
+    pub index: Option<u32>,
     /// Its dedicated UID. Stored because the next agent process may use a different UID range.
     pub user: Option<u32>,
     /// Its dedicated network.
@@ -130,7 +130,7 @@ impl Supervisors {
     ///
     /// # Errors
     /// Returns the cause and a remedy if the supervisor cannot be started.
-    pub(crate) async fn assign(&self, pod_uid: &str, workload: Option<&WorkloadId>) -> Result<(), String> {
+    pub(crate) async fn assign(&self, pod_uid: &str, workload: Option<&WorkloadId>) -> Result<(), StartError> {
         let Some(dedicated) = &self.dedicated else { return Ok(()) };
         let Some(workload) = workload else {
             let _shared_guard = dedicated.lifecycle_lock.read().await;
@@ -206,7 +206,7 @@ pub(crate) fn adoptable_networks(
     first: Option<Ipv4Addr>,
 ) -> impl Iterator<Item = IpAddr> {
     orphans.values().filter_map(move |record| {
-        let network = DedicatedNetwork::from_index(first?, record.number?);
+        let network = DedicatedNetwork::from_index(first?, record.index?);
         (record.network == Some(network)).then_some(network.0.into())
     })
 }

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use anyhow::{Context, bail};
 use clap::Args;
-use nova_proto::ids::SpiffeId;
+use nova_model::parse_trust_domain;
 use nova_proto::link::MIN_GUEST_PORT;
 use toml::Table;
 
@@ -88,11 +88,6 @@ impl SupervisorOptions {
         }
         Ok(program)
     }
-}
-
-fn parse_trust_domain(text: &str) -> Result<String, String> {
-    let id = SpiffeId::new(format!("spiffe://{text}/x")).ok().filter(|id| id.trust_domain() == text);
-    id.map(|_| text.to_owned()).ok_or_else(|| "expected a domain name such as prod.example".to_owned())
 }
 
 #[cfg(test)]

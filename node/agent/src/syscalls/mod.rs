@@ -14,13 +14,37 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use nova_daemon::report::Report;
 use nova_model::{Backend, Endpoint, Workload};
-use nova_proto::ids::ImageDigest;
+use nova_proto::ids::{ImageDigest, WorkloadId};
 use nova_syscall_supervisor::{AppIdentity, Config};
 use serde_json::{Value, json};
 
 use self::profile_cache::ProfileCache;
+pub use self::ready::ProbeError;
 use crate::placement::Placement;
+
+/// The reason that a pod cannot run under syscall supervision.
+#[derive(Debug, thiserror::Error)]
+pub enum SyscallError {
+    #[error(transparent)]
+    Config(#[from] Report),
+    #[error(
+        "no approved syscall profile is active for workload {id} with image {image}: run it on a recording node, \
+         create a profile with `nova-policy profile propose --log syscalls.jsonl --workload {id} --image {image}`, \
+         have it approved and signed, and install it in {dir}{diagnostics}"
+    )]
+    NoProfile { id: WorkloadId, image: ImageDigest, dir: PathBuf, diagnostics: String },
+    #[error(
+        "workload {0} has no image, so no syscall profile applies: set image: sha256:..., or pass \
+         --syscalls-optional to run such workloads unsupervised"
+    )]
+    NoImage(WorkloadId),
+    #[error("cannot write {0}: {1}; create its directory and make it writable by the agent")]
+    Write(PathBuf, io::Error),
+    #[error("the syscall supervisor at {0} {1}")]
+    Unavailable(PathBuf, ProbeError),
+}
 
 /// The agent's interface to the syscall supervisor.
 pub struct SyscallIntegration {
@@ -37,13 +61,13 @@ pub struct SyscallIntegration {
 
 impl fmt::Debug for SyscallIntegration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Syscalls").field("config", &self.config).finish_non_exhaustive()
+        f.debug_struct("SyscallIntegration").field("config", &self.config).finish_non_exhaustive()
     }
 }
 
 impl SyscallIntegration {
     /// Loads the supervisor's configuration and writes an empty endpoints file.
-    pub fn new(config: &Path, optional: bool) -> Result<Self, String> {
+    pub fn new(config: &Path, optional: bool) -> Result<Self, SyscallError> {
         let syscalls = Self::open(config, optional)?;
         syscalls.update(|_| {})?;
         Ok(syscalls)
@@ -51,8 +75,8 @@ impl SyscallIntegration {
 
     /// Loads the supervisor's configuration, leaving the existing endpoints file in place until the
     /// next update.
-    pub fn open(config: &Path, optional: bool) -> Result<Self, String> {
-        let port = Config::load(config).map_err(|report| report.to_string())?.port();
+    pub fn open(config: &Path, optional: bool) -> Result<Self, SyscallError> {
+        let port = Config::load(config)?.port();
         let approved = ProfileCache::default();
         Ok(Self { config: config.to_owned(), optional, port, approved, rows: Mutex::default() })
     }
@@ -73,7 +97,7 @@ impl SyscallIntegration {
         generation: u64,
         token: &[u8; 16],
         backend: &Backend,
-    ) -> Result<(), String> {
+    ) -> Result<(), SyscallError> {
         let endpoint = &placement.endpoint;
         let Some(image) = &endpoint.image else { return self.admit_without_image(endpoint) };
         let config = self.config()?;
@@ -109,19 +133,19 @@ impl SyscallIntegration {
     }
 
     /// Checks that the supervisor is responding and ready to make decisions.
-    pub async fn check(&self) -> Result<(), String> {
+    pub async fn check(&self) -> Result<(), SyscallError> {
         let socket = self.config()?.socket;
-        ready::check(&socket).await
+        ready::check(&socket).await.map_err(|error| SyscallError::Unavailable(socket, error))
     }
 
     /// Loads the configuration. It is not cached because record mode can change at runtime.
-    fn config(&self) -> Result<Config, String> {
-        Config::load(&self.config).map_err(|report| report.to_string())
+    fn config(&self) -> Result<Config, SyscallError> {
+        Ok(Config::load(&self.config)?)
     }
 
     /// Checks for a usable profile, evaluating profiles, serials and revocations the same way as
     /// the supervisor.
-    fn check_profile(&self, config: &Config, endpoint: &Endpoint<()>, image: &ImageDigest) -> Result<(), String> {
+    fn check_profile(&self, config: &Config, endpoint: &Endpoint<()>, image: &ImageDigest) -> Result<(), SyscallError> {
         let Workload { id, tenant, .. } = &endpoint.workload;
         let (profiles, diagnostics) = self.approved.get(&self.config, config);
         if profiles.has_profile(&AppIdentity {
@@ -132,25 +156,20 @@ impl SyscallIntegration {
             return Ok(());
         }
         let diagnostics: String = diagnostics.iter().map(|diagnostic| format!("; {diagnostic}")).collect();
-        Err(format!(
-            "no approved syscall profile is active for workload {id} with image {image}: run it on a \
-             recording node, create a profile with `nova-policy profile propose --log syscalls.jsonl \
-             --workload {id} --image {image}`, have it approved and signed, and install it in \
-             {}{diagnostics}",
-            config.profiles.dir.display()
-        ))
+        Err(SyscallError::NoProfile {
+            id: id.clone(),
+            image: image.clone(),
+            dir: config.profiles.dir.clone(),
+            diagnostics,
+        })
     }
 
-    fn admit_without_image(&self, endpoint: &Endpoint<()>) -> Result<(), String> {
-        if self.optional {
-            return Ok(());
-        }
-        let remedy = "set image: sha256:..., or pass --syscalls-optional to run such workloads unsupervised";
-        Err(format!("workload {} has no image, so no syscall profile applies: {remedy}", endpoint.workload.id))
+    fn admit_without_image(&self, endpoint: &Endpoint<()>) -> Result<(), SyscallError> {
+        if self.optional { Ok(()) } else { Err(SyscallError::NoImage(endpoint.workload.id.clone())) }
     }
 
     /// Updates the entries and atomically rewrites the endpoints file.
-    fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), String> {
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), SyscallError> {
         let Config { endpoints: path, run_as, .. } = self.config()?;
         // Hold the lock until the file is written, so that a stale state cannot overwrite a newer
         // one.
@@ -158,9 +177,7 @@ impl SyscallIntegration {
         change(&mut rows);
         // JSON is valid YAML.
         let text = format!("{:#}\n", json!({ "endpoints": rows.values().collect::<Vec<_>>() }));
-        replace_file(&path, &text, run_as).map_err(|error| {
-            format!("cannot write {}: {error}; create its directory and make it writable by the agent", path.display())
-        })
+        replace_file(&path, &text, run_as).map_err(|error| SyscallError::Write(path, error))
     }
 }
 
@@ -233,7 +250,7 @@ mod tests {
 
     fn pod(image: &str) -> Placement {
         let row = "endpoints:\n  - {workload_id: a, tenant: t, pod_uid: pod-a, workload_ip: 10.64.3.21";
-        parse("p.yaml", &format!("{row}{image}}}\n"), None).unwrap().remove(0)
+        parse("p.yaml", &format!("{row}{image}}}\n"), None, None).unwrap().remove(0)
     }
 
     fn image(digit: &str) -> String {
@@ -273,7 +290,7 @@ mod tests {
         let (dir, config) = setup("");
         let syscalls = SyscallIntegration::new(&config, false).unwrap();
         let admit = |placement: &Placement| syscalls.admit(placement, 1, &TOKEN, &BACKEND);
-        let error = admit(&pod(&image("1"))).unwrap_err();
+        let error = admit(&pod(&image("1"))).unwrap_err().to_string();
         let command = "nova-policy profile propose --log syscalls.jsonl --workload a --image sha256:1111";
         assert!(error.contains(command), "{error}");
         publish(dir.path());

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use nova_daemon::admin::AdminResponse;
+use nova_daemon::admin::{AdminError, AdminResponse};
 use nova_daemon::unix::UnixStream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
@@ -14,16 +14,28 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response length in bytes.
 const MAX_RESPONSE_LEN: u64 = 1024 * 1024;
 
-/// Queries readiness on the admin socket. The error includes a remedy.
-pub(super) async fn check(socket: &Path) -> Result<(), String> {
-    let problem = match timeout(PROBE_TIMEOUT, query_ready(socket)).await {
-        Ok(Ok(AdminResponse::Result(response))) if response["ready"] == true => return Ok(()),
-        Ok(Ok(AdminResponse::Result(_))) => "is not ready; see `nova-syscall-supervisor ready`".to_owned(),
-        Ok(Ok(AdminResponse::Error(failure))) => format!("{}; {}", failure.message, failure.remedy),
-        Ok(Err(error)) => format!("is unreachable: {error}; start it and give this agent access to its socket"),
-        Err(_) => "did not respond in time; check its log".to_owned(),
-    };
-    Err(format!("the syscall supervisor at {} {problem}", socket.display()))
+/// A failed readiness probe. The message continues a sentence about the syscall supervisor.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbeError {
+    #[error("is not ready; see `nova-syscall-supervisor ready`")]
+    NotReady,
+    #[error("rejected the probe: {}; {}", .0.message, .0.remedy)]
+    Rejected(AdminError),
+    #[error("is unreachable: {0}; start it and give this agent access to its socket")]
+    Unreachable(io::Error),
+    #[error("did not respond in time; check its log")]
+    Timeout,
+}
+
+/// Queries readiness on the admin socket.
+pub(super) async fn check(socket: &Path) -> Result<(), ProbeError> {
+    match timeout(PROBE_TIMEOUT, query_ready(socket)).await {
+        Ok(Ok(AdminResponse::Result(response))) if response["ready"] == true => Ok(()),
+        Ok(Ok(AdminResponse::Result(_))) => Err(ProbeError::NotReady),
+        Ok(Ok(AdminResponse::Error(error))) => Err(ProbeError::Rejected(error)),
+        Ok(Err(error)) => Err(ProbeError::Unreachable(error)),
+        Err(_) => Err(ProbeError::Timeout),
+    }
 }
 
 async fn query_ready(socket: &Path) -> io::Result<AdminResponse> {
@@ -44,7 +56,7 @@ mod tests {
     async fn requires_ready_response() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("s");
-        assert!(check(&socket).await.expect_err("nothing is listening").contains("start it"));
+        assert!(matches!(check(&socket).await, Err(ProbeError::Unreachable(_))));
         let listener = UnixListener::bind(&socket).unwrap();
         for (response, is_ready) in [("{\"result\":{\"ready\":true}}", true), ("{\"result\":{\"ready\":false}}", false)]
         {

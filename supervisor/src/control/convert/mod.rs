@@ -26,7 +26,7 @@ use serde_json::Value;
 use super::diagnostics::Diagnostics;
 use super::phase::PhaseReason;
 use super::stream::StreamError;
-use super::update::{EndpointKey, EndpointResult, Rejection, Update};
+use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
 
 /// A volume name (63 bytes), a separator and a file name (255 bytes).
 const MAX_DELIVERY_LEN: usize = 63 + 1 + 255;
@@ -49,7 +49,7 @@ pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) ->
         Some(Op::Upsert(message)) => Update::Upsert(Box::new(endpoint(message, dedicated))),
         Some(Op::Remove(proto::EndpointKey { pod_uid, generation })) => match PodUid::new(pod_uid.clone()) {
             Ok(pod) => Update::Remove(EndpointKey { pod, generation }),
-            Err(error) => Update::Upsert(Box::new(Err(Rejection {
+            Err(error) => Update::Upsert(Box::new(Err(EndpointError {
                 pod: pod_uid,
                 generation,
                 reason: PhaseReason::BadPodUid,
@@ -256,7 +256,8 @@ fn dependency(proto::Dependency { host, port, guest_ip }: &proto::Dependency) ->
         return Err(format!("host must be written as {name}"));
     }
     let port = port_number(*port).ok_or("port must be between 1 and 65535")?;
-    let guest_ip = (!guest_ip.is_empty()).then(|| nova_model::parse_dependency_ip(guest_ip)).transpose()?;
+    let guest_ip = (!guest_ip.is_empty()).then(|| nova_model::parse_dependency_ip(guest_ip)).transpose();
+    let guest_ip = guest_ip.map_err(|error| error.to_string())?;
     Ok(Dependency { host: name, port, guest_ip })
 }
 

@@ -34,7 +34,7 @@ impl Checker {
         self.reports.connected.remove(&slot);
         // The next supervisor in this slot starts without any reported phases.
         self.reports.last.retain(|(_, reporting_slot), _| *reporting_slot != slot);
-        self.results.record(Rule::StreamStays, by_agent);
+        self.results.record(Rule::StreamStaysOpen, by_agent);
     }
 
     /// Checks an update sent to `slot` at time `at`, and returns the changes that need a response.

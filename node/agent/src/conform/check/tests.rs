@@ -66,7 +66,7 @@ impl FakeAgent {
     /// Returns the violated rules.
     fn violations(&self) -> Vec<Rule> {
         let verdicts = self.checker.verdicts().into_iter();
-        verdicts.filter(|verdict| verdict.outcome == Outcome::Broken).map(|verdict| verdict.rule).collect()
+        verdicts.filter(|verdict| verdict.outcome == Outcome::Failed).map(|verdict| verdict.rule).collect()
     }
 }
 
@@ -107,7 +107,7 @@ fn passes_conforming_agent() {
     agent.at += COOLDOWN;
     agent.upsert(&other);
     assert_eq!(agent.violations(), NONE);
-    let unseen = agent.checker.verdicts().into_iter().filter(|verdict| verdict.outcome == Outcome::NotSeen);
+    let unseen = agent.checker.verdicts().into_iter().filter(|verdict| verdict.outcome == Outcome::NotExercised);
     assert_eq!(unseen.map(|verdict| verdict.rule).collect::<Vec<_>>(), NONE);
     assert!(agent.checker.is_complete());
 }
@@ -126,7 +126,7 @@ fn detects_removal_before_drained() {
     let mut agent = FakeAgent::new();
     agent.serve(&pod("a", 1));
     agent.remove(&pod("a", 1));
-    assert_eq!(agent.violations(), [Rule::DrainingFirst]);
+    assert_eq!(agent.violations(), [Rule::DrainBeforeRemoval]);
     let mut agent = FakeAgent::new();
     agent.serve(&pod("a", 1));
     agent.upsert(&in_state(&pod("a", 1), State::Draining));
@@ -155,11 +155,11 @@ fn detects_stale_generation_or_token() {
     let mut agent = FakeAgent::new();
     agent.serve(&pod("a", 2));
     agent.upsert(&pod("a", 1));
-    assert_eq!(agent.violations(), [Rule::GenerationsGrow]);
+    assert_eq!(agent.violations(), [Rule::GenerationsIncrease]);
     let mut agent = FakeAgent::new();
     agent.serve(&pod("a", 1));
     agent.upsert(&Endpoint { boot_token: pod("a", 1).boot_token, ..pod("a", 2) });
-    assert_eq!(agent.violations(), [Rule::FreshTokens]);
+    assert_eq!(agent.violations(), [Rule::UniqueTokens]);
 }
 
 #[test]
@@ -167,11 +167,11 @@ fn detects_changes_within_generation() {
     let mut agent = FakeAgent::new();
     agent.serve(&pod("a", 1));
     agent.upsert(&pod("a", 1));
-    assert_eq!(agent.violations(), [Rule::StateGoesForward]);
+    assert_eq!(agent.violations(), [Rule::StateMonotonic]);
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));
     agent.upsert(&Endpoint { workload_ip: "10.64.3.22".into(), ..pod("a", 1) });
-    assert_eq!(agent.violations(), [Rule::FixedInGeneration]);
+    assert_eq!(agent.violations(), [Rule::ImmutableFields]);
 }
 
 #[test]
@@ -179,14 +179,14 @@ fn detects_duplicate_or_misordered_updates() {
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));
     agent.upsert(&pod("a", 1));
-    assert_eq!(agent.violations(), [Rule::NothingTwice]);
+    assert_eq!(agent.violations(), [Rule::NoDuplicates]);
     let mut agent = FakeAgent::new();
     agent.snapshot(Vec::new());
-    assert_eq!(agent.violations(), [Rule::NothingTwice], "the snapshot changes nothing");
+    assert_eq!(agent.violations(), [Rule::NoDuplicates], "the snapshot changes nothing");
     let mut agent = FakeAgent::new();
     agent.revision = 0;
     agent.upsert(&pod("a", 1));
-    assert_eq!(agent.violations(), [Rule::RevisionsGrow]);
+    assert_eq!(agent.violations(), [Rule::RevisionsIncrease]);
     let mut agent = FakeAgent::new();
     agent.checker.on_connect(1);
     let update = agent.update(Op::Upsert(pod("a", 1)));
@@ -201,7 +201,7 @@ fn detects_restart_on_reconnect() {
     agent.checker.on_disconnect(0, None);
     agent.checker.on_connect(0);
     agent.snapshot(vec![pod("a", 2)]);
-    assert_eq!(agent.violations(), [Rule::UntouchedByReconnect]);
+    assert_eq!(agent.violations(), [Rule::StableOnReconnect]);
 }
 
 #[test]
@@ -221,8 +221,8 @@ fn reports_invalid_endpoint_reasons() {
     let mut agent = FakeAgent::new();
     agent.upsert(&Endpoint { boot_token: vec![0; 16], workload_ip: "224.0.0.1".into(), ..pod("a", 1) });
     agent.upsert(&Endpoint { isolation: "dedicated".into(), workload_ip: "10.64.3.22".into(), ..pod("b", 1) });
-    assert_eq!(agent.violations(), [Rule::WholeEndpoints, Rule::OwnEndpoints]);
+    assert_eq!(agent.violations(), [Rule::ValidEndpoints, Rule::EndpointIsolation]);
     let verdicts = agent.checker.verdicts();
-    let observed = &verdicts.iter().find(|verdict| verdict.rule == Rule::WholeEndpoints).unwrap().seen;
+    let observed = &verdicts.iter().find(|verdict| verdict.rule == Rule::ValidEndpoints).unwrap().observed;
     assert!(observed.contains("bad_token: ") && observed.contains("bad_ip: "), "{observed}");
 }

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use super::endpoint::endpoint;
 use super::{DesiredState, Goal, Node, Phase, PodStatus, SandboxAssignment};
-use crate::failure::{FailureReason, MissingProfileError};
+use crate::failure::FailureReason;
 use crate::guest::{BootSpec, Guest, PodDirs};
 use crate::history::Step;
 use crate::net::flows::IngressMode;
@@ -256,19 +256,16 @@ impl PodActor {
             flows.remove(placement.endpoint.ip).await?;
         }
         children.on_guest_start(uid, generation);
-        let vmm_user = children.users.allocate(uid).await.map_err(anyhow::Error::msg)?;
-        let cid = self.node.guests.needs_cid().then(|| children.cids.allocate(uid)).transpose();
-        let cid = cid.map_err(anyhow::Error::msg)?;
-        self.node.ensure_supervisor(placement).await.map_err(anyhow::Error::msg)?;
+        let vmm_user = children.users.allocate(uid).await?;
+        let cid = self.node.guests.needs_cid().then(|| children.cids.allocate(uid)).transpose()?;
+        self.node.ensure_supervisor(placement).await?;
         // The group of the directories is only known once the supervisor is running.
         self.dirs = self.node.dirs(placement);
         self.dirs.create(&placement.socket_file, vmm_user)?;
         if let Some(syscalls) = &self.node.syscalls {
             // Register before boot, so that the syscall supervisor creates its socket in the pod's
             // directory before the guest connects.
-            syscalls
-                .admit(placement, generation, &token, &self.node.backend(placement))
-                .map_err(MissingProfileError)?;
+            syscalls.admit(placement, generation, &token, &self.node.backend(placement))?;
         }
         self.node.history.record(uid, generation, Step::DirectoriesCreated, "");
         let ports = &self.node.link_ports(placement);

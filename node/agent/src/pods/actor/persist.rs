@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use nova_daemon::error_chain::format_error_chain;
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::{PodActor, PodInstance, PodResources};
@@ -49,7 +51,7 @@ impl PodActor {
         let Some(instance) = self.instance.as_mut().filter(|instance| !instance.supervisor_started) else { return };
         match self.node.ensure_supervisor(&instance.placement).await {
             Ok(()) => instance.supervisor_started = true,
-            Err(reason) => self.status.send_modify(|status| status.reason = reason),
+            Err(error) => self.status.send_modify(|status| status.reason = format_error_chain(&error)),
         }
     }
 }
@@ -62,9 +64,9 @@ impl Node {
         self.children.pods.update(pod_uid, |pod| {
             pod.generation = instance.generation;
             pod.boot = Some(BootRecord {
-                placement: instance.placement.to_json(),
+                placement: json!(instance.placement),
                 token: self.children.outlive_agent.then(|| hex::encode(instance.token)),
-                told: instance.published_state as i32,
+                published_state: instance.published_state as i32,
                 routed: routed.then_some(instance.placement.endpoint.ip),
                 sandbox: instance.guest.sandbox().map(str::to_owned),
                 vmm_user: self.children.users.get(pod_uid),

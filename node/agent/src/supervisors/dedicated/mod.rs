@@ -12,19 +12,42 @@ use nova_proto::ids::WorkloadId;
 use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
 
-use super::config::{self, InstanceParams};
+use super::config::{self, InstanceParams, TemplateError};
 use super::handover::{self, PRIVATE_DIR};
 use super::managed::{ManagedSupervisor, SupervisorLauncher};
 use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, lock, managed};
 use crate::children::IdRange;
 use crate::dedicated::{self, DedicatedInstance, SecretSources};
-use crate::launch::vacate_uid;
-use crate::net::flows::{DedicatedNetwork, FlowManager};
+use crate::launch::{VacateError, vacate_uid};
+use crate::net::flows::{DedicatedNetwork, FlowError, FlowManager};
 use crate::table::EndpointTable;
 use crate::{dirs, sockets};
 
 /// Highest instance index when no UID range is configured.
 const MAX_INSTANCE_INDEX: u32 = 1000;
+
+/// An error starting a dedicated supervisor.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error("supervisor runs as user {0}, outside the range: widen --dedicated-users, or remove its pods")]
+    UidOutOfRange(u32),
+    #[error("no free UID for a dedicated supervisor: widen --dedicated-users")]
+    UidsExhausted,
+    #[error("cannot read {0}: {1}; check --dedicated-config")]
+    ReadTemplate(PathBuf, io::Error),
+    #[error("{0}: {1}")]
+    Template(PathBuf, Box<TemplateError>),
+    #[error("cannot reclaim directories in {0}: {1}")]
+    Reclaim(PathBuf, io::Error),
+    #[error("cannot prepare {0}: {1}")]
+    Prepare(PathBuf, io::Error),
+    #[error(transparent)]
+    Vacate(#[from] VacateError),
+    #[error(transparent)]
+    Socket(#[from] sockets::SocketError),
+    #[error(transparent)]
+    Network(#[from] FlowError),
+}
 
 /// Configuration and state of the managed dedicated supervisors.
 #[derive(Debug)]
@@ -132,15 +155,11 @@ impl DedicatedSupervisors {
         lock(&self.state).assignments.get(pod_uid).cloned()
     }
 
-    async fn allocate(&self, workload: &WorkloadId, launcher: &SupervisorLauncher) -> Result<Allocation, String> {
+    async fn allocate(&self, workload: &WorkloadId, launcher: &SupervisorLauncher) -> Result<Allocation, StartError> {
         let existing = lock(&self.state).allocations.get(workload).copied();
         if let Some(allocation) = existing {
             let out_of_range = allocation.user.filter(|user| !self.is_in_range(*user));
-            return out_of_range.map_or(Ok(allocation), |user| {
-                Err(format!(
-                    "supervisor runs as user {user}, outside the range: widen --dedicated-users, or remove its pods"
-                ))
-            });
+            return out_of_range.map_or(Ok(allocation), |user| Err(StartError::UidOutOfRange(user)));
         }
         let allocation = self.next_allocation()?;
         self.vacate(workload, allocation, launcher).await?;
@@ -148,7 +167,7 @@ impl DedicatedSupervisors {
         Ok(allocation)
     }
 
-    fn next_allocation(&self) -> Result<Allocation, String> {
+    fn next_allocation(&self) -> Result<Allocation, StartError> {
         let mut state = lock(&self.state);
         let last = self.users.map_or(MAX_INSTANCE_INDEX, |users| users.last - users.first);
         let is_allocated = |index: u32| {
@@ -156,7 +175,7 @@ impl DedicatedSupervisors {
             state.allocations.values().any(|other| other.index == index || user.is_some() && other.user == user)
         };
         let index = IdRange { first: 0, last }.next_free(state.last_index, is_allocated);
-        let index = index.ok_or("no free UID for a dedicated supervisor: widen --dedicated-users")?;
+        let index = index.ok_or(StartError::UidsExhausted)?;
         // Advance even if this allocation turns out to be unusable, so that a retry picks another.
         state.last_index = Some(index);
         Ok(Allocation { index, user: self.uid_for(index) })
@@ -169,10 +188,10 @@ impl DedicatedSupervisors {
         workload: &WorkloadId,
         allocation: Allocation,
         launcher: &SupervisorLauncher,
-    ) -> Result<(), String> {
+    ) -> Result<(), StartError> {
         let private_dir = self.dir.join(workload.as_str()).join(PRIVATE_DIR);
         let previous_owner = handover::owner(&private_dir);
-        let reclaim_error = |error: io::Error| format!("cannot reclaim directories in {}: {error}", self.dir.display());
+        let reclaim_error = |error| StartError::Reclaim(self.dir.clone(), error);
         if previous_owner.is_some_and(|user| self.is_allocated(user)) {
             // That UID now belongs to another workload's running supervisor, so only revoke its
             // access.
@@ -189,7 +208,7 @@ impl DedicatedSupervisors {
     /// running supervisors keep their UIDs.
     pub(super) fn restore(&self, records: &BTreeMap<String, SupervisorRecord>) {
         let allocations = records.iter().filter_map(|(name, record)| {
-            let index = record.number?;
+            let index = record.index?;
             Some((
                 WorkloadId::new(name.as_str()).ok()?,
                 Allocation { index, user: record.user.or(self.uid_for(index)) },
@@ -243,7 +262,7 @@ impl DedicatedSupervisors {
         workload: &WorkloadId,
         launcher: &Arc<SupervisorLauncher>,
         take_orphan: impl FnOnce() -> Option<SupervisorRecord>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StartError> {
         if lock(&self.state).running.contains_key(workload) {
             return Ok(());
         }
@@ -251,16 +270,16 @@ impl DedicatedSupervisors {
         let (instance, ports) = self.instance(workload, allocation);
         let network = self.network(allocation.index);
         let config = self.prepare(&instance, ports, network.as_ref().map(|(_, net)| net.0))?;
-        let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid).map_err(error_chain)?;
+        let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid)?;
         // This must be the last fallible step, because a network is only removed along with its
         // supervisor.
         if let Some((flows, net)) = &network {
-            flows.open_network(*net, instance.gid).await.map_err(|error| error.to_string())?;
+            flows.open_network(*net, instance.gid).await?;
         }
         let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
         let socket_task = AgentSocketTask(tokio::spawn(server));
         launcher.records.update(workload.as_str(), |record| {
-            (record.number, record.user) = (Some(allocation.index), allocation.user)
+            (record.index, record.user) = (Some(allocation.index), allocation.user)
         });
         let running = ManagedSupervisor::new(
             launcher,
@@ -281,9 +300,9 @@ impl DedicatedSupervisors {
         instance: &DedicatedInstance,
         ports: SupervisorPorts,
         address: Option<Ipv4Addr>,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, StartError> {
         let template = fs::read_to_string(&self.template)
-            .map_err(|error| format!("cannot read {}: {error}; check --dedicated-config", self.template.display()))?;
+            .map_err(|error| StartError::ReadTemplate(self.template.clone(), error))?;
         let dir = self.dir.join(instance.workload.as_str());
         let private_dir = dir.join(PRIVATE_DIR);
         let params = InstanceParams {
@@ -295,8 +314,8 @@ impl DedicatedSupervisors {
             runs_as: self.users.map(|_| (instance.uid, instance.gid)),
             has_credentials: self.sources.credentials.is_some(),
         };
-        let text =
-            config::render(&template, &params).map_err(|error| format!("{}: {error}", self.template.display()))?;
+        let text = config::render(&template, &params)
+            .map_err(|error| StartError::Template(self.template.clone(), error.into()))?;
         let config = dir.join("supervisor.toml");
         let write = || {
             // Instances must be able to traverse both levels. An existing directory keeps the
@@ -309,7 +328,7 @@ impl DedicatedSupervisors {
             fs::write(&config, text)?;
             fs::set_permissions(&config, fs::Permissions::from_mode(0o644))
         };
-        write().map_err(|error: io::Error| format!("cannot prepare {}: {error}", dir.display()))?;
+        write().map_err(|error| StartError::Prepare(dir.clone(), error))?;
         Ok(config)
     }
 
@@ -320,11 +339,6 @@ impl DedicatedSupervisors {
     pub(super) fn status(&self) -> Vec<SupervisorStatus> {
         lock(&self.state).running.values().map(|(running, _)| running.status()).collect()
     }
-}
-
-/// Formats an error with its source chain.
-fn error_chain(error: sockets::SocketError) -> String {
-    format!("{:#}", anyhow::Error::from(error))
 }
 
 #[cfg(test)]

@@ -38,9 +38,8 @@ fn id(workload: &str) -> WorkloadId {
 
 /// Builds the records of a previous agent process from `(name, index, uid)` tuples.
 fn records<const N: usize>(entries: [(&str, u32, u32); N]) -> BTreeMap<String, SupervisorRecord> {
-    let record =
-        |number, user| SupervisorRecord { number: Some(number), user: Some(user), ..SupervisorRecord::default() };
-    entries.map(|(name, number, user)| (name.to_owned(), record(number, user))).into()
+    let record = |index, user| SupervisorRecord { index: Some(index), user: Some(user), ..SupervisorRecord::default() };
+    entries.map(|(name, index, user)| (name.to_owned(), record(index, user))).into()
 }
 
 #[tokio::test]
@@ -51,7 +50,7 @@ async fn releases_uid_after_failed_start() {
     let try_start = async |pod: &str, workload: &str| {
         let workload = id(workload);
         assert!(supervisors.take_unneeded(pod, Some(&workload)).is_none());
-        supervisors.ensure_running(&workload, &launcher, || None).await.unwrap_err()
+        supervisors.ensure_running(&workload, &launcher, || None).await.unwrap_err().to_string()
     };
     assert!(try_start("pod-a", "a").await.contains("--dedicated-config"));
     assert!(try_start("pod-b", "b").await.contains("--dedicated-users"), "the only UID is still allocated");
@@ -64,9 +63,9 @@ async fn keeps_uids_when_range_changes() {
     let dir = tempfile::tempdir().unwrap();
     let (supervisors, launcher) = fixture(dir.path(), 500);
     supervisors.restore(&records([("far", 0, 600), ("near", 1, 502)]));
-    assert_eq!(supervisors.allocate(&id("near"), &launcher).await, Ok(Allocation { index: 1, user: Some(502) }));
-    assert_eq!(supervisors.allocate(&id("next"), &launcher).await, Ok(Allocation { index: 3, user: Some(503) }));
-    assert!(supervisors.allocate(&id("far"), &launcher).await.expect_err("UID is out of range").contains("user 600"));
+    assert_eq!(supervisors.allocate(&id("near"), &launcher).await.unwrap(), Allocation { index: 1, user: Some(502) });
+    assert_eq!(supervisors.allocate(&id("next"), &launcher).await.unwrap(), Allocation { index: 3, user: Some(503) });
+    assert!(supervisors.allocate(&id("far"), &launcher).await.unwrap_err().to_string().contains("user 600"));
     assert_eq!([502, 504, 600].map(|user| supervisors.is_free(user)), [false, true, false]);
 }
 

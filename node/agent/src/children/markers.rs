@@ -3,8 +3,6 @@
 //! A marker is an empty file whose name identifies the process. It lets the next agent find and
 //! stop a process even if the corresponding record is corrupt.
 
-mod strays;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -12,7 +10,7 @@ use super::ProcessRecord;
 
 /// The directory of process markers.
 #[derive(Debug, Clone)]
-pub struct ProcessMarkers(PathBuf);
+pub struct ProcessMarkers(pub(super) PathBuf);
 
 impl ProcessMarkers {
     /// Returns the markers in `run_dir`.
@@ -31,7 +29,7 @@ impl ProcessMarkers {
     }
 }
 
-fn parse_marker(marker: &Path) -> Option<ProcessRecord> {
+pub(super) fn parse_marker(marker: &Path) -> Option<ProcessRecord> {
     let mut fields = marker.file_name()?.to_str()?.splitn(3, ' ');
     let (name, pid, started) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?, fields.next()?.to_owned());
     Some(ProcessRecord { name, pid, started, log: PathBuf::new() })

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{ProcessMarkers, parse_marker};
-use crate::children::{ManagedProcess, ProcessRecord};
+use super::markers::{ProcessMarkers, parse_marker};
+use super::{ManagedProcess, ProcessRecord};
 
 /// Grace period for a stray process, which may be a supervisor with open connections.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);

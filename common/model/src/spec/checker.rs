@@ -1,0 +1,168 @@
+//! Collects validation errors, each with the path of its field.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use nova_daemon::report::InvalidFieldError;
+
+/// Maximum length of a string value, in bytes.
+pub(super) const MAX_TEXT_LEN: usize = 4096;
+/// Limits on the errors of one spec, which quote their input and are sent to the controller.
+const MAX_ERRORS: usize = 200;
+const MAX_MESSAGE_CHARS: usize = 2_000;
+
+/// All errors in one spec, displayed as `ports[0].mode: message (remedy: ...); ...`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+pub struct SpecError(pub(crate) Vec<FieldError>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FieldError {
+    pub(crate) path: Vec<Segment>,
+    pub(crate) message: String,
+    pub(crate) remedy: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Segment {
+    Key(&'static str),
+    Index(usize),
+    /// A user-chosen map key. It is not displayed, because the message quotes it.
+    Entry(String),
+}
+
+/// Checks values and continues after an error. A `key` names a field of the current value, or the
+/// value itself if it is empty or the key of the enclosing list or map.
+#[derive(Default)]
+pub(crate) struct Checker {
+    path: Vec<Segment>,
+    pub(crate) errors: Vec<FieldError>,
+}
+
+impl Checker {
+    pub(super) fn finish<T>(self, value: Option<T>) -> Result<T, SpecError> {
+        value.filter(|_| self.errors.is_empty()).ok_or(SpecError(self.errors))
+    }
+
+    pub(super) fn fail(&mut self, key: &'static str, message: impl AsRef<str>, remedy: impl Into<String>) {
+        if self.errors.len() < MAX_ERRORS {
+            let child = Some(Segment::Key(key)).filter(|child| !key.is_empty() && !self.path.contains(child));
+            let path = self.path.iter().cloned().chain(child).collect();
+            let message = message.as_ref().chars().take(MAX_MESSAGE_CHARS).collect();
+            self.errors.push(FieldError { path, message, remedy: remedy.into() });
+        }
+    }
+
+    pub(super) fn report(&mut self, key: &'static str, errors: impl IntoIterator<Item = InvalidFieldError>) {
+        errors.into_iter().for_each(|error| self.fail(key, error.message, error.remedy));
+    }
+
+    pub(super) fn within<T>(&mut self, segment: Segment, check: impl FnOnce(&mut Self) -> T) -> T {
+        self.path.push(segment);
+        let value = check(self);
+        self.path.pop();
+        value
+    }
+
+    /// Checks a list of at most `max` items. `check` also receives the earlier valid items.
+    pub(super) fn list<S, T>(
+        &mut self,
+        key: &'static str,
+        items: &[S],
+        max: usize,
+        mut check: impl FnMut(&mut Self, &S, &[T]) -> Option<T>,
+    ) -> Vec<T> {
+        let mut valid = Vec::new();
+        if self.count(key, items.len(), max) {
+            self.path.push(Segment::Key(key));
+            for (index, item) in items.iter().enumerate() {
+                let item = self.within(Segment::Index(index), |checker| check(checker, item, &valid));
+                valid.extend(item);
+            }
+            self.path.pop();
+        }
+        valid
+    }
+
+    pub(super) fn count(&mut self, key: &'static str, count: usize, max: usize) -> bool {
+        if count > max {
+            self.fail(key, format!("{key} has {count} items"), format!("at most {max} are allowed"));
+        }
+        count <= max
+    }
+
+    pub(super) fn text<'a>(&mut self, key: &'static str, text: &'a str, max: usize) -> Option<&'a str> {
+        if text.len() > max {
+            self.fail(key, format!("{key} is {} bytes long", text.len()), format!("at most {max} bytes"));
+        }
+        (text.len() <= max).then_some(text)
+    }
+
+    /// Converts a non-empty string with `parse`, whose error becomes the message.
+    pub(super) fn parse<'a, T, E: fmt::Display>(
+        &mut self,
+        key: &'static str,
+        text: &'a str,
+        remedy: &str,
+        parse: impl FnOnce(&'a str) -> Result<T, E>,
+    ) -> Option<T> {
+        let message = match parse(self.text(key, text, MAX_TEXT_LEN)?) {
+            _ if text.is_empty() => format!("key {key:?} is missing or empty"),
+            Ok(value) => return Some(value),
+            Err(error) => format!("{key}: {error}"),
+        };
+        self.fail(key, message, remedy);
+        None
+    }
+
+    pub(super) fn choice<T: Copy>(&mut self, key: &'static str, text: &str, choices: &[(&str, T)]) -> Option<T> {
+        let chosen = choices.iter().find(|(keyword, _)| *keyword == text);
+        if chosen.is_none() {
+            let known: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
+            let problem = if text.is_empty() { "is missing".to_owned() } else { format!("{text:?} is not known") };
+            self.fail(key, format!("{key} {problem}"), format!("write one of: {}", known.join(", ")));
+        }
+        chosen.map(|(_, value)| *value)
+    }
+
+    pub(super) fn number<T: TryFrom<u64>>(
+        &mut self,
+        key: &'static str,
+        value: u64,
+        range: RangeInclusive<u64>,
+    ) -> Option<T> {
+        let number = T::try_from(value).ok().filter(|_| range.contains(&value));
+        if number.is_none() {
+            let remedy = format!("write a whole number from {} to {}", range.start(), range.end());
+            self.fail(key, format!("{key} \"{value}\" is not in range"), remedy);
+        }
+        number
+    }
+
+    pub(super) fn port(&mut self, key: &'static str, value: u64) -> Option<u16> {
+        if value == 0 {
+            self.fail(key, format!("key {key:?} is missing or 0"), "write a whole number from 1 to 65535");
+            return None;
+        }
+        self.number(key, value, 1..=65535)
+    }
+}
+
+impl From<InvalidFieldError> for SpecError {
+    fn from(InvalidFieldError { key, message, remedy }: InvalidFieldError) -> Self {
+        Self(vec![FieldError { path: vec![Segment::Key(key)], message, remedy }])
+    }
+}
+
+impl fmt::Display for FieldError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (depth, segment) in self.path.iter().enumerate() {
+            match segment {
+                Segment::Key(key) => write!(f, "{}{key}", if depth == 0 { "" } else { "." })?,
+                Segment::Index(index) => write!(f, "[{index}]")?,
+                Segment::Entry(_) => {}
+            }
+        }
+        write!(f, "{}{} (remedy: {})", if self.path.is_empty() { "" } else { ": " }, self.message, self.remedy)
+    }
+}

@@ -1,0 +1,184 @@
+//! A pod as assigned to the node agent: an endpoint for the supervisor and the guest that backs it.
+
+use nova_daemon::report::InvalidFieldError;
+use nova_model::spec::{PodSpec, SocketPolicySpec, SpecError, Validator};
+use nova_model::{Backend, Endpoint, Launch, PortTarget, SocketSelection};
+use nova_proto::ids::{BootToken, WorkloadId};
+use nova_proto::uds::{self, Origin};
+use serde::{Deserialize, Serialize};
+
+/// Default file name of the hybrid vsock socket.
+const DEFAULT_SOCKET_FILE: &str = "v.sock";
+
+/// A validated pod assignment.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "StoredPlacement", into = "StoredPlacement")]
+pub struct Placement {
+    /// The endpoint to serve. Its generation is a lower bound, and the agent increments it on every
+    /// restart.
+    pub endpoint: Endpoint<()>,
+    /// Whether the pod has a dedicated supervisor.
+    pub dedicated: bool,
+    /// A fixed boot token. If `None`, the agent generates one per boot.
+    pub boot_token: Option<BootToken>,
+    /// File name of the hybrid socket in the pod's directory.
+    pub socket_file: String,
+    /// Whether the muxer propagates half-close.
+    pub half_close: bool,
+    /// The guest to start. `/nova/...` in its command refers to the bundled guest programs.
+    pub guest: Launch,
+    /// Host Unix socket settings, used if the pod is a container.
+    pub socket: SocketSelection,
+    source: SourceSpec,
+}
+
+/// The spec that a placement was validated from.
+#[derive(Debug, Clone)]
+struct SourceSpec(PodSpec);
+
+/// The persisted form of a placement, which is validated again when it is read. It includes the
+/// boot token if the spec sets one.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredPlacement {
+    trust_domain: String,
+    socket_policy: Option<SocketPolicySpec>,
+    pod: PodSpec,
+}
+
+impl Placement {
+    /// Validates `spec`, and checks that this agent can run it.
+    ///
+    /// # Errors
+    /// Returns the errors in `spec`, each with its field and remedy.
+    pub fn new(validator: &mut Validator, spec: PodSpec) -> Result<Self, SpecError> {
+        Ok(validator.validate(spec)?.try_into()?)
+    }
+
+    /// Returns the pod UID, which is also the name of its directory under the guest root.
+    pub fn pod_uid(&self) -> &str {
+        self.endpoint.pod_uid.as_str()
+    }
+
+    /// Returns the workload whose dedicated supervisor serves this pod, or `None` for the shared
+    /// supervisor.
+    pub fn dedicated_workload(&self) -> Option<&WorkloadId> {
+        self.dedicated.then_some(&self.endpoint.workload.id)
+    }
+
+    /// Returns whether the pod is an externally managed container on the host kernel.
+    pub fn is_container(&self) -> bool {
+        self.guest.is_container
+    }
+
+    /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is
+    /// empty if the request comes from the pod itself.
+    pub fn requested_socket(&self) -> Option<(String, String)> {
+        let from_pod = self.socket.requested.clone().or_else(|| self.socket_from_ports());
+        let policy = self.socket.policy.iter().map(|(name, request)| (name.as_str(), request.as_str()));
+        let (origin, request) = uds::select_request(from_pod.as_deref(), policy)?;
+        let policy = match origin {
+            Origin::Annotation => "",
+            Origin::Policy(name) => name,
+        };
+        Some((policy.to_owned(), request.to_owned()))
+    }
+
+    /// Derives a socket request from the ports of a container. A guest binds port sockets in its
+    /// own kernel and a container binds them in its socket volume, so the same spec works for both.
+    fn socket_from_ports(&self) -> Option<String> {
+        let file = self.endpoint.workload.ports.iter().find_map(|port| match &port.target {
+            PortTarget::Socket(file) if self.is_container() => Some(file),
+            _ => None,
+        })?;
+        let volumes = &self.socket.volumes;
+        let volume = volumes.iter().find(|volume| volume.is_csi).or(volumes.first());
+        Some(format!("{}/{file}", volume.map_or("uds", |volume| volume.name.as_str())))
+    }
+
+    /// Returns the distinct port targets that are passed to the relay at boot.
+    pub fn ingress_targets(&self) -> Vec<PortTarget> {
+        let mut targets = Vec::new();
+        for port in &self.endpoint.workload.ports {
+            if !targets.contains(&port.target) {
+                targets.push(port.target.clone());
+            }
+        }
+        targets
+    }
+
+    /// Returns whether changing from `self` to `next` requires rebooting the guest.
+    pub fn needs_restart(&self, next: &Self) -> bool {
+        self.boot_settings() != next.boot_settings()
+            || (next.boot_token.is_some() && self.boot_token != next.boot_token)
+    }
+
+    /// Returns the settings that are fixed while the guest runs: its boot-time configuration, and
+    /// its supervisor, because a previous supervisor would still know the boot token.
+    fn boot_settings(&self) -> impl PartialEq {
+        let Endpoint { workload, ip, image, dependencies, .. } = &self.endpoint;
+        // A new generation closes connections to the old socket. Only containers have a host
+        // socket, regardless of policy.
+        let request = self.requested_socket().map(|(_, request)| request);
+        let socket = self.is_container().then_some((request, &self.socket.volumes));
+        let link = (self.dedicated, &self.socket_file, self.half_close, socket, self.ingress_targets());
+        (&workload.id, &workload.tenant, ip, image, dependencies, &self.guest, link)
+    }
+}
+
+impl TryFrom<nova_model::Placement> for Placement {
+    type Error = InvalidFieldError;
+
+    /// Rejects the valid settings that this agent does not support.
+    fn try_from(row: nova_model::Placement) -> Result<Self, InvalidFieldError> {
+        let nova_model::Placement { endpoint, backend, boot_token, dedicated, launch, socket, spec, .. } = row;
+        if endpoint.other_ip.is_some() {
+            let message = "nova-agent supports only one address per guest";
+            return Err(InvalidFieldError::new("additional_ips", message, "remove additional_ips"));
+        }
+        let guest = launch.unwrap_or_default();
+        if guest.is_container && endpoint.image.is_some() {
+            let message = "image requires a syscall profile, which is not enforced for containers";
+            let remedy = "remove image, or set runtime_class: nova-runtime under guest";
+            return Err(InvalidFieldError::new("image", message, remedy));
+        }
+        let (socket_file, half_close) = match backend {
+            None => (DEFAULT_SOCKET_FILE.to_owned(), false),
+            Some(Backend::Hybrid { file, half_close, .. }) => (file, half_close),
+            Some(_) => {
+                let message = "nova-agent supports only the hybrid vsock backend";
+                return Err(InvalidFieldError::new(
+                    "backend",
+                    message,
+                    "remove backend, or set hybrid: {file: v.sock}",
+                ));
+            }
+        };
+        Ok(Self { endpoint, dedicated, boot_token, socket_file, half_close, guest, socket, source: SourceSpec(spec) })
+    }
+}
+
+impl TryFrom<StoredPlacement> for Placement {
+    type Error = SpecError;
+
+    fn try_from(stored: StoredPlacement) -> Result<Self, SpecError> {
+        let mut validator = Validator::new(&stored.trust_domain);
+        stored.socket_policy.map_or(Ok(()), |policy| validator.add_policy(policy))?;
+        Self::new(&mut validator, stored.pod)
+    }
+}
+
+impl From<Placement> for StoredPlacement {
+    fn from(Placement { endpoint, socket, source: SourceSpec(pod), .. }: Placement) -> Self {
+        let policy = |(name, uds_socket)| SocketPolicySpec { name, workload_id: pod.workload_id.clone(), uds_socket };
+        let trust_domain = endpoint.workload.spiffe_id.trust_domain().to_owned();
+        Self { trust_domain, socket_policy: socket.policy.map(policy), pod }
+    }
+}
+
+/// Ignores the spec when placements are compared, so that spelling out a default is not a change.
+impl PartialEq for SourceSpec {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
