@@ -97,3 +97,14 @@ fn isolates_keys_between_supervisors() {
     assert!(!shared.agent.requests().contains(&"nova:pod_uid:pod-a".to_owned()));
     assert!(dedicated.agent.requests().iter().all(|selector| selector == "nova:pod_uid:pod-a"));
 }
+
+#[test]
+#[ignore = "root: needs root"]
+fn wipes_key_of_removed_endpoint() {
+    let shared = start_supervisor(None);
+    assert!(memory_contains(&shared.node, &shared.key_b));
+    shared.node.remove_endpoint("b");
+    // The HTTP/2 read buffer keeps its last frames until the connection closes.
+    shared.agent.stop();
+    wait_until("the key is wiped", || !memory_contains(&shared.node, &shared.key_b));
+}
