@@ -34,7 +34,7 @@ fn reports_position_of_misplaced_key() {
         let text = file(protocol, &format!("{{}}, {key}"));
         let (name, value) = key.split_once(": ").unwrap();
         let column = text.lines().last().and_then(|line| line.find(value)).unwrap() + 1;
-        let expected = format!("e.yaml:7:{column}: endpoint a: {name} has no meaning on this port (remedy: remove it");
+        let expected = format!("e.yaml:7:{column}: endpoint a: {name} has no effect on this port (remedy: remove it");
         let report = parse("e.yaml", &text).expect_err(key).to_string();
         assert!(report.starts_with(&expected), "{report}");
     }
@@ -63,13 +63,13 @@ fn rejects_invalid_health_settings() {
 const CONTAINER: &str = "\
 endpoints:
   - workload_id: a
-tenant: t
-pod_uid: 0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c
-workload_ip: 10.0.0.1
-ports: [{name: p, port: 443, target_port: 8080, mode: mtls, protocol: http}]
-guest: {runtime_class: container}
-volumes: [{name: uds, csi: true}, {name: tmp}]
-uds_socket: uds/app.sock
+    tenant: t
+    pod_uid: 0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c
+    workload_ip: 10.0.0.1
+    ports: [{name: p, port: 443, target_port: 8080, mode: mtls, protocol: http}]
+    guest: {runtime_class: container}
+    volumes: [{name: uds, csi: true}, {name: tmp}]
+    uds_socket: uds/app.sock
 ";
 
 fn parse_placement(text: &str) -> Placement {
