@@ -302,8 +302,13 @@ fn documents_static_guest_builds() {
 /// Checks a documented command line and returns an error message if it is invalid. Ignores
 /// third-party commands.
 fn check_command(line: &str) -> Option<String> {
-    let words: Vec<&str> =
-        line.split_whitespace().take_while(|word| !["&", "&&", "|", "<", ">"].contains(word)).collect();
+    let mut is_quoted = false;
+    let is_separator = |character: char| {
+        is_quoted ^= character == '"';
+        character == ' ' && !is_quoted
+    };
+    let words = line.split(is_separator).filter(|word| !word.is_empty());
+    let words: Vec<&str> = words.take_while(|word| !["&", "&&", "|", "<", ">"].contains(word)).collect();
     let program = *words.first()?;
     if !PROGRAMS.contains(&program) || words.len() == 1 {
         return None;
