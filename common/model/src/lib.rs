@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!   endpoints.yaml, placements.yaml --\
-//!   controller assignments ------------+--> spec::PodSpec --Validator--> Placement { Endpoint, .. }
+//!   controller assignments ------------+--> spec::PodSpec --Validator--> Placement
 //!   the agent's stored state ---------/
 //! ```
 //!
 //! The parsers of individual values live with their types, so that the supervisor can apply them to
-//! control messages too. Diagnostics carry a line and column for a file, and a field name otherwise.
+//! control messages too. Errors carry a line and column for a file, and a field name otherwise.
 //!
 //! `endpoints.yaml` configures a node without a node agent, and `placements.yaml` configures
 //! `nova-agent`. The compiler accepts either.
