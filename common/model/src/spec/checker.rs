@@ -73,13 +73,11 @@ impl Checker {
         mut check: impl FnMut(&mut Self, &S, &[T]) -> Option<T>,
     ) -> Vec<T> {
         let mut valid = Vec::new();
-        if self.count(key, items.len(), max) {
-            self.path.push(Segment::Key(key));
-            for (index, item) in items.iter().enumerate() {
-                let item = self.within(Segment::Index(index), |checker| check(checker, item, &valid));
-                valid.extend(item);
-            }
-            self.path.pop();
+        let items = if self.count(key, items.len(), max) { items } else { &[] };
+        for (index, item) in items.iter().enumerate() {
+            let check = |checker: &mut Self| checker.within(Segment::Index(index), |c| check(c, item, &valid));
+            let item = self.within(Segment::Key(key), check);
+            valid.extend(item);
         }
         valid
     }

@@ -55,7 +55,7 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
     let launch = spec.guest.as_ref().map(|spec| c.within(Segment::Key("guest"), |c| launch(c, spec, &credentials)));
     let is_container = launch.as_ref().is_some_and(|launch| launch.is_container);
     // This needs the ports' original targets, so it must precede the redirection.
-    let socket = socket::selection(c, &spec, pod_uid.as_ref(), &ports, is_container);
+    let socket = socket::selection(c, &spec, &ports, is_container);
     if let Some(Backend::Uds { file }) = &backend {
         port::redirect_to_socket(c, &mut ports, file);
     }

@@ -13,19 +13,13 @@ use crate::{Port, PortTarget, SocketSelection, ValueError};
 /// Maximum number of volumes per pod.
 const MAX_VOLUMES: usize = 256;
 
-pub(super) fn selection(
-    c: &mut Checker,
-    spec: &PodSpec,
-    pod: Option<&PodUid>,
-    ports: &[Port],
-    is_container: bool,
-) -> SocketSelection {
+pub(super) fn selection(c: &mut Checker, spec: &PodSpec, ports: &[Port], is_container: bool) -> SocketSelection {
     let volumes = c.list("volumes", &spec.volumes, MAX_VOLUMES, |c, volume, _| {
         Some(Volume { name: name(c, &volume.name)?, is_csi: volume.csi })
     });
     let requested = spec.uds_socket.as_ref().and_then(|text| request(c, text));
-    if let Some((reason, remedy)) = requested.as_ref().and_then(|text| check_request(text, &volumes, pod, is_container))
-    {
+    let rejection = requested.as_ref().and_then(|text| check_request(text, &volumes, &spec.pod_uid, is_container));
+    if let Some((reason, remedy)) = rejection {
         c.fail("uds_socket", format!("uds_socket: {reason}"), remedy);
     }
     let socket_port = ports.iter().find(|port| is_container && matches!(port.target, PortTarget::Socket(_)));
@@ -52,7 +46,7 @@ pub(super) fn request(c: &mut Checker, text: &str) -> Option<String> {
 fn check_request(
     request: &str,
     volumes: &[Volume],
-    pod: Option<&PodUid>,
+    pod_uid: &str,
     is_container: bool,
 ) -> Option<(UdsRejectReason, &'static str)> {
     if !is_container {
@@ -61,8 +55,8 @@ fn check_request(
              container";
         return Some((UdsRejectReason::RuntimeMismatch, remedy));
     }
-    let pod = pod.filter(|_| !volumes.is_empty())?;
-    let reason = uds::resolve(Path::new(uds::ROOT), Some(pod), volumes, request).err()?;
+    let pod = PodUid::new(pod_uid).ok().filter(|_| !volumes.is_empty())?;
+    let reason = uds::resolve(Path::new(uds::ROOT), Some(&pod), volumes, request).err()?;
     let remedy = match reason {
         UdsRejectReason::MultipleVolumes => "keep one volume with csi: true",
         UdsRejectReason::VolumeNotDeclared => "name a volume of the pod, or add it under volumes",
