@@ -55,6 +55,8 @@ pub mod guest;
 pub mod logging;
 #[cfg(feature = "runtime")]
 pub mod metrics;
+#[cfg(feature = "metrics-server")]
+pub mod metrics_server;
 #[cfg(feature = "runtime")]
 pub mod peer;
 #[cfg(feature = "runtime")]

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use nova_daemon::component::Component;
-use nova_daemon::metrics::{MetricsServer, MetricsSnapshot};
+use nova_daemon::metrics::MetricsSnapshot;
+use nova_daemon::metrics_server::MetricsServer;
 
 use super::ca_expiry::PodCaExpiryMonitor;
 use super::identities::SvidMonitor;

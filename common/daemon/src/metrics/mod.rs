@@ -12,12 +12,8 @@
 mod encode;
 mod histogram;
 mod per_thread;
-#[cfg(feature = "metrics-server")]
-mod server;
 mod snapshot;
 
 pub use histogram::{Buckets, Histogram};
 pub use per_thread::{DecisionLatency, WorkloadCounters};
-#[cfg(feature = "metrics-server")]
-pub use server::MetricsServer;
 pub use snapshot::MetricsSnapshot;
