@@ -65,7 +65,7 @@ fn egress_502_shows_cause() {
     let id = expect_bad_gateway(&node, PLAIN_REQUEST);
     let event = assert_cause(&node, &id, "upstream HTTP/1 request failed", "closed before message completed");
     let connection = &event["spans"][0];
-    let fields = [("direction", "egress"), ("workload", "x.t"), ("pod_uid", POD_X), ("peer", "guest")];
+    let fields = [("direction", "egress"), ("workload", "x"), ("pod_uid", POD_X), ("peer", "guest")];
     assert!(has_fields(connection, &fields), "{event}");
     wait_for_id(&node, &[("kind", "connection"), ("decision_id", connection["connection_id"].as_str().unwrap())]);
     let outcome = wait_for_event(&node, &id, "finished");
@@ -124,7 +124,7 @@ fn tunnel_task_keeps_connection_span() {
 
 #[test]
 fn filters_text_log_by_workload() {
-    let node = Node::start_with(NodeOptions { log: "info,[connection{workload=x.t}]=debug", ..NodeOptions::default() });
+    let node = Node::start_with(NodeOptions { log: "info,[connection{workload=x}]=debug", ..NodeOptions::default() });
     let other = round_trip(&mut node.connect_proxy(POD_B), PLAIN_REQUEST).decision_id();
     let span = format!("request{{decision_id=\"{}\"}}", expect_bad_gateway(&node, PLAIN_REQUEST));
     let log = node.log();
