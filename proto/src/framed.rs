@@ -535,6 +535,29 @@ mod tests {
         });
     }
 
+    fn round_trip(writes: &[Vec<u8>], pipe_capacity: usize, read_size: usize) -> Vec<u8> {
+        run(async move {
+            let (a, b) = duplex(pipe_capacity);
+            let (mut sender, mut receiver) = (FramedStream::new(a), FramedStream::new(b));
+            let send = async {
+                for chunk in writes {
+                    sender.write_all(chunk).await.unwrap();
+                }
+                sender.shutdown().await.unwrap();
+            };
+            let receive = async {
+                let (mut out, mut chunk) = (Vec::new(), vec![0; read_size]);
+                loop {
+                    match receiver.read(&mut chunk).await.unwrap() {
+                        0 => return out,
+                        n => out.extend_from_slice(&chunk[..n]),
+                    }
+                }
+            };
+            tokio::join!(send, receive).1
+        })
+    }
+
     proptest! {
         #[test]
         fn round_trips_with_any_chunking(
@@ -542,28 +565,7 @@ mod tests {
             pipe_capacity in 1_usize..70,
             read_size in 1_usize..90,
         ) {
-            let expected = writes.concat();
-            let received = run(async move {
-                let (a, b) = duplex(pipe_capacity);
-                let (mut sender, mut receiver) = (FramedStream::new(a), FramedStream::new(b));
-                let send = async {
-                    for chunk in &writes {
-                        sender.write_all(chunk).await.unwrap();
-                    }
-                    sender.shutdown().await.unwrap();
-                };
-                let receive = async {
-                    let (mut out, mut chunk) = (Vec::new(), vec![0; read_size]);
-                    loop {
-                        match receiver.read(&mut chunk).await.unwrap() {
-                            0 => return out,
-                            n => out.extend_from_slice(&chunk[..n]),
-                        }
-                    }
-                };
-                tokio::join!(send, receive).1
-            });
-            prop_assert_eq!(received, expected);
+            prop_assert_eq!(round_trip(&writes, pipe_capacity, read_size), writes.concat());
         }
 
         #[test]
@@ -573,28 +575,7 @@ mod tests {
             read_size in 1_usize..3 * LARGE_RECORD_LEN,
         ) {
             let writes: Vec<_> = writes.into_iter().map(|(len, byte)| vec![byte; len]).collect();
-            let expected = writes.concat();
-            let received = run(async move {
-                let (a, b) = duplex(pipe_capacity);
-                let (mut sender, mut receiver) = (FramedStream::new(a), FramedStream::new(b));
-                let send = async {
-                    for chunk in &writes {
-                        sender.write_all(chunk).await.unwrap();
-                    }
-                    sender.shutdown().await.unwrap();
-                };
-                let receive = async {
-                    let (mut out, mut chunk) = (Vec::new(), vec![0; read_size]);
-                    loop {
-                        match receiver.read(&mut chunk).await.unwrap() {
-                            0 => return out,
-                            n => out.extend_from_slice(&chunk[..n]),
-                        }
-                    }
-                };
-                tokio::join!(send, receive).1
-            });
-            prop_assert!(received == expected);
+            prop_assert!(round_trip(&writes, pipe_capacity, read_size) == writes.concat());
         }
 
         #[test]

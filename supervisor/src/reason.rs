@@ -5,7 +5,8 @@
 //! revealing details to outsiders.
 
 /// The reason a connection or request was allowed, denied or closed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// Allowed by a rule.
     Rule,
@@ -144,73 +145,7 @@ pub enum Reason {
 impl Reason {
     /// Returns the label used in audit records and metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Rule => "rule",
-            Self::Connect => "connect",
-            Self::WouldDeny => "would_deny",
-            Self::NoGrant => "no_grant",
-            Self::L7Mismatch => "l7_mismatch",
-            Self::EscapedSlash => "escaped_slash",
-            Self::EscapedPercent => "escaped_percent",
-            Self::EmptySegment => "empty_segment",
-            Self::NeedsOpaqueGrant => "needs_opaque_grant",
-            Self::TlsDowngrade => "tls_downgrade",
-            Self::CredentialUnavailable => "credential_unavailable",
-            Self::CredentialNotGranted => "credential_not_granted",
-            Self::CredentialEchoed => "credential_echoed",
-            Self::PolicyRevoked => "policy_revoked",
-            Self::NoPolicy => "no_policy",
-            Self::EngineError => "engine_error",
-            Self::AuditUnavailable => "audit_unavailable",
-            Self::Malformed => "malformed",
-            Self::BadPath => "bad_path",
-            Self::BadDestination => "bad_destination",
-            Self::BadHello => "bad_hello",
-            Self::WrongToken => "wrong_token",
-            Self::WrongPeer => "wrong_peer",
-            Self::EndpointNotReady => "endpoint_not_ready",
-            Self::Draining => "draining",
-            Self::LimitConnections => "limit_connections",
-            Self::LimitRate => "limit_rate",
-            Self::LimitProcess => "limit_process",
-            Self::LimitMemory => "limit_memory",
-            Self::LimitNames => "limit_names",
-            Self::LimitPorts => "limit_ports",
-            Self::NoClientCert => "no_client_cert",
-            Self::PeerUntrusted => "peer_untrusted",
-            Self::PeerExpired => "peer_expired",
-            Self::PeerRevoked => "peer_revoked",
-            Self::TokenMissing => "token_missing",
-            Self::TokenInvalid => "token_invalid",
-            Self::TokenKeysUnavailable => "token_keys_unavailable",
-            Self::HandshakeFailed => "handshake_failed",
-            Self::HandshakeTimeout => "handshake_timeout",
-            Self::AppTlsToWorkload => "app_tls_to_workload",
-            Self::SniMismatch => "sni_mismatch",
-            Self::ClientRejectedCa => "client_rejected_ca",
-            Self::InterceptNeedsRestart => "intercept_needs_restart",
-            Self::ResolveFailed => "resolve_failed",
-            Self::NameForbidden => "name_forbidden",
-            Self::AddressForbidden => "address_forbidden",
-            Self::UpstreamRefused => "upstream_refused",
-            Self::UpstreamTimeout => "upstream_timeout",
-            Self::UpstreamProxy => "upstream_proxy",
-            Self::UpstreamIdentity => "upstream_identity",
-            Self::UpstreamMalformed => "upstream_malformed",
-            Self::UpstreamClosed => "upstream_closed",
-            Self::UpstreamCancelled => "upstream_cancelled",
-            Self::PingUnavailable => "ping_unavailable",
-            Self::GuestRefused => "guest_refused",
-            Self::GuestUnreachable => "guest_unreachable",
-            Self::Unsupported => "unsupported",
-            Self::IdleTimeout => "idle_timeout",
-            Self::BodyTimeout => "body_timeout",
-            Self::BodyTooLarge => "body_too_large",
-            Self::MaxLifetime => "max_lifetime",
-            Self::Done => "done",
-            Self::Reset => "reset",
-            Self::Aborted => "aborted",
-        }
+        self.into()
     }
 
     /// Returns the coarser reason that is reported to the client.

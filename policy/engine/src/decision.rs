@@ -51,8 +51,9 @@ impl From<Ambiguity> for DecisionReason {
 }
 
 /// The reason for a decision. A closed set, used as both a metric label and an audit field.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum DecisionReason {
     /// A rule matched.
     Rule,
@@ -82,19 +83,7 @@ pub enum DecisionReason {
 impl DecisionReason {
     /// Returns the code used in logs and metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Rule => "rule",
-            Self::Connect => "connect",
-            Self::WouldDeny => "would_deny",
-            Self::NoGrant => "no_grant",
-            Self::L7Mismatch => "l7_mismatch",
-            Self::EscapedSlash => "escaped_slash",
-            Self::EscapedPercent => "escaped_percent",
-            Self::EmptySegment => "empty_segment",
-            Self::BadPath => "bad_path",
-            Self::NeedsOpaqueGrant => "needs_opaque_grant",
-            Self::EngineError => "engine_error",
-        }
+        self.into()
     }
 
     /// Returns whether this reason implies `allow`.
@@ -104,19 +93,6 @@ impl DecisionReason {
 
     /// Parses a reason code, accepting only those that an engine may return.
     pub(crate) fn from_engine(code: &str) -> Option<Self> {
-        [
-            Self::Rule,
-            Self::Connect,
-            Self::WouldDeny,
-            Self::NoGrant,
-            Self::L7Mismatch,
-            Self::EscapedSlash,
-            Self::EscapedPercent,
-            Self::EmptySegment,
-            Self::BadPath,
-            Self::NeedsOpaqueGrant,
-        ]
-        .into_iter()
-        .find(|reason| reason.as_str() == code)
+        code.parse().ok().filter(|reason| *reason != Self::EngineError)
     }
 }

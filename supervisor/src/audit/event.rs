@@ -33,7 +33,8 @@ pub enum RecordKind {
 }
 
 /// The outcome of a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Verdict {
     /// Allowed by a rule.
     Allow,
@@ -47,12 +48,7 @@ pub enum Verdict {
 impl Verdict {
     /// Returns the label used in audit records and metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Allow => "allow",
-            Self::Deny => "deny",
-            Self::WouldDeny => "would_deny",
-            Self::Error => "error",
-        }
+        self.into()
     }
 }
 

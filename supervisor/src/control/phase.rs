@@ -51,9 +51,11 @@ impl Phase {
 
 /// The reason for an endpoint's phase, used as the `reason` field of a status and as a metric
 /// label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum PhaseReason {
     /// No error.
+    #[strum(serialize = "")]
     Normal,
     BadPodUid,
     BadWorkload,
@@ -135,6 +137,7 @@ pub enum PhaseReason {
     /// The guest's presence connection was lost.
     PresenceLost,
     /// The source requested the drain or removal.
+    #[strum(serialize = "ordered")]
     Requested,
     /// A newer generation has replaced the endpoint.
     Superseded,
@@ -150,55 +153,9 @@ impl PhaseReason {
     /// Returns the reason code.
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::Normal => "",
-            Self::BadPodUid => "bad_pod_uid",
-            Self::BadWorkload => "bad_workload",
-            Self::BadSpiffeId => "bad_spiffe_id",
-            Self::BadIp => "bad_ip",
-            Self::BadCid => "bad_cid",
-            Self::BadSocket => "bad_socket",
-            Self::BadPort => "bad_port",
-            Self::BadTarget => "bad_target",
-            Self::DuplicatePort => "duplicate_port",
-            Self::BadToken => "bad_token",
-            Self::BadDependency => "bad_dependency",
-            Self::BadCredential => "bad_credential",
-            Self::BadImage => "bad_image",
-            Self::BadHealthCheck => "bad_health_check",
-            Self::BadState => "bad_state",
-            Self::UnknownIsolation => "unknown_isolation",
-            Self::DedicatedNotHere => "dedicated_not_here",
-            Self::OnlyOneWorkload => "only_one_workload",
-            Self::UnsupportedMode => "unsupported_mode",
-            Self::UnsupportedProtocol => "unsupported_protocol",
             Self::Socket(reason) => reason.as_str(),
-            Self::BadLimit => "bad_limit",
-            Self::UnsupportedFeature => "unsupported_feature",
-            Self::OlderGeneration => "older_generation",
-            Self::IpInUse => "ip_in_use",
-            Self::CidInUse => "cid_in_use",
-            Self::WorkloadInUse => "workload_in_use",
-            Self::ImmutableField => "immutable_field",
-            Self::DrainingAlready => "draining_already",
-            Self::InvalidTransition => "invalid_transition",
-            Self::WaitingForBackend => "waiting_for_backend",
-            Self::BindFailed => "bind_failed",
-            Self::GuestSocketFailed => "guest_socket_failed",
-            Self::WaitingForSvid => "waiting_for_svid",
-            Self::SvidTimeout => "svid_timeout",
-            Self::SvidExpired => "svid_expired",
-            Self::SvidNotRenewed => "svid_not_renewed",
-            Self::RouteMissing => "route_missing",
-            Self::WaitingForPolicy => "waiting_for_policy",
-            Self::AuditUnavailable => "audit_unavailable",
             Self::App(reason) => reason.as_str(),
-            Self::WaitingForReady => "waiting_for_ready",
-            Self::PresenceLost => "presence_lost",
-            Self::Requested => "ordered",
-            Self::Superseded => "superseded",
-            Self::Shutdown => "shutdown",
-            Self::DrainTimeout => "drain_timeout",
-            Self::Internal => "internal",
+            _ => self.into(),
         }
     }
 

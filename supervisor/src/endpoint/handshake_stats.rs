@@ -10,7 +10,8 @@ use nova_daemon::metrics::MetricsSnapshot;
 use crate::limits::memory;
 
 /// The role of the supervisor in a handshake.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum HandshakeKind {
     /// The server for an inbound connection.
     Ingress,
@@ -22,11 +23,7 @@ pub enum HandshakeKind {
 
 impl HandshakeKind {
     fn as_str(self) -> &'static str {
-        match self {
-            Self::Ingress => "ingress",
-            Self::Egress => "egress",
-            Self::Intercept => "intercept",
-        }
+        self.into()
     }
 }
 

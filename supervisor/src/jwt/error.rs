@@ -4,7 +4,8 @@
 use jsonwebtoken::errors::{Error, ErrorKind};
 
 /// The reason a token was rejected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", prefix = "token_")]
 pub enum TokenError {
     /// There are multiple `Authorization` headers, and the app might read a different one.
     Repeated,
@@ -13,6 +14,7 @@ pub enum TokenError {
     /// The token is not three base64url parts, or its JSON is invalid.
     Malformed,
     /// The header lists critical extensions (`crit`).
+    #[strum(serialize = "crit")]
     Critical,
     /// The issuer is not configured.
     Issuer,
@@ -37,21 +39,7 @@ pub enum TokenError {
 impl TokenError {
     /// Returns the label used as the audit record's detail.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Repeated => "token_repeated",
-            Self::Oversized => "token_oversized",
-            Self::Malformed => "token_malformed",
-            Self::Critical => "token_crit",
-            Self::Issuer => "token_issuer",
-            Self::Algorithm => "token_algorithm",
-            Self::UnknownKey => "token_unknown_key",
-            Self::KeysUnavailable => "token_keys_unavailable",
-            Self::Signature => "token_signature",
-            Self::Audience => "token_audience",
-            Self::Expired => "token_expired",
-            Self::NotYetValid => "token_not_yet_valid",
-            Self::Claims => "token_claims",
-        }
+        self.into()
     }
 }
 

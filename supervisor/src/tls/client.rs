@@ -3,17 +3,19 @@
 use std::sync::Arc;
 
 use nova_proto::ids::SpiffeId;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
-use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::verify_tls12_signature;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, Error, PeerIncompatible};
 
 use super::chain_cache::identify_cached;
 use super::failure::{WorkloadVerifyError, other_certificate_error, to_rustls};
 use super::web::web_roots;
-use super::{SvidCell, TLS12_AND_TLS13, TLS13_ONLY, TlsVersions, TrustCell, alpn_protocols, provider};
+use super::{
+    SvidCell, TLS12_AND_TLS13, TLS13_ONLY, TlsVersions, TrustCell, alpn_protocols, provider, signature_methods,
+};
 use crate::identity::{CertUsage, HostRoots, RootSet, verify_host};
 
 /// Builds the client configuration for one callee, which must present exactly `expected` under our
@@ -116,27 +118,7 @@ impl ServerCertVerifier for WorkloadVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _leaf: &CertificateDer<'_>,
-        _signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Err(PeerIncompatible::ServerDoesNotSupportTls12Or13.into())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, leaf, signature, &provider().signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
-    }
+    signature_methods!(tls12: |_, _, _, _| Err(PeerIncompatible::ServerDoesNotSupportTls12Or13.into()));
 }
 
 /// Verifies an external host by DNS name, with bounded path building.
@@ -165,27 +147,7 @@ impl ServerCertVerifier for HostVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, leaf, signature, &provider().signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, leaf, signature, &provider().signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
-    }
+    signature_methods!(tls12: verify_tls12_signature);
 }
 
 /// Checks the name and validity period of a server certificate that is itself the configured CA, as for a self-signed server.

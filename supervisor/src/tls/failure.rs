@@ -10,8 +10,9 @@ use crate::identity::{IdentifyError, LeafError};
 use crate::reason::Reason;
 
 /// The reason a TLS handshake failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error, strum::IntoStaticStr)]
 #[error("{}", self.as_str())]
+#[strum(serialize_all = "snake_case")]
 pub enum HandshakeError {
     /// The client sent no certificate.
     NoClientCert,
@@ -40,6 +41,7 @@ pub enum HandshakeError {
     /// The server's identity is not the expected one.
     WrongIdentity,
     /// The peer rejected our certificate.
+    #[strum(serialize = "refused_by_peer")]
     RejectedByPeer,
     /// There is no valid SVID to present.
     NoSvid,
@@ -53,26 +55,7 @@ pub enum HandshakeError {
 impl HandshakeError {
     /// Returns the label used in audit records and metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::NoClientCert => "no_client_cert",
-            Self::UnknownIssuer => "unknown_issuer",
-            Self::PeerUntrusted => "peer_untrusted",
-            Self::PeerExpired => "peer_expired",
-            Self::PeerRevoked => "peer_revoked",
-            Self::RevocationUnknown => "revocation_unknown",
-            Self::BadSan => "bad_san",
-            Self::OwnDomainFromForeignCa => "own_domain_from_foreign_ca",
-            Self::CaAsLeaf => "ca_as_leaf",
-            Self::KeyUsage => "key_usage",
-            Self::ExtendedKeyUsage => "extended_key_usage",
-            Self::CaConstraint => "ca_constraint",
-            Self::WrongIdentity => "wrong_identity",
-            Self::RejectedByPeer => "refused_by_peer",
-            Self::NoSvid => "no_svid",
-            Self::Protocol => "protocol",
-            Self::Timeout => "timeout",
-            Self::Closed => "closed",
-        }
+        self.into()
     }
 
     /// Returns the audit reason for an inbound connection that failed this way.

@@ -30,8 +30,9 @@ impl Role {
 }
 
 /// The part of a profile that a change affects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum ChangeKind {
     /// An allowed syscall.
     Call,
@@ -44,11 +45,7 @@ pub enum ChangeKind {
 impl ChangeKind {
     /// Returns the name used in JSON.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Call => "call",
-            Self::Program => "program",
-            Self::Execute => "execute",
-        }
+        self.into()
     }
 }
 

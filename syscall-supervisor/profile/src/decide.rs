@@ -23,7 +23,8 @@ pub struct SyscallDecision {
 }
 
 /// The closed set of reasons for allowing or denying a syscall.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum SyscallReason {
     /// The profile allows the syscall.
     Listed,
@@ -46,32 +47,9 @@ pub enum SyscallReason {
 }
 
 impl SyscallReason {
-    /// All variants, in declaration order.
-    pub const ALL: [Self; 9] = [
-        Self::Listed,
-        Self::Recorded,
-        Self::CallNotListed,
-        Self::ProgramNotListed,
-        Self::NoBackingFile,
-        Self::Unreadable,
-        Self::NeverAllowed,
-        Self::ForeignArch,
-        Self::UnknownCall,
-    ];
-
     /// Returns the label used in logs and metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Listed => "listed",
-            Self::Recorded => "recorded",
-            Self::CallNotListed => "call_not_listed",
-            Self::ProgramNotListed => "program_not_listed",
-            Self::NoBackingFile => "no_backing_file",
-            Self::Unreadable => "unreadable",
-            Self::NeverAllowed => "never_allowed",
-            Self::ForeignArch => "foreign_arch",
-            Self::UnknownCall => "unknown_call",
-        }
+        self.into()
     }
 }
 

@@ -5,8 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use nova_profile::SyscallReason;
 use nova_supervisor::config::Config;
+use nova_supervisor::control::PhaseReason;
+use nova_supervisor::reason::Reason;
+use nova_testkit::programs::stdout_stderr;
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
+use strum::VariantNames;
 
 use crate::source::{document as read, root};
 
@@ -61,7 +66,7 @@ fn standalone_example_runs_unprivileged() {
         .stdin(Stdio::null())
         .output()
         .expect("failed to run timeout; is it installed?");
-    let (stdout, stderr) = output_text(&output);
+    let (stdout, stderr) = stdout_stderr(&output);
     assert!(output.status.success(), "the example failed:\n{stdout}\n{stderr}");
     let steps: Vec<&str> = stdout.lines().filter_map(|line| line.strip_prefix("ok: ")).collect();
     assert_eq!(steps, STEPS, "{stderr}");
@@ -100,7 +105,7 @@ fn node_example_and_readme_commands_run() {
         .stdin(Stdio::null())
         .output()
         .expect("failed to run timeout; is it installed?");
-    let (stdout, stderr) = output_text(&output);
+    let (stdout, stderr) = stdout_stderr(&output);
     assert!(output.status.success() && stdout.ends_with("done with it\n"), "the example failed:\n{stdout}\n{stderr}");
     assert!(stdout.contains("configuration is valid\n"), "{stdout}");
 }
@@ -181,9 +186,7 @@ fn documents_every_config_key() {
 
 #[test]
 fn documents_every_audit_reason() {
-    let labels = labels("supervisor/src/reason.rs", "fn as_str");
-    assert!(labels.len() > 30, "too few reasons found in the source: {labels:?}");
-    assert_eq!(first_cells(&read("docs/reference/reasons.md"), "Reason"), labels);
+    assert_eq!(first_cells(&read("docs/reference/reasons.md"), "Reason"), variant_labels::<Reason>());
 }
 
 #[test]
@@ -199,16 +202,16 @@ fn documents_every_audit_field() {
 #[test]
 fn documents_endpoint_and_bundle_reasons() {
     let listed = [
-        ("supervisor/src/control/phase.rs", "impl PhaseReason", "docs/reference/phases.md"),
-        ("policy/bundle/src/error.rs", "fn reason", "docs/reference/bundles.md"),
-        ("policy/engine/src/engine/mod.rs", "fn reason", "docs/reference/bundles.md"),
-        ("supervisor/src/policy/bundles/rejection.rs", "fn reason", "docs/reference/bundles.md"),
+        (phase_reasons(), "docs/reference/phases.md"),
+        (reason_labels("policy/bundle/src/error.rs"), "docs/reference/bundles.md"),
+        (reason_labels("policy/engine/src/engine/mod.rs"), "docs/reference/bundles.md"),
+        (reason_labels("supervisor/src/policy/bundles/rejection.rs"), "docs/reference/bundles.md"),
     ];
-    for (file, start, page) in listed {
+    for (labels, page) in listed {
         let documented = first_cells(&read(page), "Reason");
-        for label in labels(file, start) {
+        for label in labels {
             let family = label.split_once('_').map(|(first, _)| format!("{first}_*")).unwrap_or_default();
-            assert!(documented.contains(&label) || documented.contains(&family), "{file}: {label} is not in {page}");
+            assert!(documented.contains(&label) || documented.contains(&family), "{label} is not in {page}");
         }
     }
 }
@@ -242,7 +245,7 @@ fn summary_lists_every_page() {
 
 #[test]
 fn agent_doc_lists_valid_reasons() {
-    let reasons = labels("supervisor/src/control/phase.rs", "impl PhaseReason");
+    let reasons = phase_reasons();
     let page = read("docs/novalet.md");
     let section = page.split_once("\n## Rejection reasons\n").unwrap().1.split("\n## ").next().unwrap();
     let documented = first_cells(section, "Reason");
@@ -263,7 +266,7 @@ fn documents_syscall_keys_and_reasons() {
         |file: &str, prefixes: &[&str]| literals_after(read(file).split("#[cfg(test)]").next().unwrap(), prefixes);
     let mut names = scrape("syscall-supervisor/src/config.rs", &[".optional(\"", ".required(\"", "file(\""]);
     names.extend(scrape("syscall-supervisor/src/decider.rs", &["&str = \""]));
-    names.extend(scrape("syscall-supervisor/profile/src/decide.rs", &["=> \""]));
+    names.extend(variant_labels::<SyscallReason>());
     assert!(names.len() > 25, "too few names found in the source: {names:?}");
     let missing: Vec<_> = names.iter().filter(|name| !reference.contains(&format!("`{name}`"))).collect();
     assert!(missing.is_empty(), "not in docs/syscalls.md: {missing:?}");
@@ -322,7 +325,7 @@ fn check_command(line: &str) -> Option<String> {
         subcommand.pop();
         output = help(program, &subcommand);
     }
-    let (stdout, stderr) = output_text(&output);
+    let (stdout, stderr) = stdout_stderr(&output);
     if !output.status.success() {
         return Some(format!("{program} {} is not a command: {stderr}", subcommand.join(" ")));
     }
@@ -333,7 +336,7 @@ fn check_command(line: &str) -> Option<String> {
     }
     // clap validates argument values before it prints the help.
     let as_written = help(program, &words[1..]);
-    (!as_written.status.success()).then(|| output_text(&as_written).1)
+    (!as_written.status.success()).then(|| stdout_stderr(&as_written).1)
 }
 
 fn help(program: &str, subcommand: &[&str]) -> Output {
@@ -425,11 +428,20 @@ fn accepted_names(config: &str) -> BTreeSet<String> {
     unknown.remedy.split_once("expected one of: ").unwrap().1.split(", ").map(str::to_owned).collect()
 }
 
-/// Returns the non-empty strings of the match arms in the first method at or after `start`.
-fn labels(file: &str, start: &str) -> BTreeSet<String> {
+fn variant_labels<T: VariantNames>() -> BTreeSet<String> {
+    T::VARIANTS.iter().map(|label| (*label).to_owned()).collect()
+}
+
+/// Omits the empty label, and the variants that use the label of the reason they wrap.
+fn phase_reasons() -> BTreeSet<String> {
+    variant_labels::<PhaseReason>().into_iter().filter(|label| !matches!(&**label, "" | "socket" | "app")).collect()
+}
+
+/// Returns the strings of the match arms in the file's `reason` method.
+fn reason_labels(file: &str) -> BTreeSet<String> {
     let source = read(file);
-    let mut labels = literals_after(source.split_once(start).unwrap().1.split("\n    }\n").next().unwrap(), &["=> \""]);
-    labels.remove("");
+    let method = source.split_once("fn reason").unwrap().1.split("\n    }\n").next().unwrap();
+    let labels = literals_after(method, &["=> \""]);
     assert!(labels.len() > 5, "too few labels found in {file}: {labels:?}");
     labels
 }
@@ -438,11 +450,6 @@ fn labels(file: &str, start: &str) -> BTreeSet<String> {
 fn literals_after(source: &str, prefixes: &[&str]) -> BTreeSet<String> {
     let rests = prefixes.iter().flat_map(|prefix| source.split(prefix).skip(1));
     rests.filter_map(|rest| rest.split('"').next()).map(str::to_owned).collect()
-}
-
-fn output_text(output: &Output) -> (String, String) {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (text(&output.stdout), text(&output.stderr))
 }
 
 /// Returns the directory of the workspace's binaries.

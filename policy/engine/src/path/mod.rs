@@ -30,13 +30,15 @@ pub const MAX_PATH_LEN: usize = 8 * 1024;
 pub const MAX_QUERY_LEN: usize = 32 * 1024;
 
 /// An invalid request target. Every variant results in a 400 response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum PathError {
     /// The target is not in origin form: it is empty or lacks the leading `/`.
     #[error("the target does not start with '/'")]
     NotOriginForm,
     /// The path exceeds [`MAX_PATH_LEN`].
     #[error("the path is longer than {MAX_PATH_LEN} bytes")]
+    #[strum(serialize = "path_too_long")]
     TooLong,
     /// The query exceeds [`MAX_QUERY_LEN`].
     #[error("the query is longer than {MAX_QUERY_LEN} bytes")]
@@ -52,6 +54,7 @@ pub enum PathError {
     Fragment,
     /// A `%` is not followed by two hex digits.
     #[error("invalid percent-encoding")]
+    #[strum(serialize = "broken_escape")]
     InvalidEscape,
     /// The path has a percent-encoded control character.
     #[error("the path has a percent-encoded control character")]
@@ -79,21 +82,7 @@ pub enum PathError {
 impl PathError {
     /// Returns the code used in logs and metrics.
     pub fn code(self) -> &'static str {
-        match self {
-            Self::NotOriginForm => "not_origin_form",
-            Self::TooLong => "path_too_long",
-            Self::QueryTooLong => "query_too_long",
-            Self::ForbiddenByte => "forbidden_byte",
-            Self::ForbiddenQueryByte => "forbidden_query_byte",
-            Self::Fragment => "fragment",
-            Self::InvalidEscape => "broken_escape",
-            Self::EscapedControl => "escaped_control",
-            Self::EscapedSeparator => "escaped_separator",
-            Self::DoubleEscape => "double_escape",
-            Self::OverlongEscape => "overlong_escape",
-            Self::DotSegment => "dot_segment",
-            Self::EmptySegment => "empty_segment",
-        }
+        self.into()
     }
 
     /// Formats the error with its 1-based position in `target`, if it has one.

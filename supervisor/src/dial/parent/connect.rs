@@ -45,7 +45,8 @@ pub(in crate::dial) async fn open_tunnel(
 }
 
 /// An error from establishing a tunnel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", prefix = "proxy_")]
 enum TunnelError {
     /// 407: credentials are missing or wrong.
     Login,
@@ -64,16 +65,8 @@ enum TunnelError {
 }
 
 impl TunnelError {
-    const fn detail(self) -> &'static str {
-        match self {
-            Self::Login => "proxy_login",
-            Self::Forbidden => "proxy_forbidden",
-            Self::Status => "proxy_status",
-            Self::Malformed => "proxy_malformed",
-            Self::Closed => "proxy_closed",
-            Self::Identity => "proxy_identity",
-            Self::Timeout => "proxy_timeout",
-        }
+    fn detail(self) -> &'static str {
+        self.into()
     }
 
     const fn reason(self) -> Reason {

@@ -20,7 +20,8 @@ pub enum DestinationKind {
 }
 
 /// The reason an address may not be dialed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ForbiddenReason {
     /// `0.0.0.0/8` and `::`, which reach the local host.
     Unspecified,
@@ -47,18 +48,7 @@ pub enum ForbiddenReason {
 impl ForbiddenReason {
     /// Returns the label used as the audit record's detail.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Unspecified => "unspecified",
-            Self::Loopback => "loopback",
-            Self::LinkLocal => "link_local",
-            Self::Metadata => "metadata",
-            Self::Multicast => "multicast",
-            Self::Reserved => "reserved",
-            Self::Tunnel => "tunnel",
-            Self::Private => "private",
-            Self::OwnListener => "own_listener",
-            Self::OwnAddress => "own_address",
-        }
+        self.into()
     }
 }
 

@@ -218,6 +218,8 @@ fn describe(
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray;
+
     use super::*;
 
     fn diagnose(reason: RejectReason, bytes: &str) -> String {
@@ -226,7 +228,7 @@ mod tests {
 
     #[test]
     fn describes_every_reason_without_values() {
-        for reason in RejectReason::ALL {
+        for &reason in RejectReason::VARIANTS {
             for bytes in ["", "\r\n", "SECRET", "GET / HTTP/1.1\r\nHost: a\r\nX: SECRET\x01\r\n\r\n", "\n\n", ":\r\n:"]
             {
                 let message = diagnose(reason, bytes);

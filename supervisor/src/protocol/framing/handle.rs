@@ -24,7 +24,7 @@ pub struct GateHandle(Arc<HandleState>);
 impl GateHandle {
     /// Returns why the peer's input was rejected, if it was.
     pub fn rejection(&self) -> Option<RejectReason> {
-        RejectReason::from_u8(self.0.rejection.load(Relaxed))
+        RejectReason::from_repr(self.0.rejection.load(Relaxed))
     }
 
     /// Returns the diagnostic for rejected client input.
@@ -39,7 +39,7 @@ impl GateHandle {
 
     /// Returns why our own output was rejected, if it was.
     pub fn outbound_rejection(&self) -> Option<RejectReason> {
-        RejectReason::from_u8(self.0.outbound_rejection.load(Relaxed))
+        RejectReason::from_repr(self.0.outbound_rejection.load(Relaxed))
     }
 
     /// Returns whether the connection can carry another request: nothing was rejected, no response

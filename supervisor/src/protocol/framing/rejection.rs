@@ -1,9 +1,12 @@
 //! The closed set of gate rejection reasons. Each name is a metric label and an audit reason.
 
+use strum::{FromRepr, IntoStaticStr, VariantArray};
+
 /// The rule that a rejected HTTP message violates.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error, IntoStaticStr, FromRepr, VariantArray)]
 #[error("{}", self.as_str())]
 #[repr(u8)]
+#[strum(serialize_all = "snake_case")]
 pub enum RejectReason {
     /// A line ends with a bare LF.
     BareLf = 1,
@@ -66,6 +69,7 @@ pub enum RejectReason {
     /// A response without an outstanding request.
     UnsolicitedResponse,
     /// TLS on a cleartext HTTP port.
+    #[strum(serialize = "tls_without_tls_port")]
     Tls,
     /// A PROXY protocol header, which is not accepted here.
     ProxyHeader,
@@ -74,78 +78,9 @@ pub enum RejectReason {
 }
 
 impl RejectReason {
-    /// All variants, in discriminant order.
-    pub const ALL: [Self; 32] = [
-        Self::BareLf,
-        Self::BareCr,
-        Self::ObsFold,
-        Self::SpaceBeforeColon,
-        Self::ControlByte,
-        Self::NonAscii,
-        Self::BadHeaderName,
-        Self::BadRequestLine,
-        Self::BadTarget,
-        Self::FragmentInTarget,
-        Self::BadVersion,
-        Self::BadStatusLine,
-        Self::HeadTooLarge,
-        Self::TooManyHeaders,
-        Self::HeadTimeout,
-        Self::DuplicateHost,
-        Self::MissingHost,
-        Self::BadHost,
-        Self::DuplicateContentLength,
-        Self::BadContentLength,
-        Self::LengthAndChunked,
-        Self::BadTransferEncoding,
-        Self::UnexpectedBody,
-        Self::BadExpect,
-        Self::BadChunk,
-        Self::BadTrailer,
-        Self::TooManyInterim,
-        Self::UnsolicitedUpgrade,
-        Self::UnsolicitedResponse,
-        Self::Tls,
-        Self::ProxyHeader,
-        Self::NotHttp,
-    ];
-
     /// Returns the label used in metrics and audit records.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::BareLf => "bare_lf",
-            Self::BareCr => "bare_cr",
-            Self::ObsFold => "obs_fold",
-            Self::SpaceBeforeColon => "space_before_colon",
-            Self::ControlByte => "control_byte",
-            Self::NonAscii => "non_ascii",
-            Self::BadHeaderName => "bad_header_name",
-            Self::BadRequestLine => "bad_request_line",
-            Self::BadTarget => "bad_target",
-            Self::FragmentInTarget => "fragment_in_target",
-            Self::BadVersion => "bad_version",
-            Self::BadStatusLine => "bad_status_line",
-            Self::HeadTooLarge => "head_too_large",
-            Self::TooManyHeaders => "too_many_headers",
-            Self::HeadTimeout => "head_timeout",
-            Self::DuplicateHost => "duplicate_host",
-            Self::MissingHost => "missing_host",
-            Self::BadHost => "bad_host",
-            Self::DuplicateContentLength => "duplicate_content_length",
-            Self::BadContentLength => "bad_content_length",
-            Self::LengthAndChunked => "length_and_chunked",
-            Self::BadTransferEncoding => "bad_transfer_encoding",
-            Self::UnexpectedBody => "unexpected_body",
-            Self::BadExpect => "bad_expect",
-            Self::BadChunk => "bad_chunk",
-            Self::BadTrailer => "bad_trailer",
-            Self::TooManyInterim => "too_many_interim",
-            Self::UnsolicitedUpgrade => "unsolicited_upgrade",
-            Self::UnsolicitedResponse => "unsolicited_response",
-            Self::Tls => "tls_without_tls_port",
-            Self::ProxyHeader => "proxy_header",
-            Self::NotHttp => "not_http",
-        }
+        self.into()
     }
 
     /// Returns the status code sent to the client.
@@ -172,10 +107,6 @@ impl RejectReason {
             }
         }
     }
-
-    pub(super) fn from_u8(number: u8) -> Option<Self> {
-        Self::ALL.get(usize::from(number.checked_sub(1)?)).copied()
-    }
 }
 
 /// Serializes the complete response to a rejected request, including `Connection: close`.
@@ -188,20 +119,4 @@ pub fn rejection_response(reason: RejectReason) -> Vec<u8> {
         body.len(),
     )
     .into_bytes()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn codes_and_labels_are_unique() {
-        for (index, reason) in RejectReason::ALL.into_iter().enumerate() {
-            assert_eq!(reason as usize, index + 1);
-            assert_eq!(RejectReason::from_u8(reason as u8), Some(reason));
-            assert_eq!(RejectReason::ALL.iter().filter(|other| other.as_str() == reason.as_str()).count(), 1);
-        }
-        assert_eq!(RejectReason::from_u8(0), None);
-        assert_eq!(RejectReason::from_u8(RejectReason::ALL.len() as u8 + 1), None);
-    }
 }
