@@ -7,8 +7,9 @@ use std::process::Command;
 
 use nix::unistd::geteuid;
 use nova_proto::hello::{HelloKind, HelloStatus};
+use nova_testkit::wait_for;
 
-use crate::common::{Guest, TOKEN, eventually};
+use crate::common::{Guest, TOKEN};
 
 #[test]
 fn distinguishes_denied_from_refused() {
@@ -25,9 +26,7 @@ fn distinguishes_denied_from_refused() {
     }
     drop(app);
     // A process forked by another test may briefly hold the listener open.
-    eventually("the stale socket to refuse connections", || {
-        (dial_status() == Some(HelloStatus::Refused)).then_some(())
-    });
+    wait_for("the stale socket to refuse connections", || (dial_status() == Some(HelloStatus::Refused)).then_some(()));
     fs::remove_file(&socket).unwrap();
     let _app = UnixListener::bind(&socket).unwrap();
     assert_eq!(dial_status(), Some(HelloStatus::Ok));

@@ -8,10 +8,11 @@ use std::os::unix::net::{UnixListener, UnixStream};
 
 use nova_proto::hello::HelloKind;
 use nova_relay::config::EgressSocket;
+use nova_testkit::TIMEOUT;
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
-use crate::common::{FIN, Guest, TIMEOUT, TOKEN, data_record, read_exact, read_to_end};
+use crate::common::{FIN, Guest, TOKEN, data_record, read_exact, read_to_end};
 
 /// Creates a guest with a proxy socket and a dependency socket.
 fn guest(framed: bool) -> Guest {

@@ -12,11 +12,13 @@ use std::sync::mpsc;
 
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
+use nova_testkit::programs::stdout_stderr;
+use nova_testkit::{TIMEOUT, free_port};
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tempfile::TempDir;
 
-use crate::common::{Host, TIMEOUT, free_port, read_exact, test_name};
+use crate::common::{Host, read_exact, test_name};
 
 const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
 /// A documentation address (RFC 5737). The test replies to pings on its behalf.
@@ -87,11 +89,6 @@ fn spawn_line_responder(mut host: Host) -> mpsc::Receiver<(Hello, String)> {
         }
     });
     received
-}
-
-fn stdout_stderr(output: &Output) -> (String, String) {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (text(&output.stdout), text(&output.stderr))
 }
 
 #[test]

@@ -12,9 +12,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpgid, setpgid};
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::link::STOP_PORT;
+use nova_testkit::{TIMEOUT, free_port, wait_for};
 use tempfile::TempDir;
 
-use crate::common::{TIMEOUT, TOKEN, eventually, free_port, test_name};
+use crate::common::{TOKEN, test_name};
 
 /// Environment variable that is set when the test binary is re-executed as the guest's app.
 const APP_ENV: &str = "NOVA_TEST_APP";
@@ -234,7 +235,7 @@ fn stops_app_before_relay_on_sigterm() {
     let guest =
         Guest::new("trap 'test -S $DIR/guest_15080 && exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
-    eventually("the app to start", || read_complete(&guest.path("pid")));
+    wait_for("the app to start", || read_complete(&guest.path("pid")));
     kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM).unwrap();
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(7), "{output:?}");
@@ -245,12 +246,12 @@ fn stops_app_before_relay_on_sigterm() {
 fn stop_request_requires_boot_token() {
     let guest = Guest::new("trap 'exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
-    eventually("the app to start", || read_complete(&guest.path("pid")));
+    wait_for("the app to start", || read_complete(&guest.path("pid")));
     let send_hello = |kind, token| {
         let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
         // Retry, because `nova-init` drops a client that stays silent for 2 s, which can happen on
         // a loaded machine.
-        eventually("a status byte", || {
+        wait_for("a status byte", || {
             let mut agent = UnixStream::connect(guest.path(&format!("guest_{STOP_PORT}"))).unwrap();
             agent.set_read_timeout(Some(TIMEOUT)).unwrap();
             let mut status = [0];
@@ -275,5 +276,5 @@ fn kills_orphans_on_exit() {
     );
     assert_eq!(guest.run().status.code(), Some(3));
     let orphan = read_complete(&guest.path("orphan")).unwrap();
-    eventually("the orphan to exit", || (!Path::new(&format!("/proc/{}", orphan.trim())).exists()).then_some(()));
+    wait_for("the orphan to exit", || (!Path::new(&format!("/proc/{}", orphan.trim())).exists()).then_some(()));
 }

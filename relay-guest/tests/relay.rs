@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind};
 use nova_relay::config::IngressTarget;
+use nova_testkit::{TIMEOUT, free_port, wait_for};
 
-use crate::common::{FIN, Guest, RST, TIMEOUT, TOKEN, data_record, eventually, free_port, read_exact, read_to_end};
+use crate::common::{FIN, Guest, RST, TOKEN, data_record, read_exact, read_to_end};
 
 fn reset_on_close(stream: &TcpStream) {
     socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO)).unwrap();
@@ -291,7 +292,7 @@ fn queues_egress_without_starving_ingress() {
         relayed.push(host.accept().1);
     }
     apps.iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
-    eventually("only the last 150 connections to remain open", || {
+    wait_for("only the last 150 connections to remain open", || {
         apps.retain(|stream| stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
         (apps.len() == 150).then_some(())
     });
@@ -329,7 +330,7 @@ fn deprioritizes_dead_instance() {
     guest.start();
     let (_presence, _open) = second.accept_bytes(HEADER_LEN);
     second.listener().set_nonblocking(true).unwrap();
-    eventually("a connection to reach the live instance", || {
+    wait_for("a connection to reach the live instance", || {
         // The reset may arrive before `connect` returns.
         let _app = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port));
         let deadline = Instant::now() + Duration::from_millis(100);

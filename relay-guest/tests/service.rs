@@ -4,17 +4,17 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_proto::push::{MAX_CONFIG_LEN, PushResponse, RESPONSE_HEADER_LEN, encode_header};
 use nova_relay::init::config::GuestConfig;
+use nova_testkit::programs::write_script;
+use nova_testkit::{TIMEOUT, free_port, wait_for, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-
-use crate::common::{TIMEOUT, eventually, free_port};
 
 struct Service {
     dir: TempDir,
@@ -33,7 +33,7 @@ impl Service {
             .spawn()
             .expect("failed to run unshare");
         let service = Self { dir, init: Some(init) };
-        eventually("the push socket to accept connections", || UnixStream::connect(service.path("push")).ok());
+        wait_for("the push socket to accept connections", || UnixStream::connect(service.path("push")).ok());
         service
     }
 
@@ -163,7 +163,7 @@ fn rejects_oversized_config_by_header() {
 fn exits_when_relay_dies() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
-    let relay = eventually("the relay to start", || service.relay_pid());
+    let relay = wait_for("the relay to start", || service.relay_pid());
     kill(Pid::from_raw(relay.cast_signed()), Signal::SIGKILL).unwrap();
     let output = service.wait();
     assert_eq!(output.status.code(), Some(70), "{output:?}");
@@ -175,7 +175,7 @@ fn exits_when_relay_dies() {
 fn stops_relay_and_exits_on_sigterm() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
-    let relay = eventually("the relay to start", || service.relay_pid());
+    let relay = wait_for("the relay to start", || service.relay_pid());
     kill(Pid::from_raw(service.pid().cast_signed()), Signal::SIGTERM).unwrap();
     let output = service.wait();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -187,10 +187,7 @@ fn stops_relay_and_exits_on_sigterm() {
 fn exits_on_relay_ready_timeout() {
     let service = Service::start();
     let slow_relay = service.path("slow");
-    // Write the script from a child process. A write descriptor in this process could leak into a
-    // concurrent fork and cause `ETXTBSY`.
-    let write = "printf '#!/bin/sh\\nexec sleep 1000\\n' > \"$0\" && chmod 755 \"$0\"";
-    assert!(Command::new("sh").args(["-c", write]).arg(&slow_relay).status().unwrap().success());
+    write_script(&slow_relay, "#!/bin/sh\nexec sleep 1000\n");
     let mut config = service.config();
     config["relay"] = json!(slow_relay);
     config["ready_timeout_s"] = json!(1);
@@ -201,7 +198,7 @@ fn exits_on_relay_ready_timeout() {
 
 #[test]
 fn documented_kata_config_is_service() {
-    let document = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs").join("kata.md");
+    let document = workspace_root().join("docs/kata.md");
     let text = fs::read_to_string(&document).unwrap();
     let example = text.split("```json\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let config = GuestConfig::parse(example.as_bytes(), &document).unwrap();
@@ -213,7 +210,7 @@ fn documented_kata_config_is_service() {
 fn does_not_leak_boot_token() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), PushResponse::Ready);
-    let relay = eventually("the relay to start", || service.relay_pid());
+    let relay = wait_for("the relay to start", || service.relay_pid());
     for pid in [service.pid(), relay] {
         for file in ["cmdline", "environ"] {
             // The relay's environment may be unreadable even for this process.

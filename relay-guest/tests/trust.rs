@@ -12,9 +12,10 @@ use std::sync::mpsc::channel;
 
 use nova_proto::hello::{HEADER_LEN, HelloKind, parse_header};
 use nova_proto::trust::encode;
+use nova_testkit::{free_port, wait_for};
 use tempfile::TempDir;
 
-use crate::common::{data_record, eventually, free_port};
+use crate::common::data_record;
 
 const CA: &str = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
 const OTHER_CA: &str = "-----BEGIN CERTIFICATE-----\nBAUG\n-----END CERTIFICATE-----\n";
@@ -194,7 +195,7 @@ fn fetches_ca_from_each_instance() {
     guest.serve_ca(15002, OTHER_CA);
     // Retry, because the guest waits only briefly for the second instance, which may be slow on a
     // loaded machine.
-    eventually("both CAs to be installed at startup", || {
+    wait_for("both CAs to be installed at startup", || {
         let output = guest.run();
         assert_eq!(output.status.code(), Some(42), "{output:?}");
         let stdout = String::from_utf8_lossy(&output.stdout);
@@ -223,7 +224,7 @@ fn installs_and_acks_ca_update() {
         // The guest may have timed out and reconnected.
         let Some(first) = connection.read_ack() else { return };
         assert!(!acknowledged.swap(true, Ordering::Relaxed), "the guest should keep its connection");
-        eventually("the app to start", || started.exists().then_some(()));
+        wait_for("the app to start", || started.exists().then_some(()));
         connection.send_pem(&format!("{CA}{OTHER_CA}"));
         let _ = tx.send((first, connection.read_ack()));
         // Hold the connection until the guest exits. Otherwise it reconnects and reinstalls only the first CA.
@@ -247,7 +248,7 @@ fn replaces_ca_after_supervisor_restart() {
         1 => {
             connection.send_pem(CA);
             connection.read_ack();
-            eventually("the app to start", || started.exists().then_some(()));
+            wait_for("the app to start", || started.exists().then_some(()));
         }
         // The supervisor is still restarting.
         2 | 3 => {}
@@ -298,7 +299,7 @@ fn updates_system_bundle_only_in_guest() {
     guest.serve_trust(15001, move |_, connection| {
         connection.send_pem(CA);
         connection.read_ack();
-        eventually("the app to start", || started.exists().then_some(()));
+        wait_for("the app to start", || started.exists().then_some(()));
         connection.send_pem(OTHER_CA);
         while connection.read_ack().is_some() {}
     });

@@ -1,28 +1,22 @@
 //! End-to-end test of the `minimal` example daemon, which exercises the crate's public API.
 
-#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nova_testkit::programs::combined_output;
+use nova_testkit::{profile_dir, wait_until};
 
 const CONFIG: &str = "[words]\nfile = \"words\"\n[audit]\nfile = \"log\"\n[admin]\nsocket = \"sock\"\n";
 
 fn minimal(args: &[&str]) -> Command {
-    // Cargo builds examples into a sibling of the test binary's directory.
-    let test_binary = std::env::current_exe().unwrap();
-    let program: PathBuf = test_binary.parent().and_then(Path::parent).unwrap().join("examples/minimal");
-    let mut command = Command::new(program);
+    let mut command = Command::new(profile_dir().join("examples/minimal"));
     command.args(args);
     command
-}
-
-fn combined_output(output: &Output) -> String {
-    String::from_utf8_lossy(&[output.stdout.as_slice(), &output.stderr].concat()).into_owned()
 }
 
 #[test]
@@ -51,12 +45,4 @@ fn runs_minimal_example_end_to_end() {
     assert!(daemon.wait().unwrap().success());
     let log = fs::read_to_string(path_of("log")).unwrap();
     assert!(log.contains("{\"allowed\":false,\"word\":\"goodbye\"}\n") && !Path::new(&socket).exists(), "{log}");
-}
-
-fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }

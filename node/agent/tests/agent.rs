@@ -11,8 +11,9 @@ use nova_agent::history::Step;
 use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
+use nova_testkit::wait_for;
 
-use crate::common::{Agent, MockSupervisor, placement, until};
+use crate::common::{Agent, MockSupervisor, placement};
 
 fn steps(status: &NodeStatus, pod: &str) -> Vec<Step> {
     status.history.iter().filter(|event| event.pod_uid == pod).map(|event| event.step).collect()
@@ -26,7 +27,7 @@ fn phase(status: &NodeStatus, pod: &str) -> Option<PodPhase> {
 fn reports_all_errors_at_startup() {
     let invalid = placement("a", "10.64.3.21", "").replace("tenant: t", "tenant: T").replace("port: 443", "port: 0");
     let mut agent = Agent::start(&invalid, &[]);
-    let exit_status = until("the agent to exit", || agent.child.try_wait().unwrap());
+    let exit_status = wait_for("the agent to exit", || agent.child.try_wait().unwrap());
     let mut text = String::new();
     agent.child.stderr.take().unwrap().read_to_string(&mut text).unwrap();
     assert!(!exit_status.success());
@@ -231,13 +232,13 @@ async fn cleans_up_on_stop_and_sigterm() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
     agent.eventually("pod a to be pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
     agent.admin_request(&AdminRequest::Stop).unwrap();
-    assert!(until("the agent to exit", || agent.child.try_wait().unwrap()).success());
+    assert!(wait_for("the agent to exit", || agent.child.try_wait().unwrap()).success());
     assert!(!agent.path("control.sock").exists() && !agent.path("run/novalet.sock").exists());
 
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
     agent.eventually("pod a to be pending", |status| phase(status, "a") == Some(PodPhase::Pending)).await;
     signal(&agent, nix::sys::signal::Signal::SIGTERM);
-    assert!(until("the agent to exit", || agent.child.try_wait().unwrap()).success());
+    assert!(wait_for("the agent to exit", || agent.child.try_wait().unwrap()).success());
     assert!(!agent.path("control.sock").exists() && !agent.path("guests/a").exists());
 }
 
@@ -266,7 +267,7 @@ fn creates_traversable_parent_dirs() {
     command.arg("--guest-root").arg(path("run/nova/guests")).arg("--control-socket").arg(path("run/nova/novalet.sock"));
     let child = command.arg("--run-dir").arg(path("agent")).stdin(std::process::Stdio::null()).spawn().unwrap();
     let agent = Agent { dir, child };
-    until("the control socket to appear", || agent.path("run/nova/novalet.sock").exists().then_some(()));
+    wait_for("the control socket to appear", || agent.path("run/nova/novalet.sock").exists().then_some(()));
     for parent in ["run", "run/nova"] {
         let mode = std::fs::metadata(agent.path(parent)).unwrap().mode();
         assert_eq!(mode & 0o777, 0o755, "{parent}");

@@ -2,7 +2,6 @@
 #![allow(unreachable_pub, reason = "module shared by several test binaries")]
 
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -15,33 +14,9 @@ use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
 use nova_proto::control::{Endpoint, EndpointStatus, EndpointUpdate, Hello, Phase, SupervisorAck};
+use nova_testkit::{TIMEOUT, wait_for};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-
-/// Upper bound for every wait.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Polls until `probe` returns a value. Panics after [`TEST_TIMEOUT`].
-pub fn until<T>(name: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    loop {
-        if let Some(value) = probe() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {name}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
-/// Writes an executable from a child process. A write descriptor in this process could leak into
-/// another test's fork and make `execve` fail with `ETXTBSY`.
-pub fn write_program(path: &Path, text: &str) {
-    let mut writer = Command::new("sh");
-    writer.args(["-c", "cat >\"$0\" && chmod 755 \"$0\""]).arg(path).stdin(Stdio::piped());
-    let mut writer = writer.spawn().unwrap();
-    writer.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-    assert!(writer.wait().unwrap().success(), "{}", path.display());
-}
 
 /// Renders one entry of the placements file, followed by the `extra` lines.
 pub fn placement(pod: &str, ip: &str, extra: &str) -> String {
@@ -116,7 +91,7 @@ impl Agent {
     }
 
     pub fn admin_request(&self, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
-        until("the admin socket", || match send_request(&self.path("run"), request) {
+        wait_for("the admin socket", || match send_request(&self.path("run"), request) {
             Err(ClientError::NotRunning { .. }) => None,
             result => Some(result),
         })
@@ -129,7 +104,7 @@ impl Agent {
     /// Like [`Self::until`], but async, so that a mock supervisor on the same runtime keeps
     /// running.
     pub async fn eventually(&self, name: &str, predicate: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
-        let deadline = Instant::now() + TEST_TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status();
             if predicate(&status) {
@@ -142,7 +117,7 @@ impl Agent {
 
     /// Polls the status until it satisfies `predicate`.
     pub fn until(&self, name: &str, predicate: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
-        let deadline = Instant::now() + TEST_TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status();
             if predicate(&status) {
@@ -191,7 +166,7 @@ impl MockSupervisor {
     }
 
     pub async fn connect_with(socket: &Path, first: Kind) -> Result<Self, tonic::Status> {
-        let deadline = Instant::now() + TEST_TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         let channel = loop {
             let endpoint = tonic::transport::Endpoint::try_from(format!("unix://{}", socket.display())).unwrap();
             match endpoint.connect().await {
@@ -207,7 +182,7 @@ impl MockSupervisor {
     }
 
     pub async fn try_next(&mut self) -> Result<EndpointUpdate, tonic::Status> {
-        let update = tokio::time::timeout(TEST_TIMEOUT, self.updates.message()).await.unwrap();
+        let update = tokio::time::timeout(TIMEOUT, self.updates.message()).await.unwrap();
         update.map(|update| update.unwrap())
     }
 

@@ -1,7 +1,7 @@
 //! Tests for `conform`: the node agent passes every rule, and deliberately broken agents are
 //! detected.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::conform::{self, ConformOptions, Outcome, Rule, Scenario};
@@ -10,6 +10,7 @@ use nova_proto::control::endpoint::Backend;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_control_server::{SupervisorControl, SupervisorControlServer};
 use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, HybridVsock, Snapshot, State, SupervisorAck};
+use nova_testkit::programs::KillOnDrop;
 use serde_json::Value;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
@@ -17,16 +18,6 @@ use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::common::{Agent, placement};
-
-/// A child process that is killed on drop.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn is_running(status: &NodeStatus, pod: &str, generation: u64) -> bool {
     status.pods.iter().any(|entry| {

@@ -14,13 +14,14 @@ use nova_proto::node::node_report::Kind;
 use nova_proto::node::{
     Assignments, ContainerSpec, Node, NodeReport, PodAssignment, PodKey, PodState, PodStatus, Port, Snapshot,
 };
+use nova_testkit::TIMEOUT;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::common::{Agent, MockSupervisor, TEST_TIMEOUT};
+use crate::common::{Agent, MockSupervisor};
 
 type Updates = mpsc::Receiver<Result<Assignments, Status>>;
 
@@ -114,7 +115,7 @@ impl FakeController {
                 }
             }
         };
-        timeout(TEST_TIMEOUT, found).await.unwrap_or_else(|_| panic!("timed out waiting for {name}"))
+        timeout(TIMEOUT, found).await.unwrap_or_else(|_| panic!("timed out waiting for {name}"))
     }
 
     async fn wait_for_node(&mut self, can_run: bool) -> Node {

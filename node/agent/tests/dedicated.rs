@@ -17,6 +17,7 @@ use nova_proto::delegated_identity::{
     FetchJwtsviDsRequest, Selector, SubscribeToJwtBundlesRequest, SubscribeToX509BundlesRequest,
     SubscribeToX509sviDsRequest,
 };
+use nova_testkit::{TIMEOUT, wait_for};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -24,7 +25,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::common::{Agent, MockSupervisor, TEST_TIMEOUT, placement, until};
+use crate::common::{Agent, MockSupervisor, placement};
 use crate::spire::FakeSpireAgent;
 
 /// A delegation server for the dedicated supervisor of `service-a`.
@@ -85,7 +86,7 @@ async fn send_vault_request(socket: &Path, method: &str, path: &str) -> (String,
     let request = format!("{method} {path} HTTP/1.1\r\nHost: vault\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
-    timeout(TEST_TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().to_owned();
     (status, serde_json::from_str(body).unwrap())
@@ -116,7 +117,7 @@ fn svid_request(selectors: Vec<Selector>) -> SubscribeToX509sviDsRequest {
 }
 
 async fn next_message<T>(stream: &mut Streaming<T>) -> Result<Option<T>, Status> {
-    timeout(TEST_TIMEOUT, stream.message()).await.unwrap()
+    timeout(TIMEOUT, stream.message()).await.unwrap()
 }
 
 fn own_selectors() -> Vec<Selector> {
@@ -195,7 +196,7 @@ async fn disconnects_other_users() {
     // The server may close the connection before reading anything.
     let _ = stream.write_all(request.as_bytes()).await;
     let mut response = Vec::new();
-    let _ = timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.unwrap();
+    let _ = timeout(TIMEOUT, stream.read_to_end(&mut response)).await.unwrap();
     assert_eq!(response, b"");
     let connection = DelegatedIdentityClient::connect(format!("unix://{}", fixture.socket().display())).await;
     if let Ok(mut client) = connection {
@@ -272,7 +273,7 @@ async fn wipes_served_credential_from_memory() {
     // Positive control: the scan must find the socket path.
     let pid = agent.child.id();
     assert!(memory_contains(pid, socket.display().to_string().as_bytes()));
-    until("credential is wiped", || (!memory_contains(pid, secret.as_bytes())).then_some(()));
+    wait_for("credential is wiped", || (!memory_contains(pid, secret.as_bytes())).then_some(()));
 }
 
 #[tokio::test]

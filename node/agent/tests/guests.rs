@@ -11,8 +11,10 @@ use nova_agent::history::Step;
 use nova_agent::launch::Launch;
 use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::Phase;
+use nova_testkit::programs::write_script;
+use nova_testkit::wait_for;
 
-use crate::common::{Agent, MockSupervisor, placement, until, write_program};
+use crate::common::{Agent, MockSupervisor, placement};
 use crate::test_node::TestNode;
 
 /// Wrapper command that runs the agent as root in a new user namespace, as the demo does.
@@ -63,7 +65,7 @@ fn stops_app_gracefully() {
     let mut node = TestNode::start(&[("a", 21, &app)], &[]);
     let log = node.agent.path("run/pods/a/guest.log");
     let read_log = || fs::read_to_string(&log).unwrap_or_default();
-    until("app has started", || read_log().contains("begun").then_some(()));
+    wait_for("app has started", || read_log().contains("begun").then_some(()));
     node.agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).unwrap();
     assert!(read_log().contains("finished"), "{}", read_log());
     node.stop();
@@ -96,7 +98,7 @@ fn start_agent(script: &str) -> Agent {
     let bin = dir.path().join("bin");
     fs::create_dir(&bin).unwrap();
     for program in ["nova-init", "nova-relay"] {
-        write_program(&bin.join(program), script);
+        write_script(&bin.join(program), script);
     }
     let bin = bin.display().to_string();
     Agent::start_with(
@@ -129,10 +131,12 @@ fn sigkill_leaves_no_processes() {
     let agent = start_agent(FORKING_INIT);
     agent.until("pod is pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending));
     let dir = agent.dir.path().to_path_buf();
-    until("guest, its children, muxer and launcher are running", || (marked_processes(&dir).len() >= 7).then_some(()));
+    wait_for("guest, its children, muxer and launcher are running", || {
+        (marked_processes(&dir).len() >= 7).then_some(())
+    });
     kill(Pid::from_raw(i32::try_from(agent.child.id()).unwrap()), Signal::SIGKILL).unwrap();
     // The unreaped agent remains as a zombie, but its environment is empty.
-    until("all processes have exited", || marked_processes(&dir).is_empty().then_some(()));
+    wait_for("all processes have exited", || marked_processes(&dir).is_empty().then_some(()));
 }
 
 #[test]
@@ -141,7 +145,7 @@ fn sigterm_stops_guests_before_exit() {
     let mut agent = start_agent(FORKING_INIT);
     agent.until("pod is pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending));
     kill(Pid::from_raw(i32::try_from(agent.child.id()).unwrap()), Signal::SIGTERM).unwrap();
-    assert!(until("agent exits", || agent.child.try_wait().unwrap()).success());
+    assert!(wait_for("agent exits", || agent.child.try_wait().unwrap()).success());
     assert_eq!(marked_processes(agent.dir.path()), Vec::<i32>::new());
     assert!(!agent.path("guests/a").exists());
     assert!(!agent.path("run/pods/a/guest.json").exists(), "boot token should be removed");
@@ -171,14 +175,14 @@ fn isolates_guest_network_and_filesystem() {
     let root = dir.path().display().to_string();
     let script = script.replace("@ROOT@", &format!("{root}/guests")).replace("@RUN@", &format!("{root}/run"));
     for program in ["nova-init", "nova-relay"] {
-        write_program(&bin.join(program), &script);
+        write_script(&bin.join(program), &script);
     }
     let bin = bin.display().to_string();
     let args = ["--guests", "process", "--guest-bin-dir", bin.as_str()];
     let agent = Agent::start_with(dir, &ROOTLESS, &placement("a", "10.64.3.21", ""), &args);
     let log = agent.path("run/pods/a/guest.log");
     let text =
-        until("guest script has finished", || fs::read_to_string(&log).ok().filter(|text| text.contains("done")));
+        wait_for("guest script has finished", || fs::read_to_string(&log).ok().filter(|text| text.contains("done")));
     assert!(!text.contains("eth0") && text.contains("lo:"), "{text}");
     assert!(text.contains("written\n1\n") && text.contains("read-only"), "{text}");
     assert!(!text.contains("novalet.sock") && !text.contains("base.cpio") && !text.contains("No such file"), "{text}");
@@ -195,7 +199,7 @@ fn hardens_app_socket_dir() {
     );
     let log = agent.path("run/pods/a/guest.log");
     let text =
-        until("guest script has finished", || fs::read_to_string(&log).ok().filter(|text| text.contains("done")));
+        wait_for("guest script has finished", || fs::read_to_string(&log).ok().filter(|text| text.contains("done")));
     for expected in ["nosymfollow", "nosuid", "nodev", "noexec", "nr_inodes=64", "mode 2770"] {
         assert!(text.contains(expected), "{expected}: {text}");
     }

@@ -4,11 +4,8 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::path::Path;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::failure::FailureReason;
@@ -17,6 +14,8 @@ use nova_agent::mux::Mux;
 use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
+use nova_testkit::programs::WaitingInit;
+use nova_testkit::workspace_binary;
 use serde_json::json;
 
 use crate::common::{Agent, MockSupervisor, placement};
@@ -39,31 +38,6 @@ fn spawn_fake_shim(dir: &Path, muxer: &Path) {
     });
 }
 
-/// A guest whose `nova-init` waits for its configuration. Dropping it stops the init and its relay.
-struct Guest(Child);
-
-impl Guest {
-    fn start(dir: &Path) -> Self {
-        let inbox = format!("unix:{}", dir.join("guest_15079").display());
-        let mut init = Command::new("unshare");
-        init.arg("-Urn").arg(bin_dir().join("nova-init")).args(["--config", &inbox]);
-        Self(init.spawn().unwrap())
-    }
-}
-
-impl Drop for Guest {
-    fn drop(&mut self) {
-        let _ = kill(Pid::from_raw(i32::try_from(self.0.id()).unwrap()), Signal::SIGTERM);
-        let _ = self.0.wait();
-    }
-}
-
-/// Returns Cargo's output directory for the current profile.
-fn bin_dir() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.parent().and_then(Path::parent).unwrap().to_owned()
-}
-
 #[tokio::test]
 #[ignore = "userns: needs user namespaces"]
 async fn starts_containers_only_in_fresh_guest() {
@@ -77,7 +51,7 @@ async fn starts_containers_only_in_fresh_guest() {
         spawn_fake_shim(&path(sandbox), &path("vm/clh.sock"));
     }
     let settings = json!({
-        "link": {"unix": {"dir": path("guest")}}, "relay": bin_dir().join("nova-relay"), "relay_uid": null,
+        "link": {"unix": {"dir": path("guest")}}, "relay": workspace_binary("nova-relay"), "relay_uid": null,
         "ready_timeout_s": 60,
     });
     fs::write(path("settings.json"), settings.to_string()).unwrap();
@@ -89,7 +63,7 @@ async fn starts_containers_only_in_fresh_guest() {
     let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     assert!(matches!(supervisor.next().await.op, Some(Op::Snapshot(snapshot)) if snapshot.endpoints.is_empty()));
 
-    let _guest = Guest::start(&path("guest"));
+    let _guest = WaitingInit::start(&path("guest/guest_15079"));
     let mux = Mux { socket: path("vm/clh.sock"), guest: path("guest"), host_ports: vec![15001] };
     tokio::spawn(mux.run());
     let attach_sandbox = |sandbox: &str| {

@@ -9,8 +9,10 @@ use nova_agent::history::{Event, Step};
 use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, Phase, State};
+use nova_testkit::programs::write_script;
+use nova_testkit::wait_for;
 
-use crate::common::{Agent, MockSupervisor, leftover_pids, placement, until, write_program};
+use crate::common::{Agent, MockSupervisor, leftover_pids, placement};
 use crate::test_node::TestNode;
 
 /// Wrapper command that runs the agent as root in a new user namespace, as the demo does.
@@ -68,7 +70,7 @@ fn supervisor_dies_with_agent_without_keep() {
     let mut node = TestNode::start(&[("a", 21, "")], &[]);
     node.wait_until_running();
     node.agent.kill();
-    until("all processes have exited", || leftover_pids(node.agent.dir.path()).is_empty().then_some(()));
+    wait_for("all processes have exited", || leftover_pids(node.agent.dir.path()).is_empty().then_some(()));
 }
 
 #[test]
@@ -106,7 +108,7 @@ fn toggling_keep_restarts_all_processes() {
         node.set_keep(keep);
         node.restart_agent();
         node.wait_until_running();
-        until("previous processes have exited", || before.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
+        wait_for("previous processes have exited", || before.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
         node.connect(21).echo("still serving");
     }
     node.stop();
@@ -197,7 +199,7 @@ fn never_reuses_generation() {
     agent.respawn(&[], &["--keep"]);
     assert_eq!(generation(&agent), 2, "guest should not be adopted");
     agent.admin_request(&AdminRequest::Stop).unwrap();
-    until("agent exits", || agent.child.try_wait().unwrap());
+    wait_for("agent exits", || agent.child.try_wait().unwrap());
     agent.respawn(&[], &[]);
     assert_eq!(generation(&agent), 3);
 }
@@ -219,7 +221,7 @@ fn start_with_guests() -> (Agent, Vec<String>) {
     let bin = dir.path().join("bin");
     fs::create_dir(&bin).unwrap();
     for program in ["nova-init", "nova-relay"] {
-        write_program(&bin.join(program), "#!/bin/sh\nsleep 1000\n");
+        write_script(&bin.join(program), "#!/bin/sh\nsleep 1000\n");
     }
     let args = ["--keep", "--guests", "process", "--guest-bin-dir"].map(String::from);
     let args = [&args[..], &[bin.display().to_string()]].concat();
@@ -238,7 +240,7 @@ fn reconciles_dead_and_removed_guests() {
     let [a, b] = [0, 1].map(|pod: usize| before.pods[pod].status.pids.clone());
     agent.kill();
     kill(Pid::from_raw(i32::try_from(a[0].1).unwrap()), Signal::SIGKILL).unwrap();
-    until("guest a has exited", || (!is_alive(a[0].1)).then_some(()));
+    wait_for("guest a has exited", || (!is_alive(a[0].1)).then_some(()));
     agent.respawn(&ROOTLESS, &arg_refs);
     let after = agent.until("both are pending again", |status| status.pods.len() == 2 && all_pending(status));
     assert_eq!((after.pods[0].status.generation, after.pods[1].status.generation), (2, 1));
@@ -250,9 +252,9 @@ fn reconciles_dead_and_removed_guests() {
     agent.write_placements(&placement("a", "10.64.3.21", ""));
     agent.respawn(&ROOTLESS, &arg_refs);
     agent.until("only pod a remains", |status| status.pods.len() == 1 && all_pending(status));
-    until("guest b has exited", || b.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
+    wait_for("guest b has exited", || b.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
     agent.admin_request(&AdminRequest::Stop).unwrap();
-    until("agent exits", || agent.child.try_wait().unwrap());
+    wait_for("agent exits", || agent.child.try_wait().unwrap());
     assert_eq!(leftover_pids(agent.dir.path()), Vec::<i32>::new());
 }
 

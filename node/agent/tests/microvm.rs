@@ -7,8 +7,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_agent::pods::Phase;
 use nova_proto::link::{GUEST_PORT, hybrid_connect};
+use nova_testkit::{TIMEOUT, wait_for};
 
-use crate::common::{Agent, TEST_TIMEOUT, placement, until};
+use crate::common::{Agent, placement};
 
 #[test]
 #[ignore = "microvm: needs root and QEMU"]
@@ -63,8 +64,8 @@ fn qemu_pid(agent: &Agent) -> Pid {
 }
 
 fn assert_first_connection_succeeds(agent: &Agent) {
-    let mut stream = until("the hybrid socket exists", || UnixStream::connect(agent.path("guests/a/v.sock")).ok());
-    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    let mut stream = wait_for("the hybrid socket exists", || UnixStream::connect(agent.path("guests/a/v.sock")).ok());
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(hybrid_connect(GUEST_PORT).as_bytes()).expect("the socket appeared before the guest was ready");
     let mut response = String::new();
     BufReader::new(stream).read_line(&mut response).expect("the socket appeared before the guest was ready");

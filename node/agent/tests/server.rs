@@ -7,6 +7,7 @@ use nova_agent::{server, sockets};
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::{Applied, Endpoint, Hello, Phase};
+use nova_testkit::TIMEOUT;
 
 use crate::common::MockSupervisor;
 
@@ -106,7 +107,7 @@ async fn new_session_replaces_slot_and_its_acks() {
             changes.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(crate::common::TEST_TIMEOUT, applied).await.unwrap();
+    tokio::time::timeout(TIMEOUT, applied).await.unwrap();
     assert!(fixture.table.any_reached("p", 1, &[Phase::Healthy]));
     let mut second = MockSupervisor::connect(&fixture.socket(), 0).await;
     assert!(matches!(second.next().await.op, Some(Op::Snapshot(_))));

@@ -7,15 +7,14 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::pods::Phase;
-use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
-use nova_policy::compile::{CompileOptions, SourceText};
-use nova_policy::publish::{PublishOptions, publish};
+use nova_testkit::bundles::Signer;
+use nova_testkit::{profile_dir, wait_for};
 
-use crate::common::{Agent, leftover_pids, until};
+use crate::common::{Agent, leftover_pids};
 
 /// Wrapper command that runs the agent as root in a new user namespace. The network namespace is
 /// shared so that tests can connect.
@@ -64,7 +63,7 @@ impl TestNode {
         let dir = temp_dir.path().display().to_string();
         fs::write(temp_dir.path().join("supervisor.toml"), supervisor_config(&dir, routes)).unwrap();
         publish_rules(temp_dir.path(), pods, &placements);
-        let bin_dir = bin_dir();
+        let bin_dir = profile_dir();
         let mut options =
             vec!["--guests".into(), "process".into(), "--guest-bin-dir".into(), bin_dir.display().to_string()];
         options.extend(["--supervisor-program".into(), bin_dir.join("nova-supervisor").display().to_string()]);
@@ -132,7 +131,7 @@ impl TestNode {
     /// Stops the node through the admin socket and asserts that no process remains.
     pub fn stop(&mut self) {
         self.agent.admin_request(&AdminRequest::Stop).unwrap();
-        assert!(until("agent exits", || self.agent.child.try_wait().unwrap()).success());
+        assert!(wait_for("agent exits", || self.agent.child.try_wait().unwrap()).success());
         assert_eq!(leftover_pids(self.agent.dir.path()), Vec::<i32>::new());
     }
 }
@@ -187,27 +186,9 @@ fn publish_rules(dir: &Path, pods: &[(&str, u8, &str)], placements: &str) {
         format!("  - {{id: to-{pod}, tenant: t, from: {{cidr: 127.0.0.1/32}}, to: {{workload: {pod}, port: raw}}}}\n")
     });
     let rules = format!("rules:\n{}", rules.collect::<String>());
-    let workloads = format!("endpoints:\n{placements}");
-    let pair = KeyPair::es256().unwrap();
-    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let bundle = publish(
-        SourceText { file: "rules.yaml", text: &rules },
-        SourceText { file: "placements.yaml", text: &workloads },
-        &CompileOptions { node: "node-1".to_owned(), lab: true },
-        &|name| Err(std::io::Error::other(name.to_owned())),
-        &PublishOptions { key: &key, key_id: "test", serial: 1, now, expires_in: 3600 },
-    );
-    fs::write(dir.join("bundle.tar.gz"), bundle.unwrap()).unwrap();
-    let mut keys = VerifyKeys::default();
-    keys.insert("test", pair.algorithm, &pair.public_pem);
-    fs::write(dir.join("keys.json"), keys.to_json()).unwrap();
-}
-
-/// Returns Cargo's output directory for the current profile.
-fn bin_dir() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.parent().and_then(Path::parent).unwrap().to_owned()
+    let signer = Signer::new("test");
+    fs::write(dir.join("bundle.tar.gz"), signer.bundle(1, &rules, &format!("endpoints:\n{placements}"))).unwrap();
+    fs::write(dir.join("keys.json"), signer.public.to_json()).unwrap();
 }
 
 fn wrapper() -> &'static [&'static str] {

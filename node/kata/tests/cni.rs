@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use nova_testkit::programs::write_script;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -28,14 +29,7 @@ impl FakeRuntime {
     fn new(ipam_result: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("result"), ipam_result).unwrap();
-        // Write the script from a child process. Executing a file that this process has open for
-        // writing fails with `ETXTBSY`.
-        let mut write = Command::new("sh");
-        write
-            .args(["-c", "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\""])
-            .arg(dir.path().join("fake-ipam"))
-            .arg(FAKE_IPAM);
-        assert!(write.status().unwrap().success());
+        write_script(&dir.path().join("fake-ipam"), FAKE_IPAM);
         Self { dir }
     }
 

@@ -5,6 +5,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use nova_testkit::programs::write_script;
+use nova_testkit::workspace_root;
 use serde_json::Value;
 
 /// A fake IPAM plugin that always returns the same address.
@@ -13,7 +15,7 @@ echo '{"ips": [{"address": "10.64.3.2/26"}]}'
 "#;
 
 fn deploy_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kata")
+    workspace_root().join("deploy/kata")
 }
 
 #[test]
@@ -29,11 +31,7 @@ fn plugin_accepts_shipped_conflist() {
     network["cniVersion"] = list["cniVersion"].clone();
     let dir = tempfile::tempdir().unwrap();
     let ipam = dir.path().join(plugins[0]["ipam"]["type"].as_str().unwrap());
-    // Write the script from a child process. Executing a file that this process has open for
-    // writing fails with `ETXTBSY`.
-    let mut write = Command::new("sh");
-    write.args(["-c", "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\""]).arg(&ipam).arg(FAKE_IPAM);
-    assert!(write.status().unwrap().success());
+    write_script(&ipam, FAKE_IPAM);
     fs::write(dir.path().join("network"), network.to_string()).unwrap();
     let added = Command::new(env!("CARGO_BIN_EXE_nova-cni"))
         .envs([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", "pod1"), ("CNI_NETNS", "/x"), ("CNI_IFNAME", "eth0")])

@@ -3,13 +3,14 @@
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::path::Path;
 use std::time::Duration;
 
 use nova_kata::push::{PushOutcome, UntrustedGuestError, push};
 use nova_kata::shim::GuestLocation;
 use nova_proto::push::{HEADER_LEN, PushResponse, parse_header};
+use nova_testkit::programs::WaitingInit;
+use nova_testkit::workspace_binary;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -88,17 +89,14 @@ async fn reports_unreachable_guest() {
 
 /// A guest whose `nova-init` waits for its configuration. Stopped on drop.
 struct Guest {
-    init: Child,
+    _init: WaitingInit,
     dir: TempDir,
 }
 
 impl Guest {
-    fn start(bin_dir: &Path) -> Self {
+    fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let inbox = format!("unix:{}", dir.path().join("inbox").display());
-        let mut init = Command::new("unshare");
-        init.arg("-Urn").arg(bin_dir.join("nova-init")).args(["--config", &inbox]);
-        Self { init: init.spawn().unwrap(), dir }
+        Self { _init: WaitingInit::start(&dir.path().join("inbox")), dir }
     }
 
     /// Spawns a muxer for this guest. Connections are closed until the guest listens.
@@ -120,33 +118,15 @@ impl Guest {
     }
 }
 
-impl Drop for Guest {
-    fn drop(&mut self) {
-        // On SIGTERM, `nova-init` also stops its relay.
-        let _ = Command::new("sh").args(["-c", "kill $0"]).arg(self.init.id().to_string()).status();
-        let _ = self.init.wait();
-    }
-}
-
-/// Returns the directory of `nova-init` and `nova-relay`, which `cargo test --workspace` builds
-/// next to `nova-cni`.
-fn find_bin_dir() -> PathBuf {
-    let dir = Path::new(env!("CARGO_BIN_EXE_nova-cni")).parent().unwrap().to_owned();
-    let exists = ["nova-init", "nova-relay"].iter().all(|program| dir.join(program).exists());
-    assert!(exists, "nova-init or nova-relay is missing: run `cargo test --workspace`");
-    dir
-}
-
 #[tokio::test]
 #[ignore = "userns: needs user namespaces"]
 async fn real_guest_accepts_only_first_push() {
-    let bin_dir = find_bin_dir();
-    let guest = Guest::start(&bin_dir);
+    let guest = Guest::start();
     let location = guest.location();
     let config = json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
         "link": {"unix": {"dir": guest.dir.path()}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
-        "proxy_port": 3128, "ingress": [{"tcp": 8080}], "relay": bin_dir.join("nova-relay"), "ready_timeout_s": 60,
+        "proxy_port": 3128, "ingress": [{"tcp": 8080}], "relay": workspace_binary("nova-relay"), "ready_timeout_s": 60,
     });
     let config = config.to_string();
     let first = push(&location, config.as_bytes(), TIMEOUT).await;

@@ -1,30 +1,23 @@
 //! Runs a real `nova-relay` over the Unix host link, with the test acting as both host and app. All
 //! I/O is blocking, with a timeout.
 
-#[path = "../../../tests/testkit/src/free_port.rs"]
-#[allow(unreachable_pub, reason = "the harness re-exports this module")]
-mod free_port;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind, parse_header};
 use nova_proto::ids::BootToken;
 use nova_relay::config::{Dependency, HostLink, IngressTarget};
 use nova_relay::relay::config::RelayConfig;
 use nova_relay::relay::handover::RelayFds;
+use nova_testkit::programs::KillOnDrop;
+use nova_testkit::{TIMEOUT, free_port};
 use tempfile::TempDir;
 
-pub(crate) use free_port::free_port;
-
 pub(crate) const TOKEN: [u8; 16] = [0xa5; 16];
-/// Upper bound for any step. The relay itself waits up to 20 s for an app.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const FIN: &[u8] = &[1, 0, 0];
 pub(crate) const RST: &[u8] = &[2, 0, 0];
 
@@ -90,7 +83,7 @@ pub(crate) struct Guest {
     /// Whether to drop the relay's privileges as in a real guest, even if the test runs as root.
     pub(crate) is_confined: bool,
     dir: TempDir,
-    relay: Option<Child>,
+    relay: Option<KillOnDrop>,
 }
 
 impl Guest {
@@ -132,7 +125,7 @@ impl Guest {
         let mut relay = self.spawn(Stdio::inherit());
         let mut line = String::new();
         BufReader::new(relay.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        self.relay = Some(relay);
+        self.relay = Some(KillOnDrop(relay));
         assert_eq!(line, "ready\n");
     }
 
@@ -214,15 +207,6 @@ impl Guest {
     }
 }
 
-impl Drop for Guest {
-    fn drop(&mut self) {
-        if let Some(relay) = &mut self.relay {
-            let _ = relay.kill();
-            let _ = relay.wait();
-        }
-    }
-}
-
 pub(crate) fn read_to_end(mut stream: impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).unwrap();
@@ -238,16 +222,4 @@ pub(crate) fn read_exact(mut stream: impl Read, len: usize) -> Vec<u8> {
 /// Returns the full name of the running test, for `--exact`. libtest names the test's thread after it.
 pub(crate) fn test_name() -> String {
     std::thread::current().name().unwrap().to_owned()
-}
-
-/// Polls until `probe` returns a value. Panics after [`TIMEOUT`].
-pub(crate) fn eventually<T>(description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(value) = probe() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {description}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }

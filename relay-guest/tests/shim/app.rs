@@ -6,12 +6,13 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{Pid, chdir, execv, getsid};
+use nova_testkit::programs::KillOnDrop;
 
 use super::fixture::test_binary;
 use super::sys;
@@ -23,7 +24,7 @@ const RESULT_PREFIX: &str = "errno ";
 
 /// A handle to a running app.
 pub(crate) struct App {
-    child: Child,
+    _process: KillOnDrop,
     stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
 }
@@ -35,7 +36,7 @@ impl App {
         let mut child = command.env(APP_ENV, "1").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let stdin = child.stdin.take().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
-        Self { child, stdin, stdout }
+        Self { _process: KillOnDrop(child), stdin, stdout }
     }
 
     /// Sends `command` to the app and returns the resulting errno, or 0 on success.
@@ -49,13 +50,6 @@ impl App {
                 return errno.trim().parse().unwrap();
             }
         }
-    }
-}
-
-impl Drop for App {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

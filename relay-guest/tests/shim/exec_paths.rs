@@ -4,9 +4,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use nova_testkit::programs::{copy_program, write_script};
+
 use super::app::App;
 use super::fixture::{Fixture, test_binary};
-use super::{EPERM, copy_program, exec_targets, node, write_script};
+use super::{EPERM, exec_targets, node};
 
 /// Paths of glibc's dynamic loader on x86-64 and AArch64.
 const LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];

@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+use nova_testkit::{free_port, workspace_root};
 use serde_json::json;
 
 use super::node::MockNode;
-use crate::common::free_port;
 
 /// Uses only shell builtins, except for `/bin/true`.
 const SCRIPT: &str = "
@@ -55,7 +55,7 @@ fn init_starts_forwarder_and_filters_app() {
 
 #[test]
 fn documented_shim_path_cannot_be_shadowed() {
-    let docs_dir = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs");
+    let docs_dir = workspace_root().join("docs");
     let read = |name: &str| fs::read_to_string(docs_dir.join(name)).unwrap();
     let reference = read("reference/guest.md");
     let (_, section) = reference.split_once("### Programs that nova-init does not start").unwrap();

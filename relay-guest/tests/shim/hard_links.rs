@@ -5,9 +5,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use super::copy_program;
+use nova_testkit::programs::copy_program;
+use nova_testkit::wait_for;
+
 use super::fixture::{Fixture, test_binary};
-use crate::common::eventually;
 
 /// Mount arguments for a read-only image under a writable layer, as in a container.
 const OVERLAY: &str = "-t overlay overlay -o lowerdir=image,upperdir=upper,workdir=work merged";
@@ -65,5 +66,5 @@ fn pins_hard_link_while_app_runs() {
     assert_eq!(app.run("session"), 0, "the app should be running");
     assert!(fixture.forwarder_has_open(&program));
     drop(app);
-    eventually("the forwarder to close the program", || (!fixture.forwarder_has_open(&program)).then_some(()));
+    wait_for("the forwarder to close the program", || (!fixture.forwarder_has_open(&program)).then_some(()));
 }

@@ -3,9 +3,9 @@
 use std::io::{ErrorKind, Read};
 
 use nix::unistd::geteuid;
+use nova_testkit::wait_for;
 
 use super::fixture::Fixture;
-use crate::common::eventually;
 
 #[test]
 #[ignore = "root: needs root"]
@@ -13,7 +13,7 @@ fn idle_connections_do_not_block_other_user() {
     assert!(geteuid().is_root(), "this test requires root");
     // Retry, because on a loaded machine the exec may outlast the forwarder's timeout for the first
     // idle connection.
-    eventually("an exec that is not delayed by idle connections", || {
+    wait_for("an exec that is not delayed by idle connections", || {
         let fixture = Fixture::new();
         fixture.node.allow("/bin/true");
         // More connections than the forwarder serves concurrently.

@@ -14,19 +14,17 @@ mod node;
 mod signals;
 mod sys;
 
-use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::fs::symlink;
-use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nova_proto::syscalls::{ExecTarget, PendingCall};
+use nova_testkit::programs::write_script;
+use nova_testkit::wait_for;
 use rustix::net::sockopt::set_socket_linger;
 
-use crate::common::eventually;
 use fixture::Fixture;
 
 const EPERM: i32 = 1;
@@ -37,18 +35,6 @@ const ENOSYS: i32 = 38;
 /// Returns the exec targets that the node has received.
 fn exec_targets(fixture: &Fixture) -> Vec<ExecTarget> {
     fixture.node.calls().into_iter().filter_map(|call: PendingCall| call.exec).collect()
-}
-
-/// Writes an executable script from a child process. A write descriptor in this process could leak
-/// into another test's fork and make `execve` fail with `ETXTBSY`.
-fn write_script(path: &Path, text: &str) {
-    let write = "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\"";
-    assert!(Command::new("sh").args(["-c", write]).arg(path).arg(text).status().unwrap().success());
-}
-
-/// Copies an executable from a child process, for the same reason as [`write_script`].
-fn copy_program(from: impl AsRef<OsStr>, to: impl AsRef<OsStr>) {
-    assert!(Command::new("cp").arg(from).arg(to).status().unwrap().success());
 }
 
 #[test]
@@ -243,7 +229,7 @@ fn landlock_stops_exec_path_race() {
 
     // Control: without Landlock, the race defeats the node's verdict.
     let mut unrestricted = fixture.app();
-    eventually("the race to execute the forbidden program", || {
+    wait_for("the race to execute the forbidden program", || {
         unrestricted.run(&format!("flip {allowed}"));
         marker.exists().then_some(())
     });
@@ -275,10 +261,10 @@ fn fails_closed_until_node_recovers() {
     assert_eq!(app.run("session"), EPERM, "the request should time out");
     assert_eq!(app.run("session"), EPERM, "the request should fail fast");
     fixture.node.start();
-    eventually("the forwarder to reconnect", || (app.run("session") == 0).then_some(()));
+    wait_for("the forwarder to reconnect", || (app.run("session") == 0).then_some(()));
     let number = u32::try_from(nix::libc::SYS_getsid).unwrap();
     let is_timeout_report = |report: &(u32, bool, u64)| (report.0, report.1) == (number, true);
-    eventually("the timeout to be reported", || fixture.node.denials().iter().any(is_timeout_report).then_some(()));
+    wait_for("the timeout to be reported", || fixture.node.denials().iter().any(is_timeout_report).then_some(()));
 }
 
 #[test]
@@ -397,5 +383,5 @@ fn flushes_denials_on_sigterm() {
     fixture.node.start();
     fixture.terminate_forwarder();
     let number = u32::try_from(nix::libc::SYS_mount).unwrap();
-    eventually("the denial report", || (fixture.node.denials() == [(number, false, 1)]).then_some(()));
+    wait_for("the denial report", || (fixture.node.denials() == [(number, false, 1)]).then_some(()));
 }

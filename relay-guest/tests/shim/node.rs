@@ -13,10 +13,11 @@ use nova_proto::hello::{HEADER_LEN as HELLO_LEN, HelloKind, parse_header as pars
 use nova_proto::syscalls::{
     HEADER_LEN, LOADER_SUPPORTED, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse, parse_header,
 };
+use nova_testkit::TIMEOUT;
 use sha2::{Digest, Sha256};
 
 use super::filter::default_filter;
-use crate::common::{TIMEOUT, TOKEN};
+use crate::common::TOKEN;
 
 /// A mock node that allows every syscall except `execve` of programs that are not on its allowlist.
 pub(crate) struct MockNode {

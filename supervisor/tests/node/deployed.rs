@@ -1,8 +1,9 @@
 //! Runs the files in `deploy` as on a freshly booted machine, in private mount and network
 //! namespaces.
 
-use std::path::Path;
 use std::process::Command;
+
+use nova_testkit::workspace_root;
 
 /// Shell prelude that simulates a boot, with an empty `/run` and a `nova` user. `$1` is the
 /// supervisor binary.
@@ -69,7 +70,7 @@ fn run_after_boot(script: &str) -> String {
     let output = Command::new("unshare")
         .args(["--mount", "--net", "--", "sh", "-euc", &format!("exec 2>&1\n{BOOT}{script}"), "sh"])
         .arg(nova_testkit::supervisor_binary())
-        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+        .current_dir(workspace_root())
         .output();
     String::from_utf8(output.expect("failed to run unshare").stdout).unwrap()
 }

@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
+use nova_testkit::pki::Ca;
 use nova_testkit::{
     self, GuestStream, HttpResponse, Node, NodeOptions, POD_X, Upstream, boot_token, issue_cert, read_response,
 };
@@ -127,19 +128,10 @@ pub(crate) fn client_hello(config: &Arc<ClientConfig>, name: &str) -> Vec<u8> {
 pub(crate) fn write_intermediate_ca(dir: &std::path::Path, _: &DevCa) {
     use std::os::unix::fs::PermissionsExt;
 
-    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-    let params = |name: &str| {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        params
-    };
-    let (root_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
-    let root = params("offline root").self_signed(&root_key).unwrap();
-    let issuer = Issuer::new(params("offline root"), root_key);
-    let intermediate = params("intermediate of node-1").signed_by(&key, &issuer).unwrap();
+    let long_lived = |params: &mut rcgen::CertificateParams| params.not_after = rcgen::date_time_ymd(4096, 1, 1);
+    let root = Ca::with("offline root", long_lived);
+    let intermediate = root.intermediate("intermediate of node-1", long_lived);
     std::fs::write(dir.join("above.pem"), format!("{}{}", intermediate.pem(), root.pem())).unwrap();
-    std::fs::write(dir.join("above.key"), key.serialize_pem()).unwrap();
+    std::fs::write(dir.join("above.key"), intermediate.key_pem()).unwrap();
     std::fs::set_permissions(dir.join("above.key"), std::fs::Permissions::from_mode(0o400)).unwrap();
 }

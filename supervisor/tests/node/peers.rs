@@ -4,19 +4,19 @@
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::h2::{Event, NO_ERROR};
+use nova_testkit::pki::{dev_ca_params, dev_issuer, sign_crl};
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, dial, has_fields, issue_cert, read_request, wait_until,
     yaml_patch,
 };
-use rcgen::{CertificateParams, DnType, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber, date_time_ymd};
+use rcgen::{CertificateParams, DnType, KeyPair, SanType, date_time_ymd};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use serde_json::json;
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 const MTLS_TCP_PORT: u16 = 7443;
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
@@ -128,45 +128,8 @@ fn sends_goaway_on_peer_expiry() {
 
 /// Returns a PEM CRL signed by `ca`.
 fn crl(ca: &DevCa, revoked: &[&IssuedCertificate], next_update: SystemTime) -> String {
-    let date = |time: SystemTime| date_time_ymd(1970, 1, 1) + time.duration_since(UNIX_EPOCH).unwrap();
-    let entry = |issued: &&IssuedCertificate| {
-        let (_, parsed) = X509Certificate::from_der(&issued.chain[0]).unwrap();
-        rcgen::RevokedCertParams {
-            serial_number: SerialNumber::from_slice(parsed.raw_serial()),
-            revocation_time: date(SystemTime::now()),
-            reason_code: None,
-            invalidity_date: None,
-        }
-    };
-    let params = rcgen::CertificateRevocationListParams {
-        this_update: date(next_update - 2 * HOUR),
-        next_update: date(next_update),
-        crl_number: SerialNumber::from(1),
-        issuing_distribution_point: None,
-        revoked_certs: revoked.iter().map(entry).collect(),
-        key_identifier_method: rcgen::KeyIdMethod::Sha256,
-    };
-    params.signed_by(&issuer(ca)).unwrap().pem().unwrap()
-}
-
-/// Returns an rcgen issuer with the dev CA's name and key.
-fn issuer(ca: &DevCa) -> Issuer<'static, KeyPair> {
-    let pem = ca.to_pem().unwrap();
-    let key = &pem[pem.find("-----BEGIN PRIVATE").unwrap()..];
-    Issuer::new(ca_params(ca), KeyPair::from_pem(key).unwrap())
-}
-
-/// Returns certificate parameters with the same subject as `ca`.
-fn ca_params(ca: &DevCa) -> CertificateParams {
-    use rustls::pki_types::pem::PemObject;
-    let der = CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).unwrap();
-    let (_, parsed) = X509Certificate::from_der(&der).unwrap();
-    let name = parsed.subject().iter_common_name().next().unwrap().as_str().unwrap().to_owned();
-    let mut params = CertificateParams::default();
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params
+    let leaves = revoked.iter().map(|issued| &issued.chain[0]);
+    sign_crl(&dev_issuer(ca), leaves, next_update - 2 * HOUR, next_update).pem().unwrap()
 }
 
 fn node_with_crls(prepare: fn(&Path, &DevCa), extra_config: &str) -> Node {
@@ -212,7 +175,7 @@ fn disconnects_and_rejects_revoked_peer() {
 fn lookalike_ca_does_not_bypass_revocation() {
     let node = node_with_crls(write_empty_crl, "");
     // An expired, self-signed CA with the real CA's subject, which any attacker can create.
-    let mut lookalike = ca_params(&node.ca);
+    let mut lookalike = dev_ca_params(&node.ca);
     lookalike.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     (lookalike.not_before, lookalike.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2021, 1, 1));
     let lookalike = lookalike.self_signed(&KeyPair::generate().unwrap()).unwrap();
@@ -308,7 +271,7 @@ fn issue_without_spiffe_id(ca: &DevCa, dns: &[&str], cn: &str) -> (Vec<Certifica
     params.subject_alt_names = dns.iter().map(|name| SanType::DnsName((*name).try_into().unwrap())).collect();
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(2090, 1, 1);
-    (vec![params.signed_by(&key, &issuer(ca)).unwrap().into()], key)
+    (vec![params.signed_by(&key, &dev_issuer(ca)).unwrap().into()], key)
 }
 
 fn call_as(

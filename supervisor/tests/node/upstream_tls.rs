@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::DevCa;
 use nova_testkit::h2::{DATA, Event, H2Conn, HEADERS, encode_frame};
+use nova_testkit::pki::Ca;
 use nova_testkit::tls_upstream::{
     LeafCert, TlsServer, TlsUpstream, UpstreamConn, dns, server_tls_config, server_tls_config_with_versions, uri,
 };
@@ -16,9 +17,7 @@ use nova_testkit::{
     wait_until, yaml_patch,
 };
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd,
-};
+use rcgen::{BasicConstraints, IsCa, date_time_ymd};
 use rustls::ServerConfig;
 use serde_json::{Value, json};
 
@@ -176,15 +175,11 @@ fn retires_connection_on_certificate_expiry() {
 }
 
 fn ca_expiring_at(expiry: SystemTime) -> DevCa {
-    let key = KeyPair::generate().unwrap();
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, "expiring CA");
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    params.not_after = expiry.into();
-    let certificate = params.self_signed(&key).unwrap();
-    DevCa::from_pem(format!("{}{}", certificate.pem(), key.serialize_pem()).as_bytes()).unwrap()
+    let ca = Ca::with("expiring CA", |params| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.not_after = expiry.into();
+    });
+    DevCa::from_pem((ca.pem() + &ca.key_pem()).as_bytes()).unwrap()
 }
 
 #[test]

@@ -11,7 +11,7 @@ use nova_supervisor::config::{BundleSource, HttpSource, ServiceTransport, Servic
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_supervisor::policy::bundles::BundleFeed;
 use nova_testkit::bundles::{BundleFixture, ONLY_A, fast_timing, write_atomic};
-use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
+use nova_testkit::server_config;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 /// Generous enough for a busy machine.
@@ -67,16 +67,6 @@ impl BundleServer {
     fn tls(&self) -> (ServiceTransport, String) {
         (ServiceTransport::Tls { host: "localhost".to_owned(), port: self.port }, format!("localhost:{}", self.port))
     }
-}
-
-fn server_config(certificate: &IssuedCertificate) -> Arc<ServerConfig> {
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(certificate.key_der().to_vec()));
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(certificate.chain.clone(), key);
-    Arc::new(config.unwrap())
 }
 
 fn wrap_stream(stream: TcpStream, config: Option<&Arc<ServerConfig>>) -> Box<dyn ByteStream> {

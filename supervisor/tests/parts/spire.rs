@@ -9,12 +9,11 @@ use nova_supervisor::identity::{
     Subscription, Svid, SvidState, TokenKeys, TrustBundles,
 };
 use nova_testkit::fake_spire::{FakeSpireAgent, SvidResponse, ca_der, svid_message};
+use nova_testkit::pki::Ca;
 use nova_testkit::{TIMEOUT, issue_cert};
 use rcgen::{CertificateParams, CustomExtension, SanType};
 use tokio::sync::watch;
 use tonic::Code;
-
-use crate::tls_support::Ca;
 
 const DOMAIN: &str = "nova.test";
 const A: &str = "spiffe://nova.test/t/t/w/a";

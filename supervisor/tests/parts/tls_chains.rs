@@ -9,12 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use nova_supervisor::identity::{CertUsage, RootSet, TrustBundles, TrustDomain, identify};
 use nova_supervisor::tls::{Callee, ExternalRoots, HandshakeError, PeerVerifier};
+use nova_testkit::pki::{Ca, LeafCert, expired, set_validity};
 use rcgen::{CertificateParams, SanType};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use crate::tls_names::{DAY, authenticate, in_one_hour, with_crls};
 use crate::tls_peers::handshake_external;
-use crate::tls_support::{Ca, Credential, PARTNER, WORKLOAD_X, bundles, expired, set_validity, trust};
+use crate::tls_support::{PARTNER, WORKLOAD_X, bundles, trust};
 
 /// Returns labelled sets of decoy certificates that an attacker can build from the public
 /// certificate of `ca`, whose subject is `name`.
@@ -95,7 +96,7 @@ fn reverify_checks_trust_but_not_ca_expiry() {
 
 /// Issues a leaf two intermediates below `root` and mixes decoys into its chain. Every CA is named
 /// `ca`, as with nested SPIRE servers.
-fn issue_with_decoys(root: &Ca, id: &str) -> Credential {
+fn issue_with_decoys(root: &Ca, id: &str) -> LeafCert {
     let with_key_id = |params: &mut CertificateParams| params.use_authority_key_identifier_extension = true;
     let upper = root.intermediate("ca", with_key_id);
     let lower = upper.intermediate("ca", with_key_id);

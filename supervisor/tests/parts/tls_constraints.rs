@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use nova_supervisor::identity::RootSet;
 use nova_supervisor::tls::{ExternalRoots, HandshakeError};
+use nova_testkit::pki::{Ca, LeafCert, expired, uri};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa,
     KeyUsagePurpose, NameConstraints,
@@ -12,7 +13,7 @@ use rcgen::{
 
 use crate::tls_names::{DAY, authenticate, bundles_with_named_peers, in_one_hour, issue_named, with_crls};
 use crate::tls_peers::handshake_external;
-use crate::tls_support::{Ca, Credential, PARTNER, WORKLOAD_X, bundles, expired, uri};
+use crate::tls_support::{PARTNER, WORKLOAD_X, bundles};
 
 const VIOLATION: Result<(), HandshakeError> = Err(HandshakeError::CaConstraint);
 
@@ -34,13 +35,13 @@ fn critical(oid: &[u64], der: Vec<u8>) -> CustomExtension {
     extension
 }
 
-fn with_chain(mut leaf: Credential, cas: &[&Ca]) -> Credential {
+fn with_chain(mut leaf: LeafCert, cas: &[&Ca]) -> LeafCert {
     leaf.chain.extend(cas.iter().map(|ca| ca.der()));
     leaf
 }
 
 /// Verifies a client whose external CA is `root`.
-async fn verify(root: &Ca, peer: Credential) -> Result<(), HandshakeError> {
+async fn verify(root: &Ca, peer: LeafCert) -> Result<(), HandshakeError> {
     let own = Ca::new("own");
     authenticate(&own, bundles_with_named_peers(&own, root), peer).await.map(drop)
 }

@@ -16,10 +16,11 @@ use nova_supervisor::identity::{
     SvidState, TrustBundles, TrustDomain,
 };
 use nova_supervisor::tls::{SvidCell, TrustCell};
+use nova_testkit::pki::{Ca, LeafCert, expired, uri};
 use rcgen::KeyUsagePurpose;
 use x509_parser::prelude::ParsedExtension;
 
-use crate::tls_support::{Ca, Credential, MtlsServer, WORKLOAD_X, connect, expired, id, uri, workload_client};
+use crate::tls_support::{MtlsServer, WORKLOAD_X, connect, id, workload_client};
 
 fn request(spiffe_id: &str, workload: &str) -> IdentityRequest {
     IdentityRequest {
@@ -146,7 +147,7 @@ async fn ca_from_fd_issues_valid_svids() {
     // scenario 4.
     let issued = lab_ca.issue(&id("spiffe://dev.invalid/t/t/w/x"), "x.t.nova", Duration::from_secs(60)).unwrap();
     let key = rcgen::KeyPair::from_pem(&issued.key_pem()).unwrap();
-    let raw = crate::tls_support::raw_client(Some(Credential { chain: issued.chain.clone(), key }));
+    let raw = crate::tls_support::raw_client(Some(LeafCert { chain: issued.chain.clone(), key }));
     assert!(connect(&server, &raw).await.server.is_ok());
 }
 
@@ -211,7 +212,7 @@ fn files_source_rejects_dev_identities() {
 fn rejects_invalid_svid_at_load() {
     let ca = Ca::new("own");
     let untrusted_ca = Ca::new("untrusted");
-    let cases: Vec<(&str, Credential, &str)> = vec![
+    let cases: Vec<(&str, LeafCert, &str)> = vec![
         ("wrong SPIFFE ID", ca.issue("spiffe://nova.test/t/t/w/b"), "replace it with the certificate for"),
         ("untrusted CA", untrusted_ca.issue(WORKLOAD_X), "add its CA to bundle.pem"),
         ("expired", ca.issue_with(WORKLOAD_X, expired), "renew it"),
@@ -410,7 +411,7 @@ fn write_bundle(dir: &Path, ca: &Ca) {
 }
 
 /// Writes `x.t.crt` from `certificate` and `x.t.key` from `key`.
-fn write_pair(dir: &Path, certificate: &Credential, key: &Credential) {
+fn write_pair(dir: &Path, certificate: &LeafCert, key: &LeafCert) {
     let pem: String = certificate.chain.iter().map(|der| pem("CERTIFICATE", der)).collect();
     fs::write(dir.join("x.t.crt"), pem).unwrap();
     let path = dir.join("x.t.key");

@@ -8,19 +8,18 @@ use std::time::{Duration, SystemTime};
 use nova_supervisor::identity::{CrlSet, FederatedBundle, PeerIdentity, TrustBundles};
 use nova_supervisor::reason::Reason;
 use nova_supervisor::tls::{HandshakeError, PeerVerifier, TrustCell};
+use nova_testkit::pki::{Ca, LeafCert, set_validity, uri};
 use rcgen::{DnType, KeyUsagePurpose, SanType};
 use rustls::pki_types::UnixTime;
 
-use crate::tls_support::{
-    Ca, Credential, MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, id, raw_client, set_validity, uri,
-};
+use crate::tls_support::{MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, id, raw_client};
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) async fn authenticate(
     own: &Ca,
     bundles: TrustBundles,
-    credential: Credential,
+    credential: LeafCert,
 ) -> Result<PeerIdentity, HandshakeError> {
     let trust = Arc::new(TrustCell::from_pointee(bundles));
     connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(Some(credential))).await.server
@@ -31,7 +30,7 @@ fn dns(name: &str) -> SanType {
 }
 
 /// Issues a certificate with DNS SANs and a common name but no SPIFFE ID.
-pub(crate) fn issue_named(ca: &Ca, names: &[&str], cn: &str) -> Credential {
+pub(crate) fn issue_named(ca: &Ca, names: &[&str], cn: &str) -> LeafCert {
     ca.issue_with(WORKLOAD_X, |p| {
         p.subject_alt_names = names.iter().map(|name| dns(name)).collect();
         p.distinguished_name = rcgen::DistinguishedName::new();
@@ -178,7 +177,7 @@ async fn rejects_only_revoked_certificate() {
 async fn rejects_leaf_of_revoked_intermediate() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
     let intermediate = own.intermediate("middle", |_| {});
-    let revoked = Credential { chain: vec![intermediate.der()], key: rcgen::KeyPair::generate().unwrap() };
+    let revoked = LeafCert { chain: vec![intermediate.der()], key: rcgen::KeyPair::generate().unwrap() };
     let crl = own.crl(&[&revoked], in_one_hour());
     let mut leaf = intermediate.issue(WORKLOAD_X);
     leaf.chain.push(intermediate.der());

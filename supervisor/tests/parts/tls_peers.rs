@@ -8,18 +8,18 @@ use nova_supervisor::reason::Reason;
 use nova_supervisor::tls::{
     ExternalRoots, HandshakeError, SvidCell, TlsVersions, client_config_for_external, quickack,
 };
+use nova_testkit::pki::{Ca, LeafCert, expired, set_validity, uri};
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::AsyncReadExt;
 
 use crate::tls_support::{
-    Ca, Credential, MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, expired, id, raw_client,
-    set_validity, trust, uri, workload_client,
+    MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, id, raw_client, trust, workload_client,
 };
 
 /// Returns the error with which a server that trusts `own` and `partner` rejects a client
 /// presenting `credential`.
-async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<Credential>) -> HandshakeError {
+async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<LeafCert>) -> HandshakeError {
     let trust = trust(own, &[("partner-ca", partner)]);
     let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(credential)).await;
     let client = outcome.client.expect_err("the client must not receive any data");
@@ -339,7 +339,7 @@ async fn verifies_external_host_ca_and_name() {
     assert_eq!(from_pem.fingerprint(), web.roots().fingerprint());
 }
 
-pub(crate) async fn handshake_external(roots: &ExternalRoots, server: Credential) -> Result<(), HandshakeError> {
+pub(crate) async fn handshake_external(roots: &ExternalRoots, server: LeafCert) -> Result<(), HandshakeError> {
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(server.key.serialize_der()).into();
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()

@@ -3,157 +3,24 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{PeerIdentity, RootSet, Svid, TrustBundles, TrustDomain};
+use nova_supervisor::identity::{PeerIdentity, TrustBundles, TrustDomain};
 use nova_supervisor::tls::{
     HandshakeError, PeerVerifier, SvidCell, TrustCell, client_config_for_workload, peer_identity, server_config,
 };
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    KeyUsagePurpose, SanType, SerialNumber, date_time_ymd,
-};
+use nova_testkit::pki::{Ca, LeafCert};
 use rustls::ClientConfig;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 pub(crate) const WORKLOAD_X: &str = "spiffe://nova.test/t/t/w/x";
 pub(crate) const SERVICE_A: &str = "spiffe://nova.test/t/t/w/service-a";
 pub(crate) const PARTNER: &str = "spiffe://partner.example/billing";
-const HOUR: Duration = Duration::from_secs(3600);
-
 pub(crate) fn id(text: &str) -> SpiffeId {
     SpiffeId::new(text).unwrap()
-}
-
-/// A test CA. Its certificates are valid unless a test modifies their parameters.
-pub(crate) struct Ca(CertifiedIssuer<'static, KeyPair>);
-
-/// A certificate chain, leaf first, and the leaf's private key.
-pub(crate) struct Credential {
-    pub(crate) chain: Vec<CertificateDer<'static>>,
-    pub(crate) key: KeyPair,
-}
-
-impl Ca {
-    pub(crate) fn new(name: &str) -> Self {
-        Self::with(name, |_| {})
-    }
-
-    pub(crate) fn with(name: &str, modify: impl FnOnce(&mut CertificateParams)) -> Self {
-        let mut params = ca_params(name);
-        modify(&mut params);
-        Self(CertifiedIssuer::self_signed(params, new_key()).unwrap())
-    }
-
-    /// Creates an intermediate CA signed by this one.
-    pub(crate) fn intermediate(&self, name: &str, modify: impl FnOnce(&mut CertificateParams)) -> Self {
-        let mut params = ca_params(name);
-        modify(&mut params);
-        Self(CertifiedIssuer::signed_by(params, new_key(), &self.0).unwrap())
-    }
-
-    /// Returns a cross-certificate for this CA's key, signed by `other`.
-    pub(crate) fn cross_signed(
-        &self,
-        name: &str,
-        other: &Self,
-        modify: impl FnOnce(&mut CertificateParams),
-    ) -> CertificateDer<'static> {
-        let mut params = ca_params(name);
-        modify(&mut params);
-        params.signed_by(self.0.key(), &other.0).unwrap().into()
-    }
-
-    pub(crate) fn der(&self) -> CertificateDer<'static> {
-        self.0.der().clone()
-    }
-
-    pub(crate) fn pem(&self) -> String {
-        self.0.pem()
-    }
-
-    pub(crate) fn roots(&self) -> Arc<RootSet> {
-        Arc::new(RootSet::from_der("test", vec![self.der()]).unwrap())
-    }
-
-    pub(crate) fn issue(&self, spiffe_id: &str) -> Credential {
-        self.issue_with(spiffe_id, |_| {})
-    }
-
-    pub(crate) fn issue_with(&self, spiffe_id: &str, modify: impl FnOnce(&mut CertificateParams)) -> Credential {
-        let key = new_key();
-        let mut params = CertificateParams::default();
-        params.subject_alt_names = vec![uri(spiffe_id)];
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        set_validity(&mut params, SystemTime::now() - HOUR, SystemTime::now() + HOUR);
-        modify(&mut params);
-        Credential { chain: vec![params.signed_by(&key, &self.0).unwrap().into()], key }
-    }
-
-    /// Returns a DER-encoded CRL that lists `revoked` and expires at `next_update`.
-    pub(crate) fn crl(&self, revoked: &[&Credential], next_update: SystemTime) -> Vec<u8> {
-        self.crl_between(revoked, next_update - 2 * HOUR, next_update)
-    }
-
-    pub(crate) fn crl_between(
-        &self,
-        revoked: &[&Credential],
-        this_update: SystemTime,
-        next_update: SystemTime,
-    ) -> Vec<u8> {
-        let date = |time: SystemTime| date_time_ymd(1970, 1, 1) + time.duration_since(UNIX_EPOCH).unwrap();
-        let entry = |credential: &&Credential| rcgen::RevokedCertParams {
-            serial_number: SerialNumber::from_slice(&serial(&credential.chain[0])),
-            revocation_time: date(SystemTime::now()),
-            reason_code: None,
-            invalidity_date: None,
-        };
-        let params = rcgen::CertificateRevocationListParams {
-            this_update: date(this_update),
-            next_update: date(next_update),
-            crl_number: SerialNumber::from(1),
-            issuing_distribution_point: None,
-            revoked_certs: revoked.iter().map(entry).collect(),
-            key_identifier_method: rcgen::KeyIdMethod::Sha256,
-        };
-        params.signed_by(&self.0).unwrap().der().to_vec()
-    }
-
-    pub(crate) fn svid(&self, spiffe_id: &str) -> Svid {
-        let issued = self.issue(spiffe_id);
-        Svid::load("test", issued.chain, issued.key.serialized_der(), &id(spiffe_id), &self.roots()).unwrap()
-    }
-
-    pub(crate) fn cell(&self, spiffe_id: &str) -> Arc<SvidCell> {
-        let cell = SvidCell::empty();
-        cell.replace(self.svid(spiffe_id));
-        cell
-    }
-}
-
-fn serial(leaf: &CertificateDer<'_>) -> Vec<u8> {
-    use x509_parser::prelude::FromDer;
-    let (_, parsed) = x509_parser::prelude::X509Certificate::from_der(leaf).unwrap();
-    parsed.raw_serial().to_vec()
-}
-
-pub(crate) fn uri(text: &str) -> SanType {
-    SanType::URI(text.try_into().unwrap())
-}
-
-pub(crate) fn set_validity(params: &mut CertificateParams, not_before: SystemTime, not_after: SystemTime) {
-    let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap();
-    params.not_before = date_time_ymd(1970, 1, 1) + since_epoch(not_before);
-    params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(not_after);
-}
-
-pub(crate) fn expired(params: &mut CertificateParams) {
-    set_validity(params, SystemTime::now() - 2 * HOUR, SystemTime::now() - HOUR);
 }
 
 pub(crate) fn trust(own: &Ca, external: &[(&str, &Ca)]) -> Arc<TrustCell> {
@@ -167,7 +34,7 @@ pub(crate) fn bundles(own: &Ca, external: &[(&str, &Ca)]) -> TrustBundles {
 }
 
 /// Builds a hostile client that presents `credential` unchecked and accepts any server certificate.
-pub(crate) fn raw_client(credential: Option<Credential>) -> Arc<ClientConfig> {
+pub(crate) fn raw_client(credential: Option<LeafCert>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -175,7 +42,7 @@ pub(crate) fn raw_client(credential: Option<Credential>) -> Arc<ClientConfig> {
         .with_custom_certificate_verifier(Arc::new(nova_testkit::no_verifier::NoVerifier));
     Arc::new(match credential {
         None => builder.with_no_client_auth(),
-        Some(Credential { chain, key }) => {
+        Some(LeafCert { chain, key }) => {
             let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
             builder.with_client_auth_cert(chain, key).unwrap()
         }
@@ -238,17 +105,4 @@ impl MtlsServer {
 
 pub(crate) fn workload_client(svid: &Arc<SvidCell>, trust: &Arc<TrustCell>, expected: &str) -> Arc<ClientConfig> {
     client_config_for_workload(Arc::clone(svid), Arc::clone(trust), id(expected), &[b"http/1.1"]).unwrap()
-}
-
-fn ca_params(name: &str) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    set_validity(&mut params, SystemTime::now() - 3 * HOUR, SystemTime::now() + 24 * HOUR);
-    params
-}
-
-fn new_key() -> KeyPair {
-    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }

@@ -1,6 +1,6 @@
 //! Tests fetching JWKS from a URL: the SSRF guard, rate limiting and behavior during an outage.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -8,9 +8,12 @@ use std::time::{Duration, Instant, SystemTime};
 use jsonwebtoken::Algorithm;
 use nova_daemon::component::Component;
 use nova_supervisor::config::{KeySource, ServiceTransport, ServiceUrl, TokenConfig};
+use nova_supervisor::identity::DevCa;
 use nova_supervisor::jwt::{RefreshTiming, TokenError, TokenIssuers};
 use nova_supervisor::net::ssrf_guard::AddressGuard;
+use nova_testkit::pki::LeafCert;
 use nova_testkit::tokens::{ISSUER, IssuerKey, now, service_a, sign};
+use nova_testkit::{read_raw_head, wait_until};
 use serde_json::json;
 
 /// Generous enough for a loaded machine.
@@ -52,11 +55,7 @@ impl JwksServer {
 }
 
 fn respond(mut stream: TcpStream, status: &str, fields: &str, body: &str) {
-    let mut head = Vec::new();
-    let mut byte = [0];
-    while !head.ends_with(b"\r\n\r\n") && matches!(stream.read(&mut byte), Ok(1)) {
-        head.push(byte[0]);
-    }
+    let _ = read_raw_head(&mut stream);
     let response = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n{fields}\r\n{body}", body.len());
     let _ = stream.write_all(response.as_bytes());
 }
@@ -127,14 +126,6 @@ impl Fixture {
 
 fn loopback_guard() -> AddressGuard {
     AddressGuard::new(vec!["127.0.0.0/8".parse().unwrap()], Vec::new())
-}
-
-fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {description}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 #[test]
@@ -228,37 +219,21 @@ fn uses_cached_keys_until_max_age() {
 #[test]
 fn verifies_jwks_server_certificate() {
     let key = IssuerKey::ec("k1");
-    let mut params = rcgen::CertificateParams::default();
-    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
-    let ca = rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap();
-    let leaf_key = rcgen::KeyPair::generate().unwrap();
-    let mut leaf = rcgen::CertificateParams::default();
-    leaf.subject_alt_names = vec![rcgen::SanType::IpAddress([127, 0, 0, 1].into())];
-    let leaf = leaf.signed_by(&leaf_key, &ca).unwrap();
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let key_der = rustls::pki_types::PrivatePkcs8KeyDer::from(leaf_key.serialize_der());
-    let config = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![leaf.into()], key_der.into())
-        .unwrap();
-    let (config, body) = (Arc::new(config), json!({"keys": [key.jwk()]}).to_string());
+    let ca = DevCa::generate().unwrap();
+    let leaf = LeafCert::issued_by(&ca, |params| {
+        params.subject_alt_names = vec![rcgen::SanType::IpAddress([127, 0, 0, 1].into())]
+    });
+    let (config, body) = (leaf.server_config(&[]), json!({"keys": [key.jwk()]}).to_string());
     let server = JwksServer::start(move |stream| {
         let connection = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
         let mut tls = rustls::StreamOwned::new(connection, stream);
-        let mut head = Vec::new();
-        let mut byte = [0];
-        while !head.ends_with(b"\r\n\r\n") && matches!(tls.read(&mut byte), Ok(1)) {
-            head.push(byte[0]);
-        }
+        let _ = read_raw_head(&mut tls);
         let _ = write!(tls, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     });
     let dir = tempfile::tempdir().unwrap();
     let (correct_ca, wrong_ca) = (dir.path().join("ca.pem"), dir.path().join("other.pem"));
-    std::fs::write(&correct_ca, ca.pem()).unwrap();
-    let other = nova_supervisor::identity::DevCa::generate().unwrap();
+    std::fs::write(&correct_ca, ca.certificate_pem()).unwrap();
+    let other = DevCa::generate().unwrap();
     std::fs::write(&wrong_ca, other.certificate_pem()).unwrap();
     let untrusting = Fixture::over_tls(server.port, &wrong_ca);
     wait_until("the certificate warning", || untrusting.warning().contains("invalid peer certificate"));

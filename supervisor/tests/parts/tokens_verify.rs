@@ -12,6 +12,7 @@ use nova_supervisor::identity::TokenKeys;
 use nova_supervisor::jwt::{RefreshTiming, TokenError, TokenIssuers};
 use nova_supervisor::net::ssrf_guard::AddressGuard;
 use nova_testkit::tokens::{ISSUER, IssuerKey, SERVICE_A, compact, now, service_a, sign};
+use nova_testkit::wait_until;
 use serde_json::{Value, json};
 
 /// An issuer with a single key in a JWKS file, pinned to one algorithm.
@@ -355,14 +356,6 @@ fn drops_withdrawn_or_stale_jwt_svid_keys() {
         assert!(warnings(25).contains("stale, so its tokens are rejected"), "{}", warnings(25));
         publish(empty_set.to_owned());
         wait_until("the key to be removed", || verify_error().is_some());
-    }
-}
-
-fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(std::time::Instant::now() < deadline, "timed out waiting for {description}");
-        std::thread::sleep(Duration::from_millis(10));
     }
 }
 

@@ -6,10 +6,11 @@ mod metrics;
 mod test_node;
 
 use nova_proto::syscalls::{ExecFile, ExecTarget, SyscallResponse};
+use nova_testkit::programs::combined_output;
 use nova_testkit::wait_until;
 use serde_json::Value;
 
-use test_node::{EXECVE, GETPID, MOUNT, NodeOptions, POD_A, POD_B, SOCKET, SYSLOG, TestNode, output_text};
+use test_node::{EXECVE, GETPID, MOUNT, NodeOptions, POD_A, POD_B, SOCKET, SYSLOG, TestNode};
 
 const EPERM: u16 = 1;
 
@@ -52,14 +53,16 @@ fn rejects_tampered_or_rolled_back_profile() {
     node.approve("a", 2, &["getpid"]);
     for (name, bytes) in [("a.json", old.replace("syslog", "getppid")), ("a.json", old[..old.len() / 2].to_owned())] {
         node.publish(name, &bytes);
-        wait_until("the invalid profile to be reported", || output_text(&node.admin("ready", &[])).contains("a.json"));
+        wait_until("the invalid profile to be reported", || {
+            combined_output(&node.admin("ready", &[])).contains("a.json")
+        });
         assert_eq!(node.serial("a"), 2);
     }
     // A validly signed profile with a lower serial is rejected, even after a restart.
     node.publish("a.json", &old);
     wait_until("the profile to be deactivated", || node.serial("a").is_null());
     assert!(
-        output_text(&node.admin("ready", &[])).contains("approve and sign one with serial 3"),
+        combined_output(&node.admin("ready", &[])).contains("approve and sign one with serial 3"),
         "the warning should include a remedy"
     );
     node.restart();
@@ -72,7 +75,7 @@ fn rejects_profile_revoked_by_bundle() {
     let node = TestNode::new(NodeOptions { profiles: "bundle = \"bundle.tar.gz\"", ..NodeOptions::default() });
     node.publish("a.json", &node.signed_profile("a", 1, &["getpid"]));
     let warning = "the revoked profiles are unknown";
-    wait_until("the missing bundle to be reported", || output_text(&node.admin("ready", &[])).contains(warning));
+    wait_until("the missing bundle to be reported", || combined_output(&node.admin("ready", &[])).contains(warning));
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
     node.revoke(1, &"0".repeat(64));
     node.approve("a", 1, &["getpid"]);
@@ -83,7 +86,7 @@ fn rejects_profile_revoked_by_bundle() {
     let first = node.signed_profile("a", 1, &["getpid"]);
     node.publish("a.json", &node.signed_profile_after(Some(&first), "a", 2, &["getpid"]));
     wait_until("the derived profile to be revoked", || {
-        output_text(&node.admin("ready", &[])).contains("sign a new one with serial 3")
+        combined_output(&node.admin("ready", &[])).contains("sign a new one with serial 3")
     });
     assert_eq!(guest.syscall(GETPID), EPERM);
     let command = node.admin_json("denials", &[])["propose"][0].to_string();
@@ -101,8 +104,9 @@ fn bundle_rollback_keeps_revocations() {
     node.revoke(2, &node.sha256("a"));
     wait_until("the profile to be revoked", || node.serial("a").is_null());
     node.revoke(1, &unrelated_hash);
-    let is_reported =
-        |node: &TestNode| output_text(&node.admin("ready", &[])).contains("its serial is 1, but this node has seen 2");
+    let is_reported = |node: &TestNode| {
+        combined_output(&node.admin("ready", &[])).contains("its serial is 1, but this node has seen 2")
+    };
     wait_until("the rollback to be reported", || is_reported(&node));
     node.restart();
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
@@ -139,7 +143,7 @@ fn denies_launch_without_profile() {
     assert!(reason.contains("nova-policy profile") && reason.contains(&test_node::image("b")), "{reason}");
     assert_eq!(guest.syscall(GETPID), EPERM);
     assert_eq!(node.wait_for_record(&["\"call\":\"getpid\""])["reason"], "no_profile");
-    let ready = output_text(&node.admin("ready", &[]));
+    let ready = combined_output(&node.admin("ready", &[]));
     assert!(ready.contains("warning: no approved syscall profile"), "{ready}");
     assert_eq!(
         node.admin_json("denials", &[])["propose"],
@@ -162,7 +166,7 @@ fn record_mode_allows_and_logs_syscalls() {
         );
     }
     assert_eq!(node.wait_for_record(&["\"call\":\"mount\""])["verdict"], "deny");
-    assert!(output_text(&node.admin("ready", &[])).contains("record mode is on"));
+    assert!(combined_output(&node.admin("ready", &[])).contains("record mode is on"));
 }
 
 #[test]
@@ -241,7 +245,9 @@ fn closes_connection_on_endpoint_change() {
     assert_eq!(guest.syscall(GETPID), EPERM);
     node.write_endpoints("}}\n    generation: 2\n    labels: {x: {y: z");
     // An invalid endpoints file is reported and ignored.
-    wait_until("the invalid file to be reported", || output_text(&node.admin("ready", &[])).contains("endpoints.yaml"));
+    wait_until("the invalid file to be reported", || {
+        combined_output(&node.admin("ready", &[])).contains("endpoints.yaml")
+    });
     assert_eq!(guest.syscall(GETPID), EPERM);
     node.write_endpoints(&format!(", vmm_uid: {}", nix::unistd::getuid().as_raw() + 1));
     assert!(guest.is_closed());
@@ -251,7 +257,7 @@ fn closes_connection_on_endpoint_change() {
         (&denials["denials"][0]["call"], &denials["denials"][0]["count"]),
         (&Value::from("getpid"), &Value::from(2))
     );
-    assert!(output_text(&node.admin("metrics", &[])).contains("workload=\"b\",call=\"getpid\""));
+    assert!(combined_output(&node.admin("metrics", &[])).contains("workload=\"b\",call=\"getpid\""));
 }
 
 #[test]
@@ -260,14 +266,14 @@ fn lists_and_replays_denials() {
     node.approve("a", 1, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
     assert_eq!([guest.syscall(SYSLOG), guest.syscall(SYSLOG), guest.exec(exec_target("/bin/sh", 1))], [EPERM; 3]);
-    let profiles = output_text(&node.admin("profiles", &[]));
+    let profiles = combined_output(&node.admin("profiles", &[]));
     assert!(profiles.contains("owner:owner, security:security") && profiles.contains("none"), "{profiles}");
     let denials = node.admin_json("denials", &[]);
     let find_denial =
         |call: &str| denials["denials"].as_array().unwrap().iter().find(|denial| denial["call"] == call).cloned();
     let (syslog, execve) = (find_denial("syslog").unwrap(), find_denial("execve").unwrap());
     assert_eq!((&syslog["count"], &execve["program"]), (&Value::from(2), &Value::from("/bin/sh")));
-    let table = output_text(&node.admin("denials", &[]));
+    let table = combined_output(&node.admin("denials", &[]));
     let selector_args = format!("--workload a --image {} --from", test_node::image("a"));
     assert!(table.contains("nova-policy profile propose --log") && table.contains(&selector_args), "{table}");
     assert!(table.contains("since this supervisor started"), "{table}");
@@ -277,7 +283,7 @@ fn lists_and_replays_denials() {
     let replay = node.admin_json("replay", &[id]);
     assert_eq!((&replay["then"]["verdict"], &replay["now"]["verdict"]), (&Value::from("deny"), &Value::from("allow")));
     assert_eq!(node.admin("replay", &["1-1"]).status.code(), Some(1));
-    let metrics = output_text(&node.admin("metrics", &[]));
+    let metrics = combined_output(&node.admin("metrics", &[]));
     let expected_metric =
         "nova_syscalls_total{workload=\"a\",call=\"syslog\",verdict=\"deny\",reason=\"call_not_listed\"} 2";
     assert!(metrics.contains(expected_metric), "{metrics}");
@@ -286,12 +292,12 @@ fn lists_and_replays_denials() {
 #[test]
 fn check_reports_all_errors() {
     let node = TestNode::new(NodeOptions::default());
-    assert!(output_text(&node.check()).contains("configuration is valid"));
+    assert!(combined_output(&node.check()).contains("configuration is valid"));
     node.publish("b.json", "{}");
     node.publish("c.json", &node.signed_profile("a", 1, &[]).replace("/bin/app", "/bin/sh"));
     std::fs::write(node.path("endpoints.yaml"), "endpoints: 7").unwrap();
     let output = node.check();
-    let report = output_text(&output);
+    let report = combined_output(&output);
     assert_eq!(output.status.code(), Some(2), "{report}");
     assert!(["b.json", "c.json", "endpoints.yaml"].iter().all(|file| report.contains(file)), "{report}");
 }
@@ -310,7 +316,11 @@ fn denies_when_required_audit_log_fails() {
     assert_eq!(guest.syscall(GETPID), EPERM, "even the first syscall should be denied");
     assert!(guest.plan().unwrap_err().contains("log"));
     let ready = node.admin("ready", &[]);
-    assert!(!ready.status.success() && output_text(&ready).contains("free up disk space"), "{}", output_text(&ready));
+    assert!(
+        !ready.status.success() && combined_output(&ready).contains("free up disk space"),
+        "{}",
+        combined_output(&ready)
+    );
     assert_eq!(guest.syscall(EXECVE), EPERM);
 }
 
@@ -324,6 +334,6 @@ fn filters_every_thread() {
 fn warns_without_landlock() {
     nova_testkit::kernel::without_landlock(|| {
         let ready = TestNode::new(NodeOptions::default()).admin("ready", &[]);
-        assert!(output_text(&ready).contains("Landlock is not available"), "{ready:?}");
+        assert!(combined_output(&ready).contains("Landlock is not available"), "{ready:?}");
     });
 }

@@ -5,24 +5,19 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
-use nova_policy::compile::{CompileOptions, SourceText};
-use nova_policy::publish::{self, PublishOptions};
 use nova_profile::{ApproverKeys, Profile, Role};
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::syscalls::{
     ExecTarget, HEADER_LEN, LOADER_SUPPORTED, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse, parse_header,
 };
-use nova_testkit::wait_until;
+use nova_testkit::bundles::{Signer, write_atomic};
+use nova_testkit::programs::combined_output;
+use nova_testkit::{TIMEOUT, wait_until};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_nova-syscall-supervisor");
-/// Read timeout for responses, generous enough for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// `AUDIT_ARCH_X86_64`, followed by syscall numbers for that architecture.
 pub(crate) const X86_64: u32 = 0xc000_003e;
 pub(crate) const GETPID: u32 = 39;
@@ -40,26 +35,12 @@ pub(crate) fn image(workload: &str) -> String {
     format!("sha256:{}", workload.repeat(64))
 }
 
-struct Key {
-    signing: SigningKey,
-    public: VerifyKeys,
-}
-
-impl Key {
-    fn new(id: &str) -> Self {
-        let pair = KeyPair::es256().unwrap();
-        let mut public = VerifyKeys::default();
-        public.insert(id, pair.algorithm, pair.public_pem.as_str());
-        Self { signing: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(), public }
-    }
-}
-
 pub(crate) struct TestNode {
     dir: TempDir,
     pub(crate) process: Child,
-    release: Key,
-    owner: Key,
-    security: Key,
+    release: Signer,
+    owner: Signer,
+    security: Signer,
 }
 
 /// Extra TOML for the configuration sections of the same name, and an optional audit log path.
@@ -79,7 +60,7 @@ impl TestNode {
         for subdir in ["profiles", "guests/pod-a", "guests/pod-b"] {
             fs::create_dir_all(dir.path().join(subdir)).unwrap();
         }
-        let release = Key::new("release");
+        let release = Signer::new("release");
         fs::write(dir.path().join("keys.json"), release.public.to_json()).unwrap();
         let NodeOptions { node, profiles, audit, log, metrics_port } = options;
         let metrics =
@@ -93,7 +74,7 @@ impl TestNode {
         fs::write(dir.path().join("syscalls.toml"), config).unwrap();
         fs::write(dir.path().join("endpoints.yaml"), endpoints_yaml("")).unwrap();
         let process = spawn_supervisor(&dir);
-        let test_node = Self { dir, process, release, owner: Key::new("owner"), security: Key::new("security") };
+        let test_node = Self { dir, process, release, owner: Signer::new("owner"), security: Signer::new("security") };
         test_node.wait_ready();
         test_node
     }
@@ -123,7 +104,7 @@ impl TestNode {
 
     pub(crate) fn admin_json(&self, command: &str, args: &[&str]) -> Value {
         let output = self.admin(command, &[["--json"].as_slice(), args].concat());
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", output_text(&output)))
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", combined_output(&output)))
     }
 
     pub(crate) fn check(&self) -> Output {
@@ -184,16 +165,7 @@ impl TestNode {
     /// Publishes a policy bundle that revokes the profile with hash `sha256`.
     pub(crate) fn revoke(&self, serial: u64, sha256: &str) {
         let rules = format!("revoked_profiles: [\"{sha256}\"]\nrules: []\n");
-        let rules = SourceText { file: "rules.yaml", text: &rules };
-        let workloads = SourceText { file: "endpoints.yaml", text: &endpoints_yaml("") };
-        let options = CompileOptions { node: "node-1".to_owned(), lab: true };
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-        let publish_options =
-            PublishOptions { key: &self.release.signing, key_id: "release", serial, now, expires_in: 3600 };
-        let no_files = |name: &str| Err(io::Error::other(name.to_owned()));
-        let bundle = publish::publish(rules, workloads, &options, &no_files, &publish_options).unwrap();
-        fs::write(self.path("bundle.new"), bundle).unwrap();
-        fs::rename(self.path("bundle.new"), self.path("bundle.tar.gz")).unwrap();
+        write_atomic(&self.path("bundle.tar.gz"), &self.release.bundle(serial, &rules, &endpoints_yaml("")));
     }
 
     /// Returns the serial of the active profile, or null if there is none.
@@ -281,10 +253,6 @@ fn endpoints_yaml(extra: &str) -> String {
         )
     };
     format!("endpoints:\n{}{}", row("a", 21, ""), row("b", 22, extra))
-}
-
-pub(crate) fn output_text(output: &Output) -> String {
-    String::from_utf8_lossy(&[output.stdout.as_slice(), &output.stderr].concat()).into_owned()
 }
 
 /// A simulated guest's connection to the supervisor.

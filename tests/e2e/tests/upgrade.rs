@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::upgrade::UpgradeReport;
+use nova_testkit::workspace_root;
 
 use crate::scenario::lab;
 
@@ -24,7 +25,7 @@ fn from_latest_release() -> anyhow::Result<()> {
 
 /// Upgrades to the current build, and then repeatedly to itself until `requests` have been served.
 fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("upgrade/upgrade.sh");
+    let script = workspace_root().join("deploy/upgrade/upgrade.sh");
     let mut command = lab("upgrade");
     command.args(["--requests", &requests.to_string(), "--script"]).arg(script);
     if let Some(from) = from {

@@ -5,6 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use nova_testkit::programs::copy_program;
+use nova_testkit::workspace_root;
 use serde_json::{Value, json};
 
 /// A stub `nova-supervisor`. It fails if its instance is down, or if the subcommand is listed in
@@ -27,10 +29,7 @@ impl TestNode {
         let node = Self(tempfile::tempdir().unwrap());
         for instance in ["a", "b"] {
             fs::create_dir(node.path(instance)).unwrap();
-            // Copy in a child process. A file that this process has open for writing could not be
-            // executed (`ETXTBSY`).
-            let copied = Command::new("cp").arg(node.write_stub("old", "")).arg(node.installed(instance)).status();
-            assert!(copied.unwrap().success());
+            copy_program(node.write_stub("old", ""), node.installed(instance));
             node.set_endpoints(instance, &[("web", "SERVING"), ("db", "SERVING")]);
         }
         node
@@ -123,7 +122,7 @@ fn script_path() -> PathBuf {
 }
 
 fn deploy_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy")
+    workspace_root().join("deploy")
 }
 
 #[test]

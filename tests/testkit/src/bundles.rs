@@ -163,6 +163,32 @@ impl BundleFixture {
     }
 }
 
+/// A fresh signing key and the key set that verifies its signatures.
+pub struct Signer {
+    pub signing: SigningKey,
+    pub public: VerifyKeys,
+    id: &'static str,
+}
+
+impl Signer {
+    pub fn new(id: &'static str) -> Self {
+        let pair = KeyPair::es256().unwrap();
+        let mut public = VerifyKeys::default();
+        public.insert(id, pair.algorithm, &pair.public_pem);
+        Self { signing: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(), public, id }
+    }
+
+    /// Returns the options for signing a bundle at the current time.
+    pub fn options(&self, serial: u64, expires_in: u64) -> PublishOptions<'_> {
+        PublishOptions { key: &self.signing, key_id: self.id, serial, now: unix_seconds(SystemTime::now()), expires_in }
+    }
+
+    /// Compiles and signs a lab bundle for [`NODE`] that is valid for one hour.
+    pub fn bundle(&self, serial: u64, rules: &str, endpoints: &str) -> Vec<u8> {
+        publish::build_bundle(&compile(NODE, rules, endpoints, true), &self.options(serial, HOUR)).unwrap()
+    }
+}
+
 /// Returns a policy configuration whose files are in `dir`.
 pub fn config_in(dir: &Path) -> PolicyConfig {
     PolicyConfig {
@@ -198,10 +224,14 @@ fn signed_bundle_at(
 
 /// Compiles `rules` for `node`.
 pub fn compile_rules(node: &str, rules: &str) -> NodeData {
+    compile(node, rules, WORKLOADS, false)
+}
+
+fn compile(node: &str, rules: &str, endpoints: &str, lab: bool) -> NodeData {
     compile_texts(
         SourceText { file: "rules.yaml", text: rules },
-        SourceText { file: "endpoints.yaml", text: WORKLOADS },
-        &CompileOptions { node: node.to_owned(), lab: false },
+        SourceText { file: "endpoints.yaml", text: endpoints },
+        &CompileOptions { node: node.to_owned(), lab },
         &|name| Err(std::io::Error::other(name.to_owned())),
     )
     .unwrap()
@@ -234,7 +264,7 @@ pub fn fast_timing() -> FetchTiming {
 
 /// Writes to a temporary file and renames it to `path`.
 pub fn write_atomic(path: &Path, bytes: &[u8]) {
-    let tmp_path = path.with_extension("new");
+    let tmp_path = path.with_added_extension("new");
     std::fs::write(&tmp_path, bytes).unwrap();
     std::fs::rename(&tmp_path, path).unwrap();
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 
-use crate::{HttpResponse, dial, read_response, wait_until};
+use crate::{HttpResponse, dial, read_response, wait_until, workspace_root};
 
 /// Requests `path` from the server at `address`, with `from` as the source address.
 pub fn get_from(from: &str, address: &str, path: &str) -> io::Result<HttpResponse> {
@@ -37,7 +37,7 @@ pub fn wait_for(address: &str, lines: &[&str]) {
 /// Asserts that the tables under `heading` in the metrics reference list exactly the names, types
 /// and labels in `exported`.
 pub fn assert_documented(heading: &str, exported: &str) {
-    let reference = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md"));
+    let reference = std::fs::read_to_string(workspace_root().join("docs/reference/metrics.md"));
     let reference = reference.unwrap().replace('`', "");
     let section = reference.split("\n## ").find(|section| section.lines().next() == Some(heading)).unwrap();
     let rows = section.lines().filter(|line| line.starts_with("| nova_"));

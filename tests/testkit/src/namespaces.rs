@@ -3,7 +3,7 @@
 use std::any::type_name_of_val;
 use std::process::{Command, Output};
 
-use crate::programs::installed;
+use crate::programs::{combined_output, installed};
 
 /// Environment variable that holds the test's name in the re-executed child.
 pub const CHILD_ENV: &str = "NOVA_TEST_INSIDE";
@@ -45,7 +45,7 @@ fn reexec<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
         .env(CHILD_ENV, test)
         .output()
         .unwrap();
-    let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let text = combined_output(&output);
     assert!(output.status.success() && text.contains(" 1 passed"), "test failed under `unshare {namespaces}`:\n{text}");
     false
 }

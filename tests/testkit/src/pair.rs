@@ -10,7 +10,8 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::audit_log::AuditLog;
-use crate::{Node, admin, spawn_supervisor, wait_until};
+use crate::node::spawn_supervisor;
+use crate::{Node, admin, wait_until};
 
 /// A node's second supervisor, in slot 1, with its own directory for the store, logs and admin
 /// socket.

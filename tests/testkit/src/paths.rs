@@ -16,17 +16,17 @@ pub fn workspace_binary(name: &str) -> PathBuf {
 
 /// Returns the source directory of the test clients.
 pub fn clients_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("clients")
+    workspace_root().join("tests/clients")
 }
 
-/// Returns the directory of the SPIRE configuration files.
-pub(crate) fn spire_config_dir() -> PathBuf {
-    clients_dir().with_file_name("e2e").join("spire")
+/// Returns the root of the source tree.
+pub fn workspace_root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
 }
 
 /// Returns Cargo's output directory for the current profile. Test binaries are in its `deps`
 /// subdirectory.
-fn profile_dir() -> PathBuf {
+pub fn profile_dir() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.parent().and_then(Path::parent).unwrap().to_owned()
 }

@@ -3,12 +3,15 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 pub use crate::paths::clients_dir;
+use crate::{wait_for_within, workspace_binary};
 
 /// Upper bound on a client's run time, including compilation.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -53,7 +56,7 @@ pub fn java_program(java: &Path, options: &[String], file: &str) -> Command {
 }
 
 /// Returns a command whose process is killed when the spawning thread exits (`PR_SET_PDEATHSIG`).
-pub(crate) fn server_command(program: &Path) -> Command {
+pub fn server_command(program: &Path) -> Command {
     let mut command = Command::new(installed("setpriv"));
     command.args(["--pdeathsig", "KILL"]).arg(program);
     command
@@ -102,16 +105,60 @@ pub fn run_with_env(input: Stdio, dir: &Path, command: &mut Command) -> ProcessO
     command.stdout(File::create(&stdout_path).unwrap()).stderr(File::create(&stderr_path).unwrap());
     let spawned = command.stdin(input).spawn();
     let mut child = KillOnDrop(spawned.unwrap_or_else(|error| panic!("{command:?}: {error}")));
-    let deadline = Instant::now() + RUN_TIMEOUT;
-    let status = loop {
-        if let Some(status) = child.0.try_wait().unwrap() {
-            break status;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {command:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    };
+    let status = wait_for_within(RUN_TIMEOUT, &format!("{command:?} exits"), || child.0.try_wait().unwrap());
     let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned();
     ProcessOutput { success: status.success(), stdout: read(stdout_path), stderr: read(stderr_path) }
+}
+
+/// Runs a command to completion. Returns stdout on success, or stderr and stdout on failure.
+pub fn try_run(command: &mut Command) -> Result<String, String> {
+    let output = command.output().unwrap();
+    let (stdout, stderr) = stdout_stderr(&output);
+    if output.status.success() { Ok(stdout) } else { Err(stderr + &stdout) }
+}
+
+/// Returns stdout and stderr as text.
+pub fn stdout_stderr(output: &Output) -> (String, String) {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    (text(&output.stdout), text(&output.stderr))
+}
+
+/// Returns stdout followed by stderr.
+pub fn combined_output(output: &Output) -> String {
+    let (stdout, stderr) = stdout_stderr(output);
+    stdout + &stderr
+}
+
+/// Writes an executable script from a child process. A write descriptor in this process could leak
+/// into another test's fork and make `execve` fail with `ETXTBSY`.
+pub fn write_script(path: &Path, text: &str) {
+    let write = "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\"";
+    assert!(Command::new("sh").args(["-c", write]).arg(path).arg(text).status().unwrap().success());
+}
+
+/// Copies an executable from a child process, for the same reason as [`write_script`].
+pub fn copy_program(from: impl AsRef<Path>, to: impl AsRef<Path>) {
+    assert!(Command::new("cp").args([from.as_ref(), to.as_ref()]).status().unwrap().success());
+}
+
+/// A `nova-init` in its own user and network namespaces that waits for its configuration.
+pub struct WaitingInit(Child);
+
+impl WaitingInit {
+    /// Starts the init, which listens on the Unix socket `inbox`.
+    pub fn start(inbox: &Path) -> Self {
+        let mut init = Command::new("unshare");
+        init.arg("-Urn").arg(workspace_binary("nova-init")).args(["--config", &format!("unix:{}", inbox.display())]);
+        Self(init.spawn().unwrap())
+    }
+}
+
+impl Drop for WaitingInit {
+    fn drop(&mut self) {
+        // On SIGTERM, `nova-init` also stops its relay.
+        let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGTERM);
+        let _ = self.0.wait();
+    }
 }
 
 /// A child process that is killed on drop.

@@ -16,9 +16,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::client_config_with_cert;
-use crate::paths::spire_config_dir;
-use crate::programs::{KillOnDrop, installed, server_command};
+use crate::programs::{KillOnDrop, installed, server_command, try_run};
+use crate::{client_config_with_cert, workspace_root};
 
 /// Startup timeout. Two 100 MB binaries have to load, create a database and complete node
 /// attestation.
@@ -173,18 +172,13 @@ impl Spire {
 
     fn try_cli(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = Command::new(installed("spire-server"));
-        let output = command.args(arguments).arg("-socketPath").arg(self.file("server.sock")).output().unwrap();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        if output.status.success() {
-            Ok(text(&output.stdout))
-        } else {
-            Err(text(&output.stderr) + &text(&output.stdout))
-        }
+        try_run(command.args(arguments).arg("-socketPath").arg(self.file("server.sock")))
     }
 
     /// Spawns a SPIRE binary with its checked-in test configuration.
     fn spawn(&self, program: &str, arguments: &[String]) -> KillOnDrop {
-        let config = spire_config_dir().join(program.replace("spire-", "")).with_extension("conf");
+        let config =
+            workspace_root().join("tests/e2e/spire").join(program.replace("spire-", "")).with_extension("conf");
         let log = OpenOptions::new().create(true).append(true).open(self.log_path(program)).unwrap();
         let mut command = server_command(&installed(program));
         command.args(["run", "-expandEnv", "-config"]).arg(config).args(arguments).env("DIR", self.dir.path());

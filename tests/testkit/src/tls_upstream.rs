@@ -4,12 +4,12 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
-use rcgen::{CertificateParams, DistinguishedName, DnType, Issuer, KeyPair, KeyUsagePurpose, SanType};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::h2::{Event, H2Conn};
+pub use crate::pki::{
+    LeafCert, dns, server_tls_config, server_tls_config_with_cert, server_tls_config_with_versions, uri,
+};
 use crate::{Shared, Upstream, read_request};
 
 pub type TlsServer = StreamOwned<ServerConnection, TcpStream>;
@@ -156,83 +156,4 @@ pub fn serve_h2(
         h2.headers(stream, &head, false);
         h2.data(stream, connection.id.to_string().as_bytes(), true);
     }
-}
-
-/// Returns a server configuration with this certificate and these ALPN protocols.
-pub fn server_tls_config(identity: &IssuedCertificate, alpn: &[&str]) -> Arc<ServerConfig> {
-    server_tls_config_with_cert(identity.chain.clone(), identity.key_der(), alpn)
-}
-
-pub fn server_tls_config_with_cert(
-    chain: Vec<CertificateDer<'static>>,
-    key: &[u8],
-    alpn: &[&str],
-) -> Arc<ServerConfig> {
-    server_tls_config_with_versions(chain, key, alpn, rustls::DEFAULT_VERSIONS)
-}
-
-pub fn server_tls_config_with_versions(
-    chain: Vec<CertificateDer<'static>>,
-    key: &[u8],
-    alpn: &[&str],
-    versions: &[&'static rustls::SupportedProtocolVersion],
-) -> Arc<ServerConfig> {
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.to_vec()));
-    let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_protocol_versions(versions)
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(chain, key)
-        .unwrap();
-    config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
-    Arc::new(config)
-}
-
-/// A leaf certificate and key whose parameters the test controls.
-pub struct LeafCert {
-    pub chain: Vec<CertificateDer<'static>>,
-    key: KeyPair,
-}
-
-impl LeafCert {
-    /// Issues a certificate from `ca`. It has no names unless `customize` adds them.
-    pub fn issued_by(ca: &DevCa, customize: impl FnOnce(&mut CertificateParams)) -> Self {
-        let text = ca.to_pem().unwrap();
-        let key = text.find("-----BEGIN PRIVATE KEY").map(|start| &text[start..]).unwrap();
-        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).unwrap();
-        let certificate = pem.parse_x509().unwrap();
-        let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-        let mut ca_params = CertificateParams::default();
-        ca_params.distinguished_name = DistinguishedName::new();
-        ca_params.distinguished_name.push(DnType::CommonName, name.unwrap());
-        let issuer = Issuer::new(ca_params, KeyPair::from_pem(key).unwrap());
-        let (params, key) = Self::base_params(customize);
-        Self { chain: vec![params.signed_by(&key, &issuer).unwrap().into()], key }
-    }
-
-    /// Creates a self-signed certificate.
-    pub fn self_signed(customize: impl FnOnce(&mut CertificateParams)) -> Self {
-        let (params, key) = Self::base_params(customize);
-        Self { chain: vec![params.self_signed(&key).unwrap().into()], key }
-    }
-
-    fn base_params(customize: impl FnOnce(&mut CertificateParams)) -> (CertificateParams, KeyPair) {
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        customize(&mut params);
-        (params, KeyPair::generate().unwrap())
-    }
-
-    pub fn server_config(&self, alpn: &[&str]) -> Arc<ServerConfig> {
-        server_tls_config_with_cert(self.chain.clone(), self.key.serialized_der(), alpn)
-    }
-}
-
-pub fn dns(names: &[&str]) -> Vec<SanType> {
-    names.iter().map(|name| SanType::DnsName((*name).try_into().unwrap())).collect()
-}
-
-pub fn uri(id: &str) -> SanType {
-    SanType::URI(id.try_into().unwrap())
 }

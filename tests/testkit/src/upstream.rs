@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use nova_supervisor::identity::IssuedCertificate;
-use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
+use crate::pki::server_tls_config;
 use crate::{Shared, TIMEOUT, read_request};
 
 pub struct Upstream {
@@ -71,14 +71,7 @@ impl Upstream {
 }
 
 pub fn server_config(certificate: &IssuedCertificate) -> Arc<ServerConfig> {
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(certificate.key_der().to_vec()));
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(certificate.chain.clone(), key)
-        .unwrap();
-    Arc::new(config)
+    server_tls_config(certificate, &[])
 }
 
 fn serve_requests(stream: &mut (impl std::io::Read + Write), request_log: &Mutex<Vec<String>>) {

@@ -1,14 +1,12 @@
 //! Tests for the driver's manifests in `deploy/kubernetes`.
 
-use std::path::Path;
-
-use nova_testkit::yaml_patch;
+use nova_testkit::{workspace_root, yaml_patch};
 use serde_json::{Value, json};
 
 use super::fixture::DRIVER;
 
 fn manifest(name: &str) -> Value {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes").join(name);
+    let path = workspace_root().join("deploy/kubernetes").join(name);
     yaml_patch::parse(&std::fs::read_to_string(path).unwrap())
 }
 

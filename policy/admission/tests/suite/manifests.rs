@@ -1,19 +1,17 @@
 //! Checks that the manifests in `deploy/kubernetes` agree with the binary.
 
-use std::path::Path;
-
 use nova_admission::pod::{ClusterConfig, Pod};
 use nova_admission::policy::{EndpointPolicy, GROUP, KIND, PLURAL, SOCKET_LEN_BOUNDS, VERSION};
 use nova_admission::server::PATH;
 use nova_proto::uds::{DRIVER, MANAGED_LABEL};
-use nova_testkit::yaml_patch;
+use nova_testkit::{workspace_root, yaml_patch};
 use serde_json::{Value, json};
 
 use crate::support::admission_command;
 
 /// Returns the Kubernetes objects in a manifest file.
 fn objects(file: &str) -> Vec<Value> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes").join(file);
+    let path = workspace_root().join("deploy/kubernetes").join(file);
     let text = std::fs::read_to_string(path).unwrap();
     text.split("\n---\n").map(yaml_patch::parse).collect()
 }
@@ -77,7 +75,7 @@ fn deployment_uses_valid_arguments() {
 /// everything.
 #[test]
 fn documents_each_image_build() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
+    let root = workspace_root();
     let read = |file: &str| std::fs::read_to_string(root.join(file)).expect(file);
     let guide = read("docs/sockets.md");
     for (manifest, kind) in [("uds-csi.yaml", "DaemonSet"), ("webhook.yaml", "Deployment")] {

@@ -4,10 +4,12 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use nova_testkit::programs::KillOnDrop;
+use nova_testkit::wait_for_within;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -20,14 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Polls until `poll` returns a value. Panics after [`TIMEOUT`].
 pub(crate) fn wait_for<T>(description: &str, poll: impl Fn() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(value) = poll() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for {description}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for_within(TIMEOUT, description, poll)
 }
 
 pub(crate) fn admission_command() -> Command {
@@ -43,16 +38,6 @@ pub(crate) fn write_certificate(dir: &Path) -> (PathBuf, PathBuf) {
     fs::write(&certificate, pair.cert.pem()).unwrap();
     fs::write(&key, pair.signing_key.serialize_pem()).unwrap();
     (certificate, key)
-}
-
-/// A child process that is killed on drop.
-pub(crate) struct KillOnDrop(pub(crate) Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _result = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// A running `nova-admission serve`.

@@ -3,11 +3,12 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 
+use nova_testkit::programs::KillOnDrop;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::fake_api::FakeApiServer;
-use crate::support::{KillOnDrop, admission_command, wait_for};
+use crate::support::{admission_command, wait_for};
 
 /// A running `nova-admission policies` and its fake API server.
 struct PolicyWatcher {

@@ -3,12 +3,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::node_vm::CMDLINE_FLAG;
+use nova_testkit::programs::KillOnDrop;
 
 /// Limit on QEMU's run time, by the host's clock. A run takes about 11 minutes on an idle core.
 const RUN_TIMEOUT: Duration = Duration::from_secs(2700);
@@ -19,7 +20,7 @@ pub(crate) fn run(stage: &Artifacts, initrd: &Path, serial: &Path) -> anyhow::Re
     let start = Instant::now();
     let mut qemu = Qemu::start(stage, initrd, serial)?;
     let exited = loop {
-        match qemu.0.try_wait()? {
+        match qemu.0.0.try_wait()? {
             Some(_) => break true,
             None if start.elapsed() > RUN_TIMEOUT => break false,
             None => std::thread::sleep(POLL_INTERVAL),
@@ -32,7 +33,7 @@ pub(crate) fn run(stage: &Artifacts, initrd: &Path, serial: &Path) -> anyhow::Re
 }
 
 /// A running QEMU process, killed on drop or when the test process dies.
-struct Qemu(Child);
+struct Qemu(KillOnDrop);
 
 impl Qemu {
     fn start(stage: &Artifacts, initrd: &Path, serial: &Path) -> anyhow::Result<Self> {
@@ -55,14 +56,6 @@ impl Qemu {
             .arg(initrd)
             .stdin(Stdio::null())
             .spawn();
-        child.map(Self).context("failed to start QEMU through setpriv")
-    }
-}
-
-impl Drop for Qemu {
-    fn drop(&mut self) {
-        // Both fail only if QEMU has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        child.map(KillOnDrop).map(Self).context("failed to start QEMU through setpriv")
     }
 }

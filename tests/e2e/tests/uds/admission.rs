@@ -1,7 +1,5 @@
 //! Tests `nova-admission` as a webhook of a real API server.
 
-use std::path::Path;
-
 use anyhow::{Context, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,6 +9,7 @@ use nova_e2e::lab::files::write_secret;
 use nova_e2e::lab::pki::Ca;
 use nova_e2e::lab::wait_for;
 use nova_proto::uds::{ANNOTATION, MANAGED_LABEL, MAX_FILE_NAME_LEN};
+use nova_testkit::workspace_root;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -98,6 +97,6 @@ fn expect_rejected(node: &Node, collection: &str, object: &Value, expected: &str
 /// namespace's service account.
 fn accepts_example(node: &Node) -> anyhow::Result<()> {
     node.request("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": "shop"}})))?;
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes/example.yaml");
+    let example = workspace_root().join("deploy/kubernetes/example.yaml");
     wait_for("the example is accepted", TIMEOUT, || node.dry_run(&example).map(drop))
 }

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use nova_e2e::kubernetes::{DryRunObject, NODE_NAME, Node, TIMEOUT};
 use nova_e2e::lab::wait_for;
 use nova_proto::uds::DRIVER;
+use nova_testkit::workspace_root;
 use serde_json::{Value, json};
 
 use super::supervisor::USER;
@@ -50,7 +51,7 @@ pub(crate) fn apply(node: &Node) -> anyhow::Result<()> {
 }
 
 fn manifests() -> anyhow::Result<Vec<PathBuf>> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes");
+    let dir = workspace_root().join("deploy/kubernetes");
     let mut files: Vec<_> = fs::read_dir(&dir)?.flatten().map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "yaml") && !file.ends_with(EXAMPLE));
     files.sort();

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_images::cpio::Archive;
 use nova_images::{ImageSpec, Machine, add_program};
+use nova_testkit::programs::KillOnDrop;
 use serde::Deserialize;
 
 /// Limit on QEMU's run time. A run takes about 20 s on a loaded machine.
@@ -98,7 +99,7 @@ fn guest_json() -> String {
 }
 
 /// A running QEMU process, killed on drop or when the test process dies.
-struct Qemu(Child);
+struct Qemu(KillOnDrop);
 
 impl Qemu {
     fn start(kernel: &Path, initrd: &Path, serial: &Path) -> Self {
@@ -116,25 +117,17 @@ impl Qemu {
             .arg(initrd)
             .stdin(Stdio::null())
             .spawn();
-        Self(child.expect("failed to start QEMU through setpriv"))
+        Self(child.map(KillOnDrop).expect("failed to start QEMU through setpriv"))
     }
 
     fn wait(&mut self, deadline: Instant) -> String {
         loop {
-            match self.0.try_wait() {
+            match self.0.0.try_wait() {
                 Ok(Some(status)) => return format!("QEMU exited with {status}"),
                 Ok(None) if Instant::now() >= deadline => return format!("was killed after {RUN_TIMEOUT:?}"),
                 Ok(None) => std::thread::sleep(POLL_INTERVAL),
                 Err(error) => return format!("waiting for QEMU failed: {error}"),
             }
         }
-    }
-}
-
-impl Drop for Qemu {
-    fn drop(&mut self) {
-        // Both fail only if QEMU has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }

@@ -4,30 +4,26 @@
 pub(crate) mod client;
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::process::Command;
+
+use nova_testkit::programs::{KillOnDrop, installed, try_run};
+use nova_testkit::wait_until;
 
 use self::client::OpaClient;
 
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Finds `opa` on `PATH`. Panics if it is missing.
 pub(crate) fn find_opa() -> PathBuf {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).map(|dir| dir.join("opa")).find(|file| file.is_file());
-    found.expect("opa is not on PATH: run `cargo xtask test --ci`")
+    installed("opa")
 }
 
 /// Runs OPA to completion. Returns stdout on success, or stderr followed by stdout on failure.
 pub(crate) fn run(opa: &Path, dir: &Path, arguments: &[&str]) -> Result<String, String> {
-    let output = Command::new(opa).args(arguments).current_dir(dir).output().unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr) + &text(&output.stdout)) }
+    try_run(Command::new(opa).args(arguments).current_dir(dir))
 }
 
 /// An OPA server on a Unix socket, killed on drop.
 pub(crate) struct OpaServer {
-    child: Child,
+    _process: KillOnDrop,
     pub(crate) socket: PathBuf,
 }
 
@@ -38,7 +34,7 @@ impl OpaServer {
         let socket = dir.join("opa.sock");
         let _ = std::fs::remove_file(&socket);
         let log = std::fs::File::create(dir.join("opa.log")).unwrap();
-        let mut child = Command::new(opa)
+        let mut process = Command::new(opa)
             .args(["run", "--server", "--skip-version-check", "--log-level", "error", "--addr"])
             .arg(format!("unix://{}", socket.display()))
             .args(arguments)
@@ -46,29 +42,15 @@ impl OpaServer {
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
+            .map(KillOnDrop)
             .unwrap();
-        let deadline = Instant::now() + STARTUP_TIMEOUT;
-        loop {
-            if OpaClient::connect(&socket).is_ok() {
-                return Some(Self { child, socket });
-            }
-            if child.try_wait().unwrap().is_some() {
-                return None;
-            }
-            assert!(Instant::now() < deadline, "OPA is not listening after {STARTUP_TIMEOUT:?}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_until("OPA listens or exits", || {
+            OpaClient::connect(&socket).is_ok() || process.0.try_wait().unwrap().is_some()
+        });
+        process.0.try_wait().unwrap().is_none().then_some(Self { _process: process, socket })
     }
 
     pub(crate) fn client(&self) -> OpaClient {
         OpaClient::connect(&self.socket).unwrap()
-    }
-}
-
-impl Drop for OpaServer {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

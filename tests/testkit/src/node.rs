@@ -1,0 +1,423 @@
+//! A real supervisor process with fake guests.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use nova_engine::data::NodeData;
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_policy::publish::{self, EngineKind};
+use nova_proto::ids::SpiffeId;
+use nova_supervisor::identity::{DevCa, IssuedCertificate};
+use serde_json::{Value, json};
+
+use crate::audit_log::AuditLog;
+use crate::bundles::{KEY_ID, Signer, write_atomic};
+use crate::options::render_config;
+use crate::{
+    EndpointSource, FakeGuest, GuestStream, NodeOptions, TIMEOUT, TlsClient, TlsError, admin, client_config, dial,
+    free_net, h2, supervisor_binary, wait_until, yaml_patch,
+};
+
+pub const POD_X: &str = "pod-x";
+pub const POD_A: &str = "pod-a";
+pub const POD_B: &str = "pod-b";
+pub const HTTPS_PORT: u16 = 8443;
+pub const RAW_PORT: u16 = 5432;
+
+/// A supervisor process with fake guests for the workloads `x`, `service-a` and `b`.
+pub struct Node {
+    pub dir: tempfile::TempDir,
+    pub ca: DevCa,
+    pub partner_ca: DevCa,
+    pub web_ca: DevCa,
+    pub(crate) child: Mutex<Child>,
+    pub pid: u32,
+    pub(crate) net: String,
+    signer: Signer,
+    serial: AtomicU64,
+    endpoints: Mutex<String>,
+    guests: Vec<FakeGuest>,
+    pub(crate) options: NodeOptions,
+    pub(crate) audit: Mutex<AuditLog>,
+}
+
+/// Serializes process spawning, so that a descriptor without `O_CLOEXEC` does not leak into another
+/// test's child.
+static SPAWN_LOCK: Mutex<()> = Mutex::new(());
+
+impl Node {
+    pub fn start() -> Self {
+        Self::start_with(NodeOptions::default())
+    }
+
+    /// Starts the guests and the supervisor, and waits until the workloads that `options` assigns
+    /// to it are ready.
+    pub fn start_with(options: NodeOptions) -> Self {
+        let net = free_net();
+        let dir = tempfile::tempdir().unwrap();
+        let half_close = json!({"backend": {"hybrid": {"half_close": options.half_close}}});
+        let endpoints = yaml_patch::edit_endpoint(&options.endpoints, "*", half_close).replace("NET", &net);
+        let guests = [POD_X, POD_A, POD_B]
+            .map(|pod| FakeGuest::start(&dir.path().join("guests").join(pod), !options.half_close))
+            .into();
+        let signer = Signer::new(KEY_ID);
+        let ca = DevCa::generate().unwrap();
+        fs::write(dir.path().join("keys.json"), signer.public.to_json()).unwrap();
+        fs::write(dir.path().join("endpoints.yaml"), &endpoints).unwrap();
+        (options.prepare)(dir.path(), &ca);
+        let (child, pid) = spawn_supervisor(dir.path(), &net, &options, &ca, 0);
+        let node = Self {
+            dir,
+            ca,
+            partner_ca: DevCa::generate().unwrap(),
+            web_ca: DevCa::generate().unwrap(),
+            child: Mutex::new(child),
+            pid,
+            net,
+            signer,
+            serial: AtomicU64::new(0),
+            endpoints: Mutex::new(endpoints),
+            guests,
+            options,
+            audit: Mutex::default(),
+        };
+        node.publish(&node.options.rules);
+        let serves = |workload: &&str| node.options.source != EndpointSource::Test && node.options.serves(workload);
+        node.wait_serving(&["service-a", "b"].into_iter().filter(serves).collect::<Vec<_>>());
+        wait_until("x can make outbound calls", || {
+            !serves(&"x") || node.stage("x").is_some_and(|stage| stage != "waiting")
+        });
+        node
+    }
+
+    /// Kills the supervisor with `SIGKILL` and starts a new one from the state on disk.
+    pub fn restart(&mut self) {
+        self.kill();
+        let (child, pid) = spawn_supervisor(self.dir.path(), &self.net, &self.options, &self.ca, 0);
+        (self.child, self.pid) = (Mutex::new(child), pid);
+        self.wait_serving(&["service-a", "b"]);
+        wait_until("x can make outbound calls", || self.stage("x").is_some_and(|stage| stage != "waiting"));
+    }
+
+    /// Returns the address `NET.n` in this node's subnet.
+    pub fn ip(&self, n: u8) -> String {
+        format!("{}.{n}", self.net)
+    }
+
+    /// Replaces `NET` with the first three octets of this node's subnet.
+    pub fn template(&self, text: &str) -> String {
+        text.replace("NET", &self.net)
+    }
+
+    pub fn guest(&self, pod: &str) -> &FakeGuest {
+        let index = [POD_X, POD_A, POD_B].iter().position(|name| *name == pod).unwrap();
+        &self.guests[index]
+    }
+
+    /// Opens a proxy connection from the guest of `pod` to the supervisor, with a valid boot token.
+    pub fn connect_proxy(&self, pod: &str) -> GuestStream {
+        self.guest(pod).dial(1, boot_token(pod), "")
+    }
+
+    pub fn svid(&self, workload: &str) -> IssuedCertificate {
+        issue_cert(&self.ca, &format!("spiffe://dev.invalid/t/t/w/{workload}"), &format!("{workload}.t.nova"))
+    }
+
+    /// Opens an mTLS connection from `NET.99` to a port of `service-a`.
+    pub fn connect_mtls(&self, identity: Option<&IssuedCertificate>, port: u16) -> Result<TlsClient, TlsError> {
+        TlsClient::connect(&self.ip(99), &format!("{}:{port}", self.ip(21)), identity)
+    }
+
+    /// Opens an HTTP/2 connection over mTLS from `NET.99` to a port of `service-a`.
+    pub fn connect_h2(&self, identity: &IssuedCertificate, port: u16) -> h2::H2Conn<TlsClient> {
+        let tls = self.connect_alpn(identity, port, &["h2"]).unwrap();
+        assert_eq!(tls.alpn().as_deref(), Some("h2"));
+        h2::H2Conn::client(tls)
+    }
+
+    /// Opens an mTLS connection to a port of `service-a`, offering these ALPN protocols.
+    pub fn connect_alpn(
+        &self,
+        identity: &IssuedCertificate,
+        port: u16,
+        protocols: &[&str],
+    ) -> Result<TlsClient, TlsError> {
+        let mut config = rustls::ClientConfig::clone(&client_config(Some(identity)));
+        config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+        let tcp = dial(&self.ip(99), &format!("{}:{port}", self.ip(21)))?;
+        TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova")
+    }
+
+    /// Compiles, signs and writes a bundle, and waits until it is active. Returns its serial.
+    pub fn publish(&self, rules: &str) -> u64 {
+        self.publish_with_ttl(rules, 3600)
+    }
+
+    pub fn publish_with_ttl(&self, rules: &str, expires_in: u64) -> u64 {
+        let serial = self.next_serial();
+        self.write_bundle(&self.bundle_with_ttl(serial, rules, expires_in));
+        self.wait_active(serial);
+        serial
+    }
+
+    /// Like [`Self::publish`], but lets `modify` change the compiled data before signing.
+    pub fn publish_modified(&self, rules: &str, modify: impl Fn(&mut NodeData)) {
+        let serial = self.next_serial();
+        let (mut data, options) = (self.compile(rules), self.signer.options(serial, 3600));
+        modify(&mut data);
+        self.write_bundle(&publish::build_bundle(&data, &options).unwrap());
+        self.wait_active(serial);
+    }
+
+    fn next_serial(&self) -> u64 {
+        self.serial.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    fn wait_active(&self, serial: u64) {
+        wait_until("bundle is active", || {
+            self.admin(&json!({"op": "policy"}))
+                .is_some_and(|response| response.to_string().contains(&format!("node-1@{serial}\"")))
+        });
+    }
+
+    pub fn bundle(&self, serial: u64, rules: &str) -> Vec<u8> {
+        self.bundle_with_ttl(serial, rules, 3600)
+    }
+
+    /// Builds a signed bundle that expires in `expires_in` seconds.
+    pub fn bundle_with_ttl(&self, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
+        publish::build_bundle(&self.compile(rules), &self.signer.options(serial, expires_in)).unwrap()
+    }
+
+    /// Builds a signed bundle as `nova-policy bundle build --engine wasm` does.
+    pub fn wasm_bundle(&self, serial: u64, rules: &str) -> Vec<u8> {
+        let options = self.signer.options(serial, 3600);
+        publish::build_bundle_with_engine(&self.compile(rules), EngineKind::Wasm, &options).unwrap()
+    }
+
+    fn compile(&self, rules: &str) -> NodeData {
+        let load = |name: &str| match name {
+            "partner-ca.pem" => Ok(self.partner_ca.certificate_pem().into_bytes()),
+            "web-ca.pem" => Ok(self.web_ca.certificate_pem().into_bytes()),
+            other => Err(std::io::Error::other(other.to_owned())),
+        };
+        compile_texts(
+            SourceText { file: "rules.yaml", text: &self.template(rules) },
+            SourceText { file: "endpoints.yaml", text: &self.endpoints.lock().unwrap() },
+            &CompileOptions { node: "node-1".to_owned(), lab: true },
+            &load,
+        )
+        .unwrap_or_else(|error| panic!("failed to compile test rules: {error}"))
+    }
+
+    pub fn write_bundle(&self, bytes: &[u8]) {
+        self.write_file("bundle.tar.gz", bytes);
+    }
+
+    /// Applies a merge patch (RFC 7396) to one endpoint in `endpoints.yaml`.
+    pub fn edit_endpoint(&self, workload: &str, patch: Value) {
+        let mut text = self.endpoints.lock().unwrap();
+        *text = yaml_patch::edit_endpoint(&text, workload, patch);
+        self.write_file("endpoints.yaml", text.as_bytes());
+    }
+
+    pub fn drain(&self, workload: &str) {
+        self.edit_endpoint(workload, json!({"state": "draining"}));
+    }
+
+    pub fn remove_endpoint(&self, workload: &str) {
+        self.edit_endpoint(workload, Value::Null);
+    }
+
+    /// Returns the warnings from the `ready` admin request.
+    pub fn warnings(&self) -> String {
+        self.admin(&json!({"op": "ready"})).map(|ready| ready["warnings"].to_string()).unwrap_or_default()
+    }
+
+    /// Atomically writes a file in the node's directory.
+    pub fn write_file(&self, name: &str, bytes: &[u8]) {
+        write_atomic(&self.dir.path().join(name), bytes);
+    }
+
+    /// Sends one request to the admin socket and returns its result.
+    pub fn admin(&self, request: &Value) -> Option<Value> {
+        admin::send_request(&self.dir.path().join("admin.sock"), request)
+    }
+
+    pub fn endpoint(&self, workload: &str) -> Option<Value> {
+        admin::endpoint(&self.dir.path().join("admin.sock"), workload)
+    }
+
+    pub fn stage(&self, workload: &str) -> Option<String> {
+        Some(self.endpoint(workload)?["stage"].as_str()?.to_owned())
+    }
+
+    pub fn wait_serving(&self, workloads: &[&str]) {
+        for workload in workloads {
+            wait_until(&format!("{workload} is serving"), || self.stage(workload).as_deref() == Some("serving"));
+        }
+    }
+
+    /// Returns the number of connections that count against the endpoint's limit.
+    pub fn open_connections(&self, workload: &str) -> u64 {
+        self.endpoint(workload).and_then(|endpoint| endpoint["connections"].as_u64()).unwrap()
+    }
+
+    /// Returns the connections listed by the admin socket.
+    pub fn connections(&self) -> Vec<Value> {
+        self.admin(&json!({"op": "connections"})).and_then(|list| list.as_array().cloned()).unwrap()
+    }
+
+    /// Returns all audit records written so far.
+    pub fn audit_records(&self) -> Vec<Value> {
+        self.audit_matching(|_| true)
+    }
+
+    /// Returns the audit records that match `filter`.
+    pub fn audit_matching(&self, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
+        // Poisoning is harmless: if `filter` panicked, the test has already failed.
+        let mut log = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
+        log.read(&self.dir.path().join("audit.jsonl")).iter().filter(|record| filter(record)).cloned().collect()
+    }
+
+    /// Counts audit records by direction, kind, verdict, reason, detail and close cause.
+    fn audit_summary(&self) -> BTreeMap<String, usize> {
+        let mut summary = BTreeMap::new();
+        for record in self.audit_records() {
+            let fields = ["direction", "kind", "verdict", "reason", "detail", "close"];
+            let text: Vec<_> = fields.iter().filter_map(|field| record[*field].as_str()).collect();
+            *summary.entry(text.join(" ")).or_default() += 1;
+        }
+        summary
+    }
+
+    /// Waits for `count` audit records that match `filter` and returns them. Panics if there are
+    /// more.
+    pub fn wait_for_records(&self, count: usize, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
+        let matching = || self.audit_matching(&filter);
+        let deadline = Instant::now() + TIMEOUT;
+        while matching().len() < count && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let found = matching();
+        assert_eq!(found.len(), count, "matching audit records: {found:#?}\nall records: {:#?}", self.audit_records());
+        found
+    }
+
+    /// Waits for exactly one audit record that matches `filter`.
+    pub fn wait_for_record(&self, filter: impl Fn(&Value) -> bool) -> Value {
+        self.wait_for_records(1, filter).remove(0)
+    }
+
+    /// Counts the supervisor's open file descriptors. Needs root, because the supervisor is not dumpable.
+    pub fn fd_count(&self) -> usize {
+        fs::read_dir(format!("/proc/{}/fd", self.pid)).expect("requires root and a running supervisor").count()
+    }
+
+    pub fn terminate(&self) {
+        self.signal(nix::sys::signal::SIGTERM);
+    }
+
+    /// Waits for the supervisor to exit and returns its exit code.
+    pub fn wait_exit(&self) -> Option<i32> {
+        wait_until("supervisor exits", || !self.is_running());
+        self.child.lock().unwrap().wait().unwrap().code()
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.child.lock().unwrap().try_wait().unwrap().is_none()
+    }
+
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.dir.path().join("stderr")).unwrap_or_default()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = child.kill();
+        let _ = child.wait();
+        let log = self.log();
+        if std::thread::panicking() {
+            eprintln!("--- supervisor log\n{log}\n--- audit record summary\n{:#?}", self.audit_summary());
+        } else {
+            assert!(!log.contains("panicked"), "the supervisor panicked:\n{log}");
+        }
+    }
+}
+
+/// Spawns the supervisor for `slot`, with its configuration and log in `dir`.
+pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca: &DevCa, slot: u8) -> (Child, u32) {
+    let _guard = SPAWN_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).unwrap();
+    File::from(write).write_all(ca.to_pem().unwrap().as_bytes()).unwrap();
+    let inherited: OwnedFd = nix::unistd::dup(&read).unwrap();
+    let config = dir.join("supervisor.toml");
+    fs::write(&config, render_config(net, options, inherited.as_raw_fd(), slot)).unwrap();
+    let program = supervisor_binary();
+    let limits: String = [("n", options.max_fds), ("v", options.max_address_space.map(|bytes| bytes / 1024))]
+        .iter()
+        .filter_map(|(flag, limit)| Some(format!("ulimit -{flag} {} && ", (*limit)?)))
+        .collect();
+    let mut command = Command::new("sh");
+    command.args(["-c", &format!("{limits}exec \"$0\" \"$@\"")]).arg(program);
+    let child = command
+        .args(["run", "--config"])
+        .arg(config)
+        .env("RUST_LOG", options.log)
+        .env("NO_COLOR", "1")
+        .env_remove("SSL_CERT_FILE")
+        .env_remove("SSL_CERT_DIR")
+        .envs(options.env.iter().map(|(name, value)| (name, value.replace("DIR", &dir.display().to_string()))))
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(File::create(dir.join("stderr")).unwrap())
+        .spawn()
+        .expect("failed to spawn the supervisor");
+    let pid = child.id();
+    (child, pid)
+}
+
+pub fn issue_cert(ca: &DevCa, id: &str, dns: &str) -> IssuedCertificate {
+    ca.issue(&SpiffeId::new(id).unwrap(), dns, Duration::from_secs(3600)).unwrap()
+}
+
+pub fn boot_token(pod: &str) -> [u8; 16] {
+    let mut token = [0; 16];
+    token[15] = match pod {
+        POD_X => 0x11,
+        POD_A => 0x21,
+        _ => 0x31,
+    };
+    token
+}
+
+/// Waits until the supervisor has no connections and its descriptor count is back near `baseline`.
+pub fn wait_for_cleanup(node: &Node, baseline: usize) {
+    wait_until("descriptors are released", || node.fd_count() <= baseline + 8);
+    wait_until("connection list is empty", || node.connections().is_empty() && node.open_connections("x") == 0);
+}
+
+/// Returns whether an audit record has all of these field values.
+pub fn has_fields(record: &Value, fields: &[(&str, &str)]) -> bool {
+    fields.iter().all(|(name, value)| record[*name] == *value)
+}
+
+/// Reconstructs the policy input of the decision in an audit record.
+pub fn decision_input(record: &Value) -> Value {
+    let input =
+        nova_engine::input::Input::from_audit_record(record).unwrap_or_else(|error| panic!("{error}: {record}"));
+    input.map_or(Value::Null, |input| serde_json::to_value(&input).unwrap())
+}
+
+pub fn guest_socket(dir: &tempfile::TempDir, pod: &str) -> PathBuf {
+    dir.path().join("guests").join(pod).join("v.sock")
+}
