@@ -373,7 +373,6 @@ pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca:
         .args(["run", "--config"])
         .arg(config)
         .env("RUST_LOG", options.log)
-        .env("NO_COLOR", "1")
         .env_remove("SSL_CERT_FILE")
         .env_remove("SSL_CERT_DIR")
         .envs(options.env.iter().map(|(name, value)| (name, value.replace("DIR", &dir.display().to_string()))))
