@@ -140,10 +140,10 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
     let audit_component = AuditComponent { log: log.clone(), required: config.audit.required };
     let components: [Arc<dyn Component>; 5] =
         [profiles, Arc::clone(&guests) as _, Arc::new(audit_component), Arc::new(pressure), Arc::new(confinement)];
-    let metrics = config.metrics.map(|address| {
+    let metrics = config.metrics.clone().map(|config| {
         let guests = Arc::clone(&guests);
         // The server shares its runtime with the guests' tasks, so any response proves liveness.
-        MetricsServer::new(address, move |ip| guests.is_workload_address(ip), || async { true })
+        MetricsServer::new(config, move |ip| guests.is_workload_address(ip), || async { true })
     });
     let registry =
         ComponentRegistry::new(components.into_iter().chain(metrics.clone().map(|server| server as _)).collect());

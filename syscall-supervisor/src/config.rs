@@ -1,6 +1,5 @@
 //! Parsing and validation of `syscalls.toml`.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -31,8 +30,8 @@ pub struct Config {
     pub(crate) audit: AuditConfig,
     /// Path of the admin socket.
     pub socket: PathBuf,
-    /// The address of the metrics server, if it is enabled.
-    pub(crate) metrics: Option<SocketAddr>,
+    /// `None` disables the metrics server.
+    pub(crate) metrics: Option<config::MetricsConfig>,
     /// Exceptions to the sandbox.
     pub(crate) sandbox: SandboxConfig,
 }
@@ -104,7 +103,7 @@ impl Config {
         let guests = parse_guests(&document);
         let audit = parse_audit(&document);
         let socket = config::admin_socket(&document);
-        let metrics = config::metrics_address(&document, 0, &[]);
+        let metrics = config::metrics(&document, 0, &[]);
         document.finish()?;
         let assemble = || {
             let (node, record, hold, run_as) = node?;

@@ -1,8 +1,9 @@
 //! The HTTP server for `/metrics`, `/healthz` and `/readyz`.
 //!
 //! The server has no authentication, and workloads must not learn about each other. It therefore
-//! resets every connection to or from a workload address. Egress connections always have the
-//! workload's address as their source, so this also holds when a rule permits the destination.
+//! accepts only clients in `allow_from`, and resets connections to or from a known workload address.
+//! Egress connections always have the workload's address as their source, so this also holds when a
+//! rule permits the destination.
 
 use std::convert::Infallible;
 use std::io;
@@ -19,6 +20,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use ipnet::IpNet;
 use prometheus_client::encoding::prometheus_text;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
@@ -27,6 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::component::{Component, ComponentRegistry};
+use crate::config::MetricsConfig;
 use crate::pressure::AcceptPressure;
 
 /// Maximum concurrent connections. Further ones wait in the listen backlog.
@@ -46,6 +49,7 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A daemon's metrics and health server. As a [`Component`], it warns while it cannot serve.
 pub struct MetricsServer {
     address: SocketAddr,
+    allow_from: Vec<IpNet>,
     is_workload: Box<dyn Fn(IpAddr) -> bool + Send + Sync>,
     is_alive: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
     bind_error: ArcSwapOption<io::Error>,
@@ -53,17 +57,18 @@ pub struct MetricsServer {
 }
 
 impl MetricsServer {
-    /// Creates a server for an `address` from [`crate::config::metrics_address`].
+    /// Creates a server that starts listening in [`Self::run`].
     ///
     /// `is_workload` is called for both addresses of every connection, and `is_alive` for every
     /// request to `/healthz`.
     pub fn new<F: Future<Output = bool> + Send + 'static>(
-        address: SocketAddr,
+        config: MetricsConfig,
         is_workload: impl Fn(IpAddr) -> bool + Send + Sync + 'static,
         is_alive: impl Fn() -> F + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
-            address,
+            address: config.listen,
+            allow_from: config.allow_from,
             is_workload: Box::new(is_workload),
             is_alive: Box::new(move || is_alive().boxed()),
             bind_error: ArcSwapOption::empty(),
@@ -82,8 +87,9 @@ impl MetricsServer {
                 connections.join_next().await;
             }
             let (stream, peer) = backoff.next("metrics", || listener.accept()).await;
-            if (self.is_workload)(self.address.ip()) || (self.is_workload)(peer.ip()) {
-                tracing::debug!(%peer, "reset a metrics connection to or from a workload address");
+            let is_allowed = self.allow_from.iter().any(|network| network.contains(&peer.ip()));
+            if !is_allowed || (self.is_workload)(self.address.ip()) || (self.is_workload)(peer.ip()) {
+                tracing::debug!(%peer, "reset a metrics connection outside allow_from or involving a workload address");
                 let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
                 continue;
             }

@@ -51,13 +51,13 @@ pub(super) fn all(
 pub(super) fn metrics_server(config: &Config, shared: &SharedState, workers: &Workers) -> Option<Arc<MetricsServer>> {
     let (endpoints, subnets, workers) =
         (Arc::clone(&shared.endpoints), config.routes.subnets().to_vec(), workers.clone());
-    // The subnets also cover the workloads of dedicated instances, which are not in this table.
+    // With managed routes, the subnets also cover the workloads of dedicated instances, which are not in this table.
     let is_workload = move |ip| endpoints.load().by_ip(ip).is_some() || subnets.iter().any(|net| net.contains(&ip));
     let is_alive = move || {
         let workers = workers.clone();
         async move { workers.are_alive().await }
     };
-    Some(MetricsServer::new(config.metrics?, is_workload, is_alive))
+    Some(MetricsServer::new(config.metrics.clone()?, is_workload, is_alive))
 }
 
 /// Metrics of completed calls, limited to the workloads that are currently on this node.

@@ -53,8 +53,8 @@ pub struct Config {
     pub audit: AuditConfig,
     /// Path of the admin socket.
     pub admin_socket: PathBuf,
-    /// The address of this instance's metrics server, if it is enabled.
-    pub metrics: Option<SocketAddr>,
+    /// `None` disables the metrics server.
+    pub metrics: Option<nova_daemon::config::MetricsConfig>,
     /// Exceptions to the sandbox.
     pub sandbox: SandboxConfig,
     /// The private directory in which the instances of a node coordinate.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use nova_daemon::config::{Document, Section, admin_socket, audit_file, metrics_address, run_as, sandbox};
+use nova_daemon::config::{Document, Section, admin_socket, audit_file, metrics, run_as, sandbox};
 use nova_daemon::report::Report;
 use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
@@ -81,7 +81,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let resolver = parse_resolver(document);
     let audit = parse_audit(document);
     let admin_socket = admin_socket(document);
-    let metrics = metrics_address(document, context.slot, routes.as_ref().map_or(&[], RouteConfig::subnets));
+    let metrics = metrics(document, context.slot, routes.as_ref().map_or(&[], RouteConfig::subnets));
     let sandbox = sandbox(document, context.dev);
     let lab_destinations = parse_lab(document, context);
     let certificates = tables::parse_certificates(document);

@@ -151,6 +151,15 @@ fn unreachable_on_workload_address() {
 }
 
 #[test]
+fn accepts_only_clients_in_allow_from() {
+    let sections = "[metrics]\nlisten = \"NET.70:9464\"\nallow_from = [\"NET.71/32\"]\n".to_owned();
+    let node = Node::start_with(NodeOptions { sections, ..NodeOptions::default() });
+    let is_served = |host| get_from(&node.ip(host), &node.template("NET.70:9464"), "/healthz").is_ok();
+    wait_until("the listed client is served", || is_served(71));
+    assert!(!is_served(72));
+}
+
+#[test]
 fn adds_slot_to_port() {
     let (node, first) = start(NodeOptions::default());
     let _second = SecondSupervisor::start_serving(&node);

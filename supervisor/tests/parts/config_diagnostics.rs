@@ -457,13 +457,16 @@ fn validates_metrics_address() {
     assert_eq!(parse(VALID).unwrap().metrics, None);
     let routes = "[routes]\nmode = \"managed\"\nsubnet = \"10.64.3.0/24\"\n";
     let with = |listen: &str| format!("{VALID}{routes}[metrics]\nlisten = \"{listen}\"\n");
-    assert_eq!(parse(&with("10.64.4.1:9464")).unwrap().metrics, "10.64.4.1:9464".parse().ok());
+    let metrics = parse(&(with("10.64.4.1:9464") + "allow_from = [\"10.9.0.0/16\"]\n")).unwrap().metrics.unwrap();
+    assert_eq!(metrics.listen.to_string(), "10.64.4.1:9464");
+    assert_eq!(metrics.allow_from, ["10.9.0.0/16".parse().unwrap()]);
     for (listen, message) in [
         ("0.0.0.0:9464", "wildcard"),
         ("[::]:9464", "wildcard"),
         ("[::ffff:0.0.0.0]:9464", "wildcard"),
         ("10.64.3.1:9464", "workload subnet"),
         ("[::ffff:10.64.3.1]:9464", "workload subnet"),
+        ("10.64.4.1:9464", "allow_from"),
         ("127.0.0.1:0", "port from"),
         ("127.0.0.1:65535", "port from"),
         ("localhost:9464", "not an IP address"),

@@ -55,22 +55,39 @@ pub fn admin_socket(document: &Document<'_>) -> Option<PathBuf> {
     socket
 }
 
-/// Reads `[metrics] listen`, and adds `slot` to its port so that the instances of a node can share
+/// The `[metrics]` section.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MetricsConfig {
+    /// The address of this instance's server.
+    pub listen: SocketAddr,
+    /// The networks of the permitted clients. Defaults to loopback.
+    pub allow_from: Vec<IpNet>,
+}
+
+/// Reads `[metrics]`, and adds `slot` to its port so that the instances of a node can share
 /// the setting. Returns `None` if the section is absent.
-pub fn metrics_address(document: &Document<'_>, slot: u8, workload_subnets: &[IpNet]) -> Option<SocketAddr> {
+pub fn metrics(document: &Document<'_>, slot: u8, workload_subnets: &[IpNet]) -> Option<MetricsConfig> {
     let mut section = document.optional_section("metrics");
     let remedy = "use an address of the node itself, such as \"127.0.0.1:9464\"";
     let address = section.is_present().then(|| section.required("listen", value::listen_address, remedy)).flatten();
+    let mut allow_from = section.list("allow_from", value::subnet);
     if let Some(ip) = address.map(|address| address.ip()) {
         // A wildcard would match every workload address, including those of other instances.
         if ip.is_unspecified() {
             section.reject("listen", "is a wildcard, which includes workload addresses", remedy);
         } else if let Some(subnet) = workload_subnets.iter().find(|subnet| subnet.contains(&ip)) {
             section.reject("listen", format!("is in the workload subnet {subnet}"), remedy);
+        } else if !ip.is_loopback() && !section.has("allow_from") {
+            // A daemon cannot recognize the workloads of other instances and nodes.
+            section.reject("listen", "is not a loopback address", "list the scrapers' networks in allow_from");
         }
     }
+    if !section.has("allow_from") {
+        allow_from.extend(["127.0.0.0/8", "::1/128"].iter().filter_map(|network| network.parse::<IpNet>().ok()));
+    }
     section.finish();
-    address.map(|address| SocketAddr::new(address.ip(), address.port().saturating_add(slot.into())))
+    let listen = address.map(|address| SocketAddr::new(address.ip(), address.port().saturating_add(slot.into())))?;
+    Some(MetricsConfig { listen, allow_from })
 }
 
 /// Reads `[audit] file`, the path of the audit log.

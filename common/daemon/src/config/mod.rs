@@ -9,6 +9,6 @@ mod common;
 mod document;
 pub mod value;
 
-pub use common::{SandboxConfig, admin_socket, audit_file, metrics_address, run_as, sandbox};
+pub use common::{MetricsConfig, SandboxConfig, admin_socket, audit_file, metrics, run_as, sandbox};
 pub use document::{Document, Parse, Section, read};
 pub use value::InvalidValueError;

@@ -135,10 +135,11 @@ pub fn duration(value: &DeValue<'_>) -> ParseResult<Duration> {
         .ok_or_else(|| InvalidValueError::new(format!("{} is not a duration", describe(value)), remedy))?;
     // A year exceeds every timeout we need and keeps sums of durations far from overflow.
     let range = Duration::from_millis(1)..=Duration::from_hours(365 * 24);
-    // humantime reads `M` as months, which is too easily mistaken for minutes.
-    humantime::parse_duration(text)
-        .ok()
-        .filter(|duration| range.contains(duration) && !text.contains('M'))
+    // humantime panics on some sums near `u64::MAX`, and reads `M` as months rather than minutes.
+    Some(text)
+        .filter(|text| text.len() <= 16 && !text.contains('M'))
+        .and_then(|text| humantime::parse_duration(text).ok())
+        .filter(|duration| range.contains(duration))
         .ok_or_else(|| InvalidValueError::new(format!("{text:?} is not a duration between 1ms and 365d"), remedy))
 }
 

@@ -23,10 +23,11 @@ pub(super) fn now() -> u64 {
 
 /// Parses a duration such as `90s`, `1h30m` or `7d` into whole seconds.
 pub(super) fn parse_duration(text: &str) -> Result<u64, ParseTimeError> {
-    // humantime reads `M` as months, which is too easily mistaken for minutes.
-    humantime::parse_duration(text)
-        .ok()
-        .filter(|duration| !duration.is_zero() && duration.subsec_nanos() == 0 && !text.contains('M'))
+    // humantime panics on some sums near `u64::MAX`, and reads `M` as months rather than minutes.
+    Some(text)
+        .filter(|text| text.len() <= 16 && !text.contains('M'))
+        .and_then(|text| humantime::parse_duration(text).ok())
+        .filter(|duration| !duration.is_zero() && duration.subsec_nanos() == 0)
         .map(|duration| duration.as_secs())
         .ok_or_else(|| ParseTimeError::Duration(text.to_owned()))
 }
@@ -54,7 +55,7 @@ mod tests {
         }
         assert_eq!(parse_duration("24h"), Ok(86_400));
         assert_eq!(parse_duration("1h30m"), Ok(5400));
-        for invalid in ["", "h", "24", "0s", "-1h", "30M", "1500ms", "99999999999999999999d", "1é"] {
+        for invalid in ["", "h", "24", "0s", "-1h", "30M", "1500ms", "18446744073709551615s 1000ms", "1é"] {
             assert!(parse_duration(invalid).is_err(), "{invalid}");
         }
     }

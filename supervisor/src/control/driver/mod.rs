@@ -166,7 +166,7 @@ impl EndpointTask {
         let plane = self.services.plane.as_ref();
         let result = ports.bind(plane, &self.endpoint, wanted).and_then(|()| ports.listen(plane, &self.endpoint));
         if let Err(OpenError { message, .. }) = result {
-            tracing::warn!(endpoint = %self.reporter.key(), message, "failed to resume listening");
+            tracing::warn!(endpoint = %self.reporter.key(), error = message, "failed to resume listening");
         }
     }
 

@@ -71,7 +71,8 @@ impl StatusReporter {
         *last = Some(status.clone());
         drop(last);
         tracing::info!(
-            endpoint = %self.key, phase = phase.as_str(), reason = reason.as_str(), message, open_connections, "endpoint"
+            endpoint = %self.key, phase = phase.as_str(), reason = reason.as_str(), detail = message,
+            open_connections, "endpoint"
         );
         let admin_status = EndpointStatus {
             phase: phase.as_str(),
