@@ -18,7 +18,7 @@ const DEFAULT_ADMIN_SOCKET: &str = "/run/nova/**/syscalls.sock";
 
 /// Run or query a node's syscall supervisor
 #[derive(Parser)]
-#[command(name = "nova-syscall-supervisor", version, after_help = EXIT_CODES)]
+#[command(max_term_width = 80, name = "nova-syscall-supervisor", version, after_help = EXIT_CODES)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

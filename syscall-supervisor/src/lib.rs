@@ -7,7 +7,7 @@
 //!                              '--> journal --> audit log
 //! ```
 //!
-//! Node agents use [`Config`] and [`Profiles`] to avoid starting an app that this daemon would
+//! Node agents use [`Config`] and `profiles` to avoid starting an app that this daemon would
 //! reject.
 
 mod admin;

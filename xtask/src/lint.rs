@@ -35,7 +35,7 @@ const CSI_DEPENDENCIES: [&str; 8] = [
      percent-encoding prost sync_wrapper tonic tonic-prost tower tower-layer tower-service",
     // Command line and table output.
     "anstream anstyle anstyle-parse anstyle-query clap clap_builder clap_lex colorchoice comfy-table is_terminal_polyfill \
-     strsim unicode-segmentation unicode-width utf8parse",
+     strsim terminal_size unicode-segmentation unicode-width utf8parse",
     // Logging.
     "lazy_static log matchers nu-ansi-term once_cell regex-automata regex-syntax sharded-slab smallvec thread_local tracing \
      tracing-core tracing-log tracing-serde tracing-subscriber",

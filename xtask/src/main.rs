@@ -23,7 +23,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(name = "cargo xtask", about = "Build, try and check nova-runtime")]
+#[command(max_term_width = 80, name = "cargo xtask", about = "Build, try and check nova-runtime")]
 struct Cli {
     #[command(subcommand)]
     command: Command,

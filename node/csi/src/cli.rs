@@ -21,7 +21,7 @@ const MAX_VOLUME_SIZE: u64 = 1 << 30;
 
 /// CSI node driver providing symlink-free volumes for Unix sockets
 #[derive(Parser)]
-#[command(name = "nova-uds-csi", version, after_help = EXIT_CODES)]
+#[command(max_term_width = 80, name = "nova-uds-csi", version, after_help = EXIT_CODES)]
 struct Options {
     /// Kubernetes name of this node
     #[arg(long, value_name = "NAME", value_parser = parse_node_name)]

@@ -28,6 +28,7 @@ static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAlloca
 
 /// Validate the Unix socket settings of pods and EndpointPolicies
 #[derive(Parser)]
+#[command(max_term_width = 80)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -18,7 +18,7 @@ const EXIT_EXEC_FAILED: u8 = 127;
 ///
 /// Sets up addresses, the hosts file and proxy environment variables.
 #[derive(Debug, Parser)]
-#[command(name = "nova-init", version, args_conflicts_with_subcommands = true)]
+#[command(max_term_width = 80, name = "nova-init", version, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Action>,

@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 ///
 /// Started by nova-init, which writes the JSON configuration to its standard input.
 #[derive(Debug, Parser)]
-#[command(name = "nova-relay", version)]
+#[command(max_term_width = 80, name = "nova-relay", version)]
 struct Cli {}
 
 fn main() -> ExitCode {

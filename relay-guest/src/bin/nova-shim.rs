@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Put the app's syscalls under the node's control
 #[derive(Debug, Parser)]
-#[command(name = "nova-shim", version)]
+#[command(max_term_width = 80, name = "nova-shim", version)]
 struct Cli {
     #[command(subcommand)]
     command: Action,

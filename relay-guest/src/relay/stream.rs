@@ -43,7 +43,7 @@ impl Stream {
     }
 
     /// Waits until the peer has received all written data, or has made no progress for
-    /// [`DRAIN_TIMEOUT`].
+    /// `DRAIN_TIMEOUT`.
     pub async fn drain(&self) {
         let (mut remaining, mut last_progress) = (u32::MAX, Instant::now());
         while last_progress.elapsed() < DRAIN_TIMEOUT {

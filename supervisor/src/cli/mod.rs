@@ -17,7 +17,7 @@ pub(crate) use check::load;
 
 /// The trusted per-node supervisor and its admin commands
 #[derive(Parser)]
-#[command(name = "nova-supervisor", version, after_help = EXIT_CODES)]
+#[command(max_term_width = 80, name = "nova-supervisor", version, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,

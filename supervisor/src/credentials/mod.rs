@@ -9,7 +9,7 @@
 //! neither `Debug` nor `Display`, and no error in this module quotes a file or a response. This
 //! module grants nothing: the policy decision selects the credential for each request.
 //!
-//! Each [`CredentialSource`] is a submodule that refreshes its own values and is constructed in
+//! Each `CredentialSource` is a submodule that refreshes its own values and is constructed in
 //! [`Credentials::open`].
 
 mod directory;

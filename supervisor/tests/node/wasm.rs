@@ -26,7 +26,7 @@ fn offer_wasm_bundle(node: &Node, serial: u64, rules: &str) -> Value {
 /// record.
 fn assert_decision(node: &Node, path: &str, status: u16, engine: &str) {
     let mut client = node.connect_mtls(Some(&svids::issue_for(&node.ca, "x")), HTTPS_PORT).unwrap();
-    assert_eq!(client.round_trip(&format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n")).status, status, "{path}");
+    assert_eq!(client.round_trip(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n")).status, status, "{path}");
     let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", path)]));
     let verdict = if status == 200 { "allow" } else { "deny" };
     assert!(has_fields(&record, &[("verdict", verdict), ("engine", engine)]), "{record}");

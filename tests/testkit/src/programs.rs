@@ -17,7 +17,7 @@ use crate::{wait_for_within, workspace_binary};
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 const REMEDY: &str = "run `cargo xtask test --ci`";
 
-/// Finds a program like [`program`]. Panics if it is missing.
+/// Finds a program like `program`. Panics if it is missing.
 pub fn installed(name: &str) -> PathBuf {
     find_program(name).unwrap_or_else(|| panic!("{name} is not on PATH: {REMEDY}"))
 }

@@ -6,11 +6,11 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
-use nova_relay::handover::RelayFds;
 use nova_relay::init::config::GuestConfig;
 use nova_relay::init::environment::environment;
 use nova_relay::init::trust::{self, TrustFiles};
-use nova_relay::relay::Relay as Serving;
+use nova_relay::relay::Relay;
+use nova_relay::relay::handover::RelayFds;
 use serde_json::{Value, json};
 
 use crate::{boot_token, free_port};
@@ -36,7 +36,7 @@ impl TestRelay {
                 // address nor the clients'.
                 let mut relay_config = guest_config.for_relay();
                 relay_config.workload_ip = None;
-                let relay = Serving::start(relay_config, RelayFds::default()).unwrap();
+                let relay = Relay::start(relay_config, RelayFds::default()).unwrap();
                 let (trust, _keeper) = trust::prepare(&guest_config).await.unwrap();
                 ready_tx.send(trust).unwrap();
                 relay.serve().await;

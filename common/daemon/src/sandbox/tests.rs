@@ -140,6 +140,7 @@ fn warns_when_path_leaves_sandbox() {
 fn resolves_names_and_unwinds() {
     let mut sandbox = sandbox();
     sandbox.resolve("localhost");
+    #[expect(clippy::disallowed_methods, reason = "tests that the sandbox permits getaddrinfo")]
     let work = |_| {
         assert!("localhost:80".to_socket_addrs().unwrap().all(|address| address.ip().is_loopback()));
         assert!(std::panic::catch_unwind(|| panic!("expected")).is_err());

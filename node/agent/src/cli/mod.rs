@@ -18,7 +18,7 @@ pub use microvm::VmOptions;
 
 /// Node agent that runs guests and serves their endpoints to supervisors
 #[derive(Debug, Parser)]
-#[command(name = "nova-agent", version)]
+#[command(max_term_width = 80, name = "nova-agent", version)]
 pub struct Cli {
     /// Subcommand to run
     #[command(subcommand)]

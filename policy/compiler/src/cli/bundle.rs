@@ -128,7 +128,7 @@ pub(super) struct VerifyArgs {
     /// If omitted or empty, the bundle's token selects the key.
     #[arg(long)]
     key_id: Option<String>,
-    /// Expected scope of the signature (the node ID)
+    /// Expected scope of the signature; for a nova bundle, the node ID
     #[arg(long, default_value = "")]
     scope: String,
     /// Time to verify at: Unix seconds or 2026-11-30T12:00:00Z

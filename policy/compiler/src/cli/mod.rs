@@ -25,7 +25,12 @@ const EXIT_HELD: u8 = 3;
 const EXIT_REJECTED: u8 = 2;
 
 #[derive(Parser)]
-#[command(name = "nova-policy", version, about = "Compile, sign, review and evaluate nova-runtime policy")]
+#[command(
+    max_term_width = 80,
+    name = "nova-policy",
+    version,
+    about = "Compile, sign, review and evaluate nova-runtime policy"
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -72,7 +72,7 @@ impl StatusReporter {
         drop(last);
         tracing::info!(
             endpoint = %self.key, phase = phase.as_str(), reason = reason.as_str(), detail = message,
-            open_connections, "endpoint"
+            open_connections, "endpoint status changed"
         );
         let admin_status = EndpointStatus {
             phase: phase.as_str(),

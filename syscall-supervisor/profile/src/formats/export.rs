@@ -1,4 +1,4 @@
-//! Exports seccomp profiles for container runtimes. Runtimes do not enforce the [`never`] list, so
+//! Exports seccomp profiles for container runtimes. Runtimes do not enforce the [`mod@never`] list, so
 //! the exported rules must encode it.
 
 use nova_daemon::report::InvalidFieldError;
@@ -14,7 +14,7 @@ use crate::{Profile, tables};
 /// `docker run --security-opt seccomp=FILE`.
 ///
 /// # Errors
-/// Fails if a runtime could not safely enforce a condition together with the [`never`] list.
+/// Fails if a runtime could not safely enforce a condition together with the [`mod@never`] list.
 pub fn export_oci(profile: &Profile) -> Result<String, ProfileError> {
     Ok(format!("{:#}\n", to_oci_json(&profile.seccomp)?))
 }

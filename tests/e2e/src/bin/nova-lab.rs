@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 use nova_e2e::{bench, chaos, demo, lab, node_vm, ovs, programs, upgrade};
 
 #[derive(Parser)]
-#[command(about = "Test programs and scenarios for the node lab", version)]
+#[command(max_term_width = 80, about = "Test programs and scenarios for the node lab", version)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -29,10 +29,10 @@ const MAX_MESSAGE_LEN: u32 = 64 * 1024 * 1024;
 /// Arguments of `nova-lab agent`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Control socket: vsock:any:16000, or unix:<relay dir>/guest_16000 in a process guest
+    /// Control socket: vsock:any:16000, or `unix:<relay dir>/guest_16000` in a process guest
     #[arg(long)]
     listen: SocketAddress,
-    /// Apps to start: http:<port> or tcp-first:<port>, on 127.0.0.1
+    /// Apps to start: `http:<port>` or `tcp-first:<port>`, on 127.0.0.1
     #[arg(long)]
     app: Vec<String>,
     /// App name to use in responses and records

@@ -11,7 +11,7 @@ use super::{block_on, http};
 /// Arguments of `nova-lab app`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Listen address: tcp:<address>:<port> or unix:<path>
+    /// Listen address: `tcp:<address>:<port>` or `unix:<path>`
     #[arg(long, default_value = "tcp:127.0.0.1:8080")]
     listen: SocketAddress,
     /// App name to use in responses and records

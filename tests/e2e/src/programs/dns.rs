@@ -24,7 +24,7 @@ pub struct Args {
     /// UDP and TCP listen address
     #[arg(long)]
     listen: SocketAddr,
-    /// An A record to serve, as <name>=<address>
+    /// An A record to serve, as `<name>=<address>`
     #[arg(long = "record")]
     table: Vec<String>,
     /// File to which one JSON line is appended per query

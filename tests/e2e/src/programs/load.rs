@@ -41,7 +41,7 @@ pub enum ConnectionMode {
 /// Arguments of `nova-lab load`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Address to connect to: tcp:<address>:<port>
+    /// Address to connect to: `tcp:<address>:<port>`
     #[arg(long)]
     to: SocketAddress,
     /// HTTP version and connection reuse

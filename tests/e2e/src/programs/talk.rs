@@ -19,7 +19,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Arguments of `nova-lab talk`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Address to connect to: tcp:<ip>:<port>, unix:<path>, vsock:<cid>:<port>
+    /// Address to connect to: `tcp:<ip>:<port>`, `unix:<path>`, `vsock:<cid>:<port>`
     #[arg(long)]
     to: SocketAddress,
     /// Timeout for the whole script, in milliseconds

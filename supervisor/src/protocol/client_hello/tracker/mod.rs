@@ -49,7 +49,7 @@ pub enum ExpectedTls<'a> {
 /// The reason a client's bytes must not be forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SniError {
-    /// TLS under [`Expected::NoTls`].
+    /// TLS under [`ExpectedTls::NoTls`].
     UnexpectedTls,
     /// The ClientHello names this other host.
     WrongName(String),
@@ -117,7 +117,7 @@ impl<'a> SniTracker<'a> {
     /// Notes that the client has finished sending.
     ///
     /// # Errors
-    /// Returns [`Violation::Malformed`] if it stopped within a ClientHello.
+    /// Returns [`SniError::Malformed`] if it stopped within a ClientHello.
     pub fn client_closed(&mut self) -> Result<(), SniError> {
         if self.is_withholding() {
             return Err(SniError::Malformed);
