@@ -57,12 +57,12 @@ impl Dependency {
     }
 
     /// Returns the address that the app connects to.
-    pub fn listen_addr(&self) -> SocketAddrV4 {
+    pub(crate) fn listen_addr(&self) -> SocketAddrV4 {
         SocketAddrV4::new(self.guest_ip, self.port)
     }
 
     /// Returns the file name of its egress socket.
-    pub fn socket_name(&self) -> String {
+    pub(crate) fn socket_name(&self) -> String {
         self.socket.clone().unwrap_or_else(|| format!("{}_{}.sock", self.host, self.port))
     }
 }

@@ -17,7 +17,7 @@ pub mod dial;
 pub mod endpoint;
 pub mod identity;
 pub mod jwt;
-pub mod limits;
+mod limits;
 pub mod net;
 pub mod policy;
 pub mod protocol;

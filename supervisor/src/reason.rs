@@ -276,7 +276,7 @@ impl PublicReason {
     }
 
     /// Returns the gRPC status code.
-    pub fn grpc_status(self) -> u16 {
+    pub(crate) fn grpc_status(self) -> u16 {
         match self {
             Self::Ok => 0,
             Self::Malformed | Self::EscapedSlash | Self::EscapedPercent | Self::EmptySegment | Self::NoDestination => 3,
@@ -300,7 +300,7 @@ impl PublicReason {
 
     /// Like [`PublicReason::message`], but for guests, whose forward proxy supports different
     /// methods.
-    pub fn guest_message(self) -> &'static str {
+    pub(crate) fn guest_message(self) -> &'static str {
         match self {
             Self::Unsupported => {
                 "unsupported request form or method; the proxy accepts `GET http://host/path` and `CONNECT \

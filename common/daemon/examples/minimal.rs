@@ -21,12 +21,11 @@ use nova_daemon::component::{Component, ComponentRegistry};
 use nova_daemon::config::{self, Document};
 use nova_daemon::error_chain::{BoxError, format_error_chain};
 use nova_daemon::file_watch::FileVersions;
-use nova_daemon::logging;
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
 use nova_daemon::report::Report;
 use nova_daemon::terminal::{CliError, table};
-use nova_daemon::{admin, file_watch};
+use nova_daemon::{admin, file_watch, logging};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -56,7 +56,7 @@ impl SocketStatus {
     }
 
     /// Returns a human-readable explanation if the request was rejected.
-    pub fn rejection_message(&self) -> Option<String> {
+    pub(crate) fn rejection_message(&self) -> Option<String> {
         let Self { requested, path, reason, remedy, .. } = self;
         path.is_none().then(|| format!("not delivering to socket {requested}: {reason}; {remedy}"))
     }
@@ -105,7 +105,7 @@ impl SocketDelivery {
     }
 
     /// Returns the number of pods rejected so far for each reason, including zeros.
-    pub fn rejection_counts(&self) -> BTreeMap<String, u64> {
+    pub(crate) fn rejection_counts(&self) -> BTreeMap<String, u64> {
         let rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
         let count =
             |reason: UdsRejectReason| (reason.to_string(), rejections.counts.get(&reason).copied().unwrap_or(0));

@@ -67,13 +67,13 @@ impl Placement {
     }
 
     /// Returns whether the pod is an externally managed container on the host kernel.
-    pub fn is_container(&self) -> bool {
+    pub(crate) fn is_container(&self) -> bool {
         self.guest.is_container
     }
 
     /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is
     /// empty if the request comes from the pod itself.
-    pub fn requested_socket(&self) -> Option<(String, String)> {
+    pub(crate) fn requested_socket(&self) -> Option<(String, String)> {
         let from_pod = self.socket.requested.clone().or_else(|| self.socket_from_ports());
         let policy = self.socket.policy.iter().map(|(name, request)| (name.as_str(), request.as_str()));
         let (origin, request) = uds::select_request(from_pod.as_deref(), policy)?;
@@ -97,7 +97,7 @@ impl Placement {
     }
 
     /// Returns the distinct port targets that are passed to the relay at boot.
-    pub fn ingress_targets(&self) -> Vec<PortTarget> {
+    pub(crate) fn ingress_targets(&self) -> Vec<PortTarget> {
         let mut targets = Vec::new();
         for port in &self.endpoint.workload.ports {
             if !targets.contains(&port.target) {
@@ -108,7 +108,7 @@ impl Placement {
     }
 
     /// Returns whether changing from `self` to `next` requires rebooting the guest.
-    pub fn needs_restart(&self, next: &Self) -> bool {
+    pub(crate) fn needs_restart(&self, next: &Self) -> bool {
         self.boot_settings() != next.boot_settings()
             || (next.boot_token.is_some() && self.boot_token != next.boot_token)
     }

@@ -58,7 +58,7 @@ pub fn listen(path: &Path, mode: u32, gid: Option<u32>) -> Result<UnixListener, 
 ///
 /// # Errors
 /// As [`listen`], and also if another user could modify any component of `path`.
-pub fn listen_for_user(path: &Path, uid: u32, gid: u32) -> Result<UnixListener, SocketError> {
+pub(crate) fn listen_for_user(path: &Path, uid: u32, gid: u32) -> Result<UnixListener, SocketError> {
     // An attacker that swapped the socket for a symlink would become the owner of its target.
     let path = &secure_path(path)?;
     let listener = listen(path, 0o600, Some(gid))?;
@@ -99,7 +99,7 @@ pub async fn serve<T: Future<Output = ()> + Send + 'static>(
 }
 
 /// Returns whether the peer of `stream` runs as one of `uids`.
-pub fn peer_is_one_of(stream: &UnixStream, uids: &[u32]) -> bool {
+pub(crate) fn peer_is_one_of(stream: &UnixStream, uids: &[u32]) -> bool {
     stream.peer_cred().is_ok_and(|peer| uids.contains(&peer.uid()))
 }
 

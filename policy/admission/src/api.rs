@@ -32,7 +32,7 @@ const MAX_RESPONSE_SIZE: usize = 64 << 20;
 /// Time allowed for connecting and receiving the response headers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Server-side timeout of a watch, in seconds.
-pub const WATCH_SECONDS: u64 = 300;
+pub(crate) const WATCH_SECONDS: u64 = 300;
 /// A watch ends before this, so a longer silence means that the connection is dead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS + 30);
 
@@ -164,7 +164,7 @@ impl ApiResponse {
     ///
     /// # Errors
     /// Fails if the body is interrupted or the line exceeds the size limit.
-    pub async fn next_line(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
+    pub(crate) async fn next_line(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
         let mut scanned = 0;
         loop {
             if let Some(length) = self.buffer[scanned..].iter().position(|byte| *byte == b'\n') {

@@ -14,11 +14,11 @@
 pub mod api;
 pub mod certificate;
 mod connections;
-pub mod meta;
+mod meta;
 pub mod pod;
 pub mod policy;
-pub mod rejection;
-pub mod review;
+mod rejection;
+mod review;
 pub mod server;
 pub mod table;
 pub mod watch;

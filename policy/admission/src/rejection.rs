@@ -54,7 +54,7 @@ impl ValidationError {
 
     /// Describes an invalid socket `request` found in `key`. `driver` is the CSI driver name to
     /// suggest.
-    pub fn for_request(key: &str, request: &str, reason: uds::UdsRejectReason, driver: &str) -> Self {
+    pub(crate) fn for_request(key: &str, request: &str, reason: uds::UdsRejectReason, driver: &str) -> Self {
         let (volume, file) = request.split_once('/').unwrap_or((request, ""));
         let remedy = format!("declare it as csi: {{driver: {driver}}}, and set spec.securityContext.fsGroup");
         let problem = match reason {

@@ -10,7 +10,7 @@ use crate::policy::{self, EndpointPolicy};
 use crate::rejection::ValidationError;
 
 /// The supported `AdmissionReview` version.
-pub const API_VERSION: &str = "admission.k8s.io/v1";
+pub(crate) const API_VERSION: &str = "admission.k8s.io/v1";
 
 /// Maximum number of JSON values in a review. Three bytes such as `{},` can parse into a hundred,
 /// so the size of the body does not bound memory. A pod with a thousand environment variables has
@@ -24,7 +24,7 @@ const MAX_TEXT_LEN: usize = 1024;
 
 /// The kinds of object that the webhook validates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ObjectKind {
+pub(crate) enum ObjectKind {
     /// A core `Pod`.
     Pod,
     /// An `EndpointPolicy`.
@@ -33,10 +33,10 @@ pub enum ObjectKind {
 
 impl ObjectKind {
     /// Every kind, for initializing metrics.
-    pub const ALL: [Self; 2] = [Self::Pod, Self::Policy];
+    pub(crate) const ALL: [Self; 2] = [Self::Pod, Self::Policy];
 
     /// Returns the Kubernetes kind name.
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Pod => "Pod",
             Self::Policy => policy::KIND,
@@ -46,7 +46,7 @@ impl ObjectKind {
 
 /// An error that prevents a verdict. The API server then applies `failurePolicy`.
 #[derive(Debug, Error)]
-pub enum ReviewError {
+pub(crate) enum ReviewError {
     /// The body is not a valid `AdmissionReview`.
     #[error("invalid AdmissionReview: {0}")]
     Malformed(#[from] serde_json::Error),
@@ -65,7 +65,7 @@ pub enum ReviewError {
 
 /// The result of a review.
 #[derive(Debug)]
-pub struct Verdict {
+pub(crate) struct Verdict {
     /// Kind of the reviewed object.
     pub kind: ObjectKind,
     /// `<namespace>/<name>` of the object. The name is empty if it has not been generated yet.
@@ -105,7 +105,7 @@ struct GroupKind {
 ///
 /// # Errors
 /// Fails if the body is malformed or too large, or has an unsupported version or kind.
-pub fn evaluate(cluster: &ClusterConfig, body: &[u8]) -> Result<Verdict, ReviewError> {
+pub(crate) fn evaluate(cluster: &ClusterConfig, body: &[u8]) -> Result<Verdict, ReviewError> {
     check_size(body)?;
     // The kind may appear after the object, so the body is parsed twice.
     let Review::<IgnoredAny> { api_version, request } = serde_json::from_slice(body)?;
@@ -164,7 +164,7 @@ fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, ReviewErr
 
 impl Verdict {
     /// Returns the `AdmissionReview` response.
-    pub fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let mut response = json!({"uid": self.uid, "allowed": self.rejection.is_none()});
         if let Some(rejection) = &self.rejection {
             response["status"] = json!({"code": 403, "reason": "Forbidden", "message": rejection.message});

@@ -28,9 +28,9 @@ use crate::shim::config::ForwardConfig;
 const SIGNAL_BASE: i32 = 128;
 
 /// Name of `nova-relay` in messages.
-pub const RELAY: &str = "the relay";
+pub(crate) const RELAY: &str = "the relay";
 /// Name of `nova-shim forward` in messages.
-pub const FORWARDER: &str = "the syscall forwarder";
+pub(crate) const FORWARDER: &str = "the syscall forwarder";
 
 /// An error starting a child process.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ pub enum StartError {
 
 /// Reaps children and records the exit codes of the watched ones.
 #[derive(Debug)]
-pub struct Children {
+pub(crate) struct Children {
     signals: SignalStream,
     /// Exit code by PID, or `None` while the process is running.
     watched: HashMap<Pid, Option<i32>>,
@@ -55,13 +55,13 @@ pub struct Children {
 
 impl Children {
     /// Installs the `SIGCHLD` handler. Must be called before the first child is spawned.
-    pub fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         Ok(Self { signals: signal(SignalKind::child())?, watched: HashMap::new() })
     }
 
     /// Starts the relay, sends it its configuration and the descriptors opened as root, and waits
     /// until it has bound all its ports.
-    pub async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<Pid, StartError> {
+    pub(crate) async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<Pid, StartError> {
         let spawn_error = |source| StartError::Spawn { name: RELAY, source };
         let text = serde_json::to_vec(&config.for_relay()).map_err(|error| spawn_error(error.into()))?;
         let groups = group_options(config, config.relay_uid);
@@ -79,7 +79,7 @@ impl Children {
     }
 
     /// Starts the syscall forwarder and waits until it accepts connections from `nova-shim exec`.
-    pub async fn start_forwarder(&mut self, config: &GuestConfig) -> Result<Pid, StartError> {
+    pub(crate) async fn start_forwarder(&mut self, config: &GuestConfig) -> Result<Pid, StartError> {
         let spawn_error = |source| StartError::Spawn { name: FORWARDER, source };
         let defaults = ForwardConfig::new(config.boot_token, config.link.clone());
         let text = serde_json::to_vec(&ForwardConfig { host_port: config.syscall_port, ..defaults });
@@ -94,7 +94,7 @@ impl Children {
     }
 
     /// Starts the app without waiting for it to become ready.
-    pub fn start_app(&mut self, config: &GuestConfig, trust: Option<&TrustFiles>) -> Result<Pid, StartError> {
+    pub(crate) fn start_app(&mut self, config: &GuestConfig, trust: Option<&TrustFiles>) -> Result<Pid, StartError> {
         let spawn_error = |source| StartError::Spawn { name: "the app", source };
         let env_json = serde_json::to_vec(&environment(config, trust)).map_err(|error| spawn_error(error.into()))?;
         let mut options = group_options(config, config.app_uid);
@@ -109,7 +109,7 @@ impl Children {
     }
 
     /// Waits for any watched process to exit and returns its PID and exit code.
-    pub async fn wait_any(&mut self) -> (Pid, i32) {
+    pub(crate) async fn wait_any(&mut self) -> (Pid, i32) {
         loop {
             self.reap();
             let exited = self.watched.iter().find_map(|(pid, code)| code.map(|code| (*pid, code)));
@@ -122,7 +122,7 @@ impl Children {
     }
 
     /// Sends `SIGTERM` to a process group, then `SIGKILL` after `grace`.
-    pub async fn stop(&mut self, pid: Pid, grace: Duration) -> Option<i32> {
+    pub(crate) async fn stop(&mut self, pid: Pid, grace: Duration) -> Option<i32> {
         self.watched.get(&pid)?;
         // Signal the process directly only if its group is gone: some programs treat a second
         // SIGTERM as a forced shutdown.
@@ -136,7 +136,7 @@ impl Children {
     }
 
     /// Kills a process and its group, and waits for the process to exit.
-    pub async fn kill(&mut self, pid: Pid) -> Option<i32> {
+    pub(crate) async fn kill(&mut self, pid: Pid) -> Option<i32> {
         self.watched.get(&pid)?;
         // The process may have moved to another group.
         let _ = kill(pid, Signal::SIGKILL);
@@ -145,7 +145,7 @@ impl Children {
     }
 
     /// Kills all descendants. Only needed in a process guest, since a microVM powers off instead.
-    pub async fn kill_orphans(&mut self) {
+    pub(crate) async fn kill_orphans(&mut self) {
         loop {
             self.reap();
             let children = child_pids();

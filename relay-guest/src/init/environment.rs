@@ -23,7 +23,7 @@ const JAVA_OPTIONS_VAR: &str = "JAVA_TOOL_OPTIONS";
 const PASSWD_PATH: &str = "/etc/passwd";
 
 /// Renders the hosts file. The guest has no resolver, so the proxy resolves all other names.
-pub fn render_hosts(config: &GuestConfig) -> String {
+pub(crate) fn render_hosts(config: &GuestConfig) -> String {
     let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.workload);
     for dependency in &config.dependencies {
         let _ = writeln!(text, "{} {}", dependency.guest_ip, dependency.host);
@@ -32,7 +32,7 @@ pub fn render_hosts(config: &GuestConfig) -> String {
 }
 
 /// Writes a world-readable hosts file.
-pub fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
+pub(crate) fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         create_world_readable(parent)?;
     }

@@ -20,17 +20,17 @@
 //! SIGTERM, SIGINT          -> stop the relay -> 0: the service manager decides the machine's fate
 //! ```
 
-pub mod children;
+pub(crate) mod children;
 pub mod config;
 mod container_env;
 mod dirs;
 pub mod environment;
-pub mod mounts;
+pub(crate) mod mounts;
 pub mod net;
 pub mod ping;
 pub mod privileges;
 mod push;
-pub mod sockets;
+pub(crate) mod sockets;
 pub mod source;
 mod stop;
 pub mod trust;

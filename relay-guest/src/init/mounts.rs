@@ -32,7 +32,7 @@ pub enum MachineError {
 }
 
 /// Mounts the filesystems, loads the kernel modules and sets the hostname.
-pub fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
+pub(crate) fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
     let image_dirs = ImageDirs::scan(Path::new(RUN), config);
     for mount in MOUNTS {
         mount.apply().map_err(|source| MachineError::Mount { target: mount.target, source })?;
@@ -56,7 +56,7 @@ pub fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
 ///
 /// # Errors
 /// Fails unless the process is root in the initial namespaces.
-pub fn power_off() -> io::Result<Infallible> {
+pub(crate) fn power_off() -> io::Result<Infallible> {
     nix::unistd::sync();
     Ok(reboot(RebootMode::RB_POWER_OFF)?)
 }

@@ -28,7 +28,7 @@ pub struct SocketError {
 }
 
 /// Binds all egress sockets in configuration order. Connections queue until the relay accepts them.
-pub fn bind_all(config: &GuestConfig) -> Result<Vec<UnixListener>, SocketError> {
+pub(crate) fn bind_all(config: &GuestConfig) -> Result<Vec<UnixListener>, SocketError> {
     let Some(dir) = &config.egress_dir else { return Ok(Vec::new()) };
     let socket_error = |path: &Path| {
         let path = path.to_owned();

@@ -11,7 +11,7 @@ const RESERVED: usize = 64;
 
 /// A connection limit shared by both directions.
 #[derive(Debug, Clone)]
-pub struct ConnectionBudget {
+pub(crate) struct ConnectionBudget {
     total: Arc<Semaphore>,
     outbound: Arc<Semaphore>,
     inbound: Arc<Semaphore>,
@@ -20,14 +20,14 @@ pub struct ConnectionBudget {
 /// A permit for one connection, released on drop.
 #[derive(Debug)]
 #[must_use]
-pub struct ConnectionPermit {
+pub(crate) struct ConnectionPermit {
     _total: Option<OwnedSemaphorePermit>,
     _direction: Option<OwnedSemaphorePermit>,
 }
 
 impl ConnectionBudget {
     /// Creates a budget of `max` connections.
-    pub fn new(max: usize) -> Self {
+    pub(crate) fn new(max: usize) -> Self {
         let direction = max - RESERVED.min(max / 4);
         Self {
             total: Arc::new(Semaphore::new(max)),
@@ -37,12 +37,12 @@ impl ConnectionBudget {
     }
 
     /// Acquires a permit for a connection from the app to the host.
-    pub async fn outbound(&self) -> ConnectionPermit {
+    pub(crate) async fn outbound(&self) -> ConnectionPermit {
         self.acquire(&self.outbound).await
     }
 
     /// Acquires a permit for a connection from the host to the app.
-    pub async fn inbound(&self) -> ConnectionPermit {
+    pub(crate) async fn inbound(&self) -> ConnectionPermit {
         self.acquire(&self.inbound).await
     }
 

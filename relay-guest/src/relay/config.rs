@@ -19,7 +19,7 @@ const MAX_CONFIG_SIZE: u64 = 1 << 20;
 
 /// Source address of inbound connections as the app sees them: the IPv4 dummy address (RFC 7600). Apps grant privileges
 /// to loopback, to their own address and to private ranges, and this is none of them.
-pub const CALLER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+pub(crate) const CALLER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
 /// Configuration of the relay, derived by `nova-init` from the guest configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +93,7 @@ impl RelayConfig {
     }
 
     /// Validates every field and reports all errors together.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut diagnostics = Diagnostics::default();
         diagnostics
             .require(!self.host_ports.is_empty(), || "host_ports is empty: add the supervisor's port, 15001".into());
@@ -139,12 +139,12 @@ impl RelayConfig {
 
     /// Returns the dependencies that share a port with the app, which then cannot bind that port on
     /// all addresses.
-    pub fn conflicting_dependencies(&self) -> impl Iterator<Item = &Dependency> {
+    pub(crate) fn conflicting_dependencies(&self) -> impl Iterator<Item = &Dependency> {
         self.dependencies.iter().filter(|dependency| self.ingress.contains(&IngressTarget::Tcp(dependency.port)))
     }
 
     /// Returns the lowest port below 1024 that the relay or the app listens on.
-    pub fn lowest_privileged_port(&self) -> Option<u16> {
+    pub(crate) fn lowest_privileged_port(&self) -> Option<u16> {
         let tcp = self.ingress.iter().filter_map(|ingress| match ingress {
             IngressTarget::Tcp(port) => Some(*port),
             IngressTarget::Socket(_) => None,

@@ -36,7 +36,7 @@ thread_local! {
 }
 
 /// Copies until both directions reach EOF or one side fails, then closes or resets both sides.
-pub async fn copy(mut app: Stream, mut link: Channel<Stream>) {
+pub(crate) async fn copy(mut app: Stream, mut link: Channel<Stream>) {
     let (mut up, mut down) = (Pipe::default(), Pipe::default());
     let mut result = run(&mut app, &mut link, &mut up, &mut down, Pipe::is_delivered).await;
     if result.is_ok() {

@@ -40,7 +40,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The ingress ports and sockets that the host may connect to.
 #[derive(Debug)]
-pub struct IngressTargets {
+pub(crate) struct IngressTargets {
     token: BootToken,
     ingress: Vec<IngressTarget>,
     socket_dir: PathBuf,
@@ -52,7 +52,7 @@ pub struct IngressTargets {
 
 impl IngressTargets {
     /// Takes the targets from the relay's configuration.
-    pub fn new(config: &RelayConfig) -> Self {
+    pub(crate) fn new(config: &RelayConfig) -> Self {
         Self {
             token: config.boot_token,
             ingress: config.ingress.clone(),
@@ -80,7 +80,7 @@ impl IngressTargets {
 }
 
 /// Accepts connections forever, serving each in its own task.
-pub async fn serve(listener: LinkListener, targets: IngressTargets, budget: ConnectionBudget) {
+pub(crate) async fn serve(listener: LinkListener, targets: IngressTargets, budget: ConnectionBudget) {
     let targets = Arc::new(targets);
     let mut connections = JoinSet::new();
     loop {

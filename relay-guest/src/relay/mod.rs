@@ -1,15 +1,15 @@
 //! The in-guest relay, which forwards connections between the app and the supervisor.
 
-pub mod budget;
+pub(crate) mod budget;
 pub mod config;
-pub mod copy;
+pub(crate) mod copy;
 pub mod handover;
-pub mod inbound;
-pub mod link;
-pub mod outbound;
+pub(crate) mod inbound;
+pub(crate) mod link;
+pub(crate) mod outbound;
 pub mod ping;
-pub mod slots;
-pub mod stream;
+pub(crate) mod slots;
+pub(crate) mod stream;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};

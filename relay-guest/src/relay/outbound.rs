@@ -25,7 +25,7 @@ pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Forwards the connections of one guest listener to the supervisor.
 #[derive(Debug)]
-pub struct Outbound {
+pub(crate) struct Outbound {
     listener: Listener,
     purpose: Arc<Purpose>,
     slots: Arc<SupervisorSlots>,
@@ -34,14 +34,14 @@ pub struct Outbound {
 
 /// The kind and target sent in the hello of each connection from a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Purpose {
+pub(crate) struct Purpose {
     pub kind: HelloKind,
     pub target: String,
 }
 
 /// A listener that the app connects to.
 #[derive(Debug)]
-pub enum Listener {
+pub(crate) enum Listener {
     /// The proxy port or a dependency address.
     Tcp(TcpListener),
     /// An egress socket.
@@ -51,7 +51,7 @@ pub enum Listener {
 impl Listener {
     /// Listens on `address` with a large backlog. The default of 128 overflows in a burst, and each
     /// overflow delays the app by a second.
-    pub fn tcp(address: SocketAddrV4) -> io::Result<Self> {
+    pub(crate) fn tcp(address: SocketAddrV4) -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
         socket.bind(address.into())?;
@@ -59,7 +59,7 @@ impl Listener {
     }
 
     /// Adopts a socket bound by `nova-init`.
-    pub fn unix(socket: StdUnixListener) -> io::Result<Self> {
+    pub(crate) fn unix(socket: StdUnixListener) -> io::Result<Self> {
         disable_fd_passing(socket.as_fd());
         socket.set_nonblocking(true)?;
         UnixListener::from_std(socket).map(Self::Unix)
@@ -75,13 +75,18 @@ impl Listener {
 
 impl Outbound {
     /// Creates a forwarder for `listener`.
-    pub fn new(listener: Listener, purpose: Purpose, slots: Arc<SupervisorSlots>, budget: ConnectionBudget) -> Self {
+    pub(crate) fn new(
+        listener: Listener,
+        purpose: Purpose,
+        slots: Arc<SupervisorSlots>,
+        budget: ConnectionBudget,
+    ) -> Self {
         Self { listener, purpose: Arc::new(purpose), slots, budget }
     }
 
     /// Accepts connections forever, serving each in its own task. While the budget is exhausted,
     /// new connections wait in the listen backlog.
-    pub async fn serve(self) {
+    pub(crate) async fn serve(self) {
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {

@@ -175,7 +175,7 @@ impl SupervisorSlots {
     }
 
     /// Maintains the presence connection to one instance forever.
-    pub async fn maintain_presence(self: Arc<Self>, index: usize) {
+    pub(crate) async fn maintain_presence(self: Arc<Self>, index: usize) {
         let Some(slot) = self.slots.get(index) else { return };
         let Ok(hello) = self.hello(HelloKind::Presence, "") else { return };
         let (mut backoff, mut closed_log, mut unreachable_log) =

@@ -35,7 +35,7 @@ pub enum Stream {
 
 impl Stream {
     /// Makes dropping a TCP stream send RST, so that an abort cannot be mistaken for a clean close.
-    pub fn reset_on_drop(&self) {
+    pub(crate) fn reset_on_drop(&self) {
         if let Self::Tcp(tcp) = self {
             // Only fails if the socket is already closed.
             let _ = tcp.set_zero_linger();

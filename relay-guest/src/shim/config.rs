@@ -93,7 +93,7 @@ impl ForwardConfig {
     }
 
     /// Returns the timeout for the node's verdict.
-    pub fn verdict_timeout(&self) -> Duration {
+    pub(crate) fn verdict_timeout(&self) -> Duration {
         Duration::from_millis(self.verdict_timeout_ms)
     }
 }

@@ -62,42 +62,42 @@ impl Entry {
     }
 
     /// Sets the client's address.
-    pub fn set_src(&mut self, src: SocketAddr) {
+    pub(crate) fn set_src(&mut self, src: SocketAddr) {
         if self.event.src.replace(src).is_none() {
             self.span.record("src", display(src));
         }
     }
 
     /// Backdates the start time, for a call that waited before its record was opened.
-    pub fn set_start_time(&mut self, started: Instant) {
+    pub(crate) fn set_start_time(&mut self, started: Instant) {
         self.started = started;
     }
 
     /// Sets the peer's identity and the CA that issued it.
-    pub fn set_peer(&mut self, id: &str, ca: Option<&str>) {
+    pub(crate) fn set_peer(&mut self, id: &str, ca: Option<&str>) {
         self.span.record("peer", id);
         id.clone_into(&mut self.event.peer);
         ca.unwrap_or_default().clone_into(&mut self.event.peer_ca);
     }
 
     /// Sets the requested destination.
-    pub fn set_dest(&mut self, host: &str, port: u16) {
+    pub(crate) fn set_dest(&mut self, host: &str, port: u16) {
         host.clone_into(&mut self.event.dest.host);
         self.event.dest.port = port;
     }
 
     /// Sets the address that was connected to.
-    pub fn set_dialed_addr(&mut self, addr: SocketAddr) {
+    pub(crate) fn set_dialed_addr(&mut self, addr: SocketAddr) {
         self.event.dest.addr = Some(addr);
     }
 
     /// Sets the name at the end of the destination's CNAME chain.
-    pub fn set_canonical_name(&mut self, name: &str) {
+    pub(crate) fn set_canonical_name(&mut self, name: &str) {
         name.clone_into(&mut self.event.dest.canonical);
     }
 
     /// Sets the address that was blocked or unreachable, and the check or step that failed.
-    pub fn set_dial_failure(&mut self, addr: Option<SocketAddr>, detail: &'static str) {
+    pub(crate) fn set_dial_failure(&mut self, addr: Option<SocketAddr>, detail: &'static str) {
         self.event.dest.addr = addr.or(self.event.dest.addr);
         if !detail.is_empty() {
             self.event.detail = detail;
@@ -105,23 +105,23 @@ impl Entry {
     }
 
     /// Sets the method and the canonical path.
-    pub fn set_request(&mut self, method: &str, path: &str) {
+    pub(crate) fn set_request(&mut self, method: &str, path: &str) {
         method.clone_into(&mut self.event.method);
         path.clone_into(&mut self.event.path);
     }
 
     /// Records that the app named no port and the call was upgraded to port 443.
-    pub fn mark_upgraded(&mut self) {
+    pub(crate) fn mark_upgraded(&mut self) {
         self.event.upgraded = true;
     }
 
     /// Sets the server name of a rejected ClientHello.
-    pub fn set_sni(&mut self, name: &str) {
+    pub(crate) fn set_sni(&mut self, name: &str) {
         name.clone_into(&mut self.event.sni);
     }
 
     /// Records that the supervisor terminated the app's own TLS.
-    pub fn mark_intercepted(&mut self) {
+    pub(crate) fn mark_intercepted(&mut self) {
         self.event.intercepted = true;
     }
 
@@ -133,33 +133,33 @@ impl Entry {
 
     /// Records that something was allowed on this connection, which exempts it from flood
     /// summarization.
-    pub fn mark_served(&self) {
+    pub(crate) fn mark_served(&self) {
         self.served.set(true);
     }
 
     /// Sets the name of the credential that the call uses.
-    pub fn set_credential(&mut self, name: &str) {
+    pub(crate) fn set_credential(&mut self, name: &str) {
         self.event.credential = name.into();
     }
 
     /// Sets a detail code that refines the reason.
-    pub fn set_detail(&mut self, detail: &'static str) {
+    pub(crate) fn set_detail(&mut self, detail: &'static str) {
         self.event.detail = detail;
     }
 
     /// Sets a description of the defect in a request, for its sender. It may contain names and
     /// locations, but never values.
-    pub fn set_fault(&mut self, fault: String) {
+    pub(crate) fn set_fault(&mut self, fault: String) {
         self.event.fault = fault;
     }
 
     /// Returns the text passed to [`Entry::set_fault`], or an empty string.
-    pub fn fault_text(&self) -> &str {
+    pub(crate) fn fault_text(&self) -> &str {
         &self.event.fault
     }
 
     /// Adopts a decision ID that was reported to the client before this record was opened.
-    pub fn set_decision_id(&mut self, id: String) {
+    pub(crate) fn set_decision_id(&mut self, id: String) {
         self.event.decision_id = id;
     }
 
@@ -169,18 +169,18 @@ impl Entry {
     }
 
     /// Sets the gRPC status sent to the client.
-    pub fn set_grpc_status(&mut self, status: u16) {
+    pub(crate) fn set_grpc_status(&mut self, status: u16) {
         self.event.grpc_status = Some(status);
     }
 
     /// Adds payload bytes.
-    pub fn add_bytes(&mut self, from_caller: u64, to_caller: u64) {
+    pub(crate) fn add_bytes(&mut self, from_caller: u64, to_caller: u64) {
         self.event.bytes_in += from_caller;
         self.event.bytes_out += to_caller;
     }
 
     /// Sets the reason why the stream closed.
-    pub fn set_close_reason(&mut self, reason: Reason) {
+    pub(crate) fn set_close_reason(&mut self, reason: Reason) {
         self.event.close = Some(reason);
     }
 

@@ -48,7 +48,7 @@ impl Record {
     }
 
     /// Records an engine decision, along with its input and policy.
-    pub fn set_decision(&mut self, policy: &Arc<Policy>, input: &Arc<Input>, decision: &Decision) {
+    pub(crate) fn set_decision(&mut self, policy: &Arc<Policy>, input: &Arc<Input>, decision: &Decision) {
         let has_decision_log = self.sink.has_decision_log();
         let event = &mut *self.entry.event;
         event.policy = Some(Arc::clone(policy));
@@ -61,7 +61,7 @@ impl Record {
     }
 
     /// Denies the call without a policy decision, and clears any earlier decision from this record.
-    pub fn deny_without_decision(&mut self, reason: Reason) {
+    pub(crate) fn deny_without_decision(&mut self, reason: Reason) {
         let event = &mut *self.entry.event;
         (event.policy, event.input, event.decision) = (None, None, None);
         (event.engine, event.phase) = ("", None);
@@ -92,20 +92,20 @@ impl Record {
 
     /// Writes an `open` record once the upstream is connected, before anything is sent. This record
     /// then becomes the `close` record.
-    pub fn write_open(&mut self) {
+    pub(crate) fn write_open(&mut self) {
         self.allow();
         self.entry.write_open();
     }
 
     /// Marks the call as having reached the upstream.
-    pub fn into_sent(mut self) -> SentRecord {
+    pub(crate) fn into_sent(mut self) -> SentRecord {
         self.allow();
         SentRecord(self.entry)
     }
 
     /// Advances the record after a send attempt. `maybe_sent` is whether anything may have reached
     /// the upstream.
-    pub fn after_attempt(self, maybe_sent: bool) -> AttemptRecord {
+    pub(crate) fn after_attempt(self, maybe_sent: bool) -> AttemptRecord {
         if maybe_sent { AttemptRecord::Sent(self.into_sent()) } else { AttemptRecord::Unsent(self) }
     }
 
@@ -131,7 +131,7 @@ impl Record {
 
 impl SentRecord {
     /// Writes an `open` record now. This record then becomes the `close` record.
-    pub fn write_open(&mut self) {
+    pub(crate) fn write_open(&mut self) {
         self.0.write_open();
     }
 }
@@ -139,7 +139,7 @@ impl SentRecord {
 impl AttemptRecord {
     /// Ends the call because of a client error: as a denial if nothing was sent, and as an error
     /// otherwise.
-    pub fn reject(&mut self, reason: Reason) {
+    pub(crate) fn reject(&mut self, reason: Reason) {
         match self {
             Self::Unsent(record) => record.deny(reason),
             Self::Sent(record) => record.fail(reason),

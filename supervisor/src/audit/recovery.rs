@@ -58,7 +58,7 @@ impl LostStreamScan {
     }
 
     /// Writes a `lost` record for each stream that was left open. Blocks on file I/O.
-    pub fn write_lost_records(self, sink: &AuditSink) {
+    pub(crate) fn write_lost_records(self, sink: &AuditSink) {
         let mut open = OpenStreams::default();
         for tail in self.0 {
             if let Err(error) = tail.for_each_line(|line| open.observe(line)) {

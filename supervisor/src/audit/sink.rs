@@ -140,7 +140,7 @@ impl AuditSink {
     /// call is decided.
     ///
     /// `client_addr` is `None` for calls from the endpoint's own app.
-    pub async fn throttle(&self, endpoint: &EndpointSpec, client_addr: Option<SocketAddr>) {
+    pub(crate) async fn throttle(&self, endpoint: &EndpointSpec, client_addr: Option<SocketAddr>) {
         let delay =
             BUFFER.with_borrow(|buffer| buffer.flood_control.budget_delay(endpoint, client_addr, &self.budgets));
         if !delay.is_zero() {
@@ -151,7 +151,7 @@ impl AuditSink {
     /// Yields to other tasks, since a denial has no other await point, or sleeps until the next
     /// second if the endpoint's denial budget is exhausted. Must be awaited before a denial is
     /// sent.
-    pub async fn throttle_denial(&self, pod: &PodUid) {
+    pub(crate) async fn throttle_denial(&self, pod: &PodUid) {
         match BUFFER.with_borrow(|buffer| buffer.flood_control.denial_backoff(pod, self.denials_per_second)) {
             Some(backoff) => tokio::time::sleep(backoff).await,
             None => tokio::task::yield_now().await,
@@ -164,12 +164,12 @@ impl AuditSink {
     }
 
     /// Records the time taken by a policy decision.
-    pub fn observe_decision(&self, duration: Duration) {
+    pub(crate) fn observe_decision(&self, duration: Duration) {
         self.counters.observe_decision(duration);
     }
 
     /// Adds the metrics of the workloads for which `is_known` holds to `snapshot`.
-    pub fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
+    pub(crate) fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
         self.counters.measure(snapshot, is_known);
         snapshot.counter("nova_audit_lines_lost_total", "Audit records that could not be written.", &[], self.lost());
     }

@@ -46,12 +46,12 @@ pub struct Permit {
 impl Permit {
     /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1
     /// gate can write.
-    pub fn require_http1(self) -> Self {
+    pub(crate) fn require_http1(self) -> Self {
         Self { only_http1: true, ..self }
     }
 
     /// Returns whether the request must be sent over HTTP/1.1, because of an upgrade or its target.
-    pub fn requires_http1(&self) -> bool {
+    pub(crate) fn requires_http1(&self) -> bool {
         self.only_http1 || self.input.upgrade().is_some()
     }
 
@@ -102,7 +102,7 @@ impl Permit {
 
     /// Returns whether the supervisor starts TLS to the destination. Besides where the rule says so, it does for an
     /// `https://` request under a rule that would pass the client's own TLS.
-    pub fn originates_tls(&self) -> bool {
+    pub(crate) fn originates_tls(&self) -> bool {
         match self.target() {
             Some(EgressTarget::External { tls: UpstreamTls::Passthrough, .. } | EgressTarget::Cidr { .. }) => {
                 self.is_https
@@ -118,7 +118,7 @@ impl Permit {
     }
 
     /// Returns the ping grant, if an ICMP rule granted this permit.
-    pub fn ping(&self) -> Option<PingGrant> {
+    pub(crate) fn ping(&self) -> Option<PingGrant> {
         let kind = self.input.icmp()?;
         let rate_per_s = self.policy.icmp_rate(self.input.workload(), &self.decision.rule_id, kind)?;
         Some(PingGrant { address: self.input.dest_host()?.parse().ok()?, rate_per_s })
@@ -152,7 +152,7 @@ impl Decider {
 
     /// Sets the supervisor features that egress rules may require.
     #[must_use]
-    pub fn with_features(self, features: Vec<Arc<str>>) -> Self {
+    pub(crate) fn with_features(self, features: Vec<Arc<str>>) -> Self {
         Self { features, ..self }
     }
 
@@ -182,7 +182,7 @@ impl Decider {
     ///
     /// # Errors
     /// As [`Decider::decide`].
-    pub fn decide_https(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
+    pub(crate) fn decide_https(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
         self.authorize(input, None, true, record)
     }
 
@@ -238,7 +238,7 @@ impl Decider {
 
     /// Returns whether the active policy allows `input`, without issuing a permit or writing an
     /// audit record.
-    pub fn would_allow(&self, endpoint: &str, input: Input) -> bool {
+    pub(crate) fn would_allow(&self, endpoint: &str, input: Input) -> bool {
         let input = attach_features(input, &self.features);
         self.current_policy().is_some_and(|policy| self.evaluate_cached(&policy, endpoint, input).1.allow)
     }
@@ -315,7 +315,7 @@ fn denial_hint(input: &Input, reason: Reason) -> &'static str {
 }
 
 /// Evaluates `input` for an admin query, without issuing a permit.
-pub fn dry_run(policy: &Policy, input: &Input) -> Decision {
+pub(crate) fn dry_run(policy: &Policy, input: &Input) -> Decision {
     Evaluator::new().decide(policy, input)
 }
 
@@ -323,7 +323,7 @@ pub fn dry_run(policy: &Policy, input: &Input) -> Decision {
 ///
 /// # Errors
 /// Returns the reason this node would deny the call even though the policy allows it.
-pub fn check_credential(
+pub(crate) fn check_credential(
     policy: &Policy,
     input: &Input,
     decision: &Decision,
@@ -334,13 +334,13 @@ pub fn check_credential(
 }
 
 /// Sets this supervisor's features on an egress input, replacing any that it already has.
-pub fn attach_features(input: Input, features: &[Arc<str>]) -> Input {
+pub(crate) fn attach_features(input: Input, features: &[Arc<str>]) -> Input {
     if input.direction() == Direction::Egress { input.with_features(features.iter().cloned()) } else { input }
 }
 
 /// Resolves when the stream or request authorized by `permit` must be aborted. A drain lets it
 /// finish.
-pub async fn until_revoked(watcher: &mut CloseWatcher, decider: &Decider, permit: &Permit) -> Reason {
+pub(crate) async fn until_revoked(watcher: &mut CloseWatcher, decider: &Decider, permit: &Permit) -> Reason {
     loop {
         match watcher.next().await {
             // Every watcher starts with this event, since the policy may have changed during the

@@ -156,18 +156,18 @@ impl CloseWatcher {
 
     /// Also watches the peer's certificate, if it presented one.
     #[must_use]
-    pub fn with_peer(self, peer: Option<PeerWatcher>) -> Self {
+    pub(crate) fn with_peer(self, peer: Option<PeerWatcher>) -> Self {
         Self { peer, ..self }
     }
 
     /// Allows the connection to be evicted while idle to make room for another.
     #[must_use]
-    pub fn with_eviction(self, eviction: EvictionHandle) -> Self {
+    pub(crate) fn with_eviction(self, eviction: EvictionHandle) -> Self {
         Self { eviction: Some(eviction), ..self }
     }
 
     /// Returns a callback that marks the connection busy or idle. A busy connection is not evicted.
-    pub fn activity(&self) -> impl Fn(bool) + use<> {
+    pub(crate) fn activity(&self) -> impl Fn(bool) + use<> {
         let activity = self.eviction.as_ref().map(EvictionHandle::activity);
         move |is_busy| {
             if let Some(activity) = &activity {
@@ -176,7 +176,7 @@ impl CloseWatcher {
         }
     }
 
-    pub fn disable_eviction(&mut self) {
+    pub(crate) fn disable_eviction(&mut self) {
         self.eviction = None;
     }
 
@@ -188,7 +188,7 @@ impl CloseWatcher {
 
     /// Makes `next` report the current stage again, for use when the connection is handed to
     /// another handler.
-    pub fn replay_stage(&mut self) {
+    pub(crate) fn replay_stage(&mut self) {
         self.last_stage_event = None;
     }
 

@@ -15,7 +15,7 @@ mod interim;
 mod paced;
 mod peer;
 mod registry;
-pub mod reply;
+pub(crate) mod reply;
 mod target;
 mod upgrade;
 
@@ -74,7 +74,7 @@ impl Accepted {
     }
 
     /// Wraps a connection that has already been admitted.
-    pub fn from_admission(admission: Admission, sink: &Arc<AuditSink>, direction: Direction) -> Self {
+    pub(crate) fn from_admission(admission: Admission, sink: &Arc<AuditSink>, direction: Direction) -> Self {
         let endpoint = Arc::clone(admission.endpoint());
         // Copy the spec: every request clones this `Arc`, and must not contend on a reference count
         // shared with other threads.

@@ -22,13 +22,13 @@ pub struct BodyRules {
 impl BodyRules {
     /// Creates rules for request bodies. At least one byte per second is required, so that a client
     /// cannot hold a connection by trickling data.
-    pub fn for_request(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
+    pub(crate) fn for_request(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, timeout.as_secs().max(1))) }
     }
 
     /// Creates rules for response bodies. These may be sparse event streams, so any byte counts as
     /// progress.
-    pub fn for_response(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
+    pub(crate) fn for_response(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, 1)) }
     }
 
@@ -40,7 +40,7 @@ impl BodyRules {
     /// Disables the progress timeout, for streams such as gRPC whose sender may stay idle
     /// indefinitely.
     #[must_use]
-    pub fn without_timeout(self) -> Self {
+    pub(crate) fn without_timeout(self) -> Self {
         Self { progress: None, ..self }
     }
 }

@@ -13,7 +13,7 @@ use crate::protocol::framing::RejectionDiagnostic;
 use crate::reason::{PublicReason, Reason};
 
 /// Response header that carries the decision ID.
-pub const DECISION_ID: &str = "x-nova-decision-id";
+pub(crate) const DECISION_ID: &str = "x-nova-decision-id";
 
 #[derive(Serialize)]
 struct ProblemDetails<'a> {
@@ -45,7 +45,7 @@ pub enum ErrorFormat {
 
 impl ErrorFormat {
     /// Selects the format from the request's `Content-Type`.
-    pub fn from_headers(headers: &HeaderMap) -> Self {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let value = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         match value.strip_prefix(b"application/grpc") {
             Some([] | [b'+' | b';' | b' ', ..]) => Self::Grpc,
@@ -59,7 +59,7 @@ impl ErrorFormat {
 ///
 /// `call` describes the request and is passed only for guests on this node, which also receive the
 /// command that explains the denial. External clients receive only the decision ID.
-pub fn error_response(
+pub(crate) fn error_response(
     record: &mut Entry,
     reason: Reason,
     call: Option<&str>,
@@ -78,7 +78,7 @@ pub fn error_response(
 
 /// Serializes a complete HTTP/1.1 error response with `Connection: close`. Used for clients that
 /// did not speak HTTP but may log the bytes they receive.
-pub fn raw_error_response(record: &mut Entry, reason: Reason, call: &str) -> Vec<u8> {
+pub(crate) fn raw_error_response(record: &mut Entry, reason: Reason, call: &str) -> Vec<u8> {
     let public = reason.public();
     let body = problem_body(record, public, Some(call));
     serialize_response(StatusCode::from_u16(public.status()).unwrap_or_default(), record.decision_id(), &body)
@@ -86,7 +86,7 @@ pub fn raw_error_response(record: &mut Entry, reason: Reason, call: &str) -> Vec
 
 /// Serializes the response for a request that the gate rejected. No audit record exists yet, so a
 /// new decision ID is returned with it.
-pub fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
+pub(crate) fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
     let (id, status) = (next_decision_id(), error.reason.status());
     let problem = ProblemDetails {
         r#type: "about:blank",

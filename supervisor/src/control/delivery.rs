@@ -10,7 +10,8 @@ use crate::endpoint::EndpointSpec;
 use crate::net::apps::AppSockets;
 
 /// Error message for a `Uds` endpoint on a node without app socket support.
-pub const SOCKETS_DISABLED: &str = "app sockets are disabled on this node: add a [sockets] section to supervisor.toml";
+pub(crate) const SOCKETS_DISABLED: &str =
+    "app sockets are disabled on this node: add a [sockets] section to supervisor.toml";
 
 /// Applies [`check`] to every endpoint in `update`.
 pub(super) fn check_update(update: Update, sockets: &AppSockets) -> Update {
@@ -27,7 +28,7 @@ pub(super) fn check_update(update: Update, sockets: &AppSockets) -> Update {
 ///
 /// # Errors
 /// Returns an [`EndpointError`] if app sockets are disabled or the path is unusable.
-pub fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
+pub(crate) fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
     let spec = row?;
     let Backend::Uds { file } = &spec.guest.backend else { return Ok(spec) };
     let Err(reason) = sockets.path(&spec.pod_uid, file) else { return Ok(spec) };
@@ -48,7 +49,7 @@ pub fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
 
 /// Returns whether the pod requested socket delivery but has a guest with a port that targets
 /// something else. Such a pod is still served, since the socket is only an alternative transport.
-pub fn is_mismatched(spec: &EndpointSpec) -> bool {
+pub(crate) fn is_mismatched(spec: &EndpointSpec) -> bool {
     let Some(requested) = &spec.delivery else { return false };
     let is_requested_socket =
         |target: &PortTarget| matches!(target, PortTarget::Socket(file) if file == requested.file.as_str());

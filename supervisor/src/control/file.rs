@@ -42,7 +42,7 @@ impl FileSource {
 
     /// Sets the trust domain to use if the file does not specify one.
     #[must_use]
-    pub fn with_trust_domain(self, trust_domain: &str) -> Self {
+    pub(crate) fn with_trust_domain(self, trust_domain: &str) -> Self {
         Self { trust_domain: trust_domain.to_owned(), ..self }
     }
 

@@ -18,19 +18,19 @@
 
 pub mod client;
 pub mod convert;
-pub mod delivery;
+pub(crate) mod delivery;
 mod diagnostics;
-pub mod driver;
+pub(crate) mod driver;
 pub mod file;
-pub mod phase;
-pub mod plane;
+pub(crate) mod phase;
+pub(crate) mod plane;
 mod presence;
 pub mod service;
-pub mod state_machine;
-pub mod status_queue;
-pub mod stream;
+pub(crate) mod state_machine;
+pub(crate) mod status_queue;
+pub(crate) mod stream;
 pub mod table;
-pub mod update;
+pub(crate) mod update;
 
 pub use self::phase::{Phase, PhaseReason};
 pub use self::plane::{DataPlane, PolicyView, RouteManager, Services, Timing};

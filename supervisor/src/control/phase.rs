@@ -34,7 +34,7 @@ impl Phase {
     }
 
     /// Returns the protobuf enum value.
-    pub fn to_proto(self) -> proto::Phase {
+    pub(crate) fn to_proto(self) -> proto::Phase {
         match self {
             Self::Waiting => proto::Phase::Waiting,
             Self::SvidReady => proto::Phase::SvidReady,
@@ -160,13 +160,13 @@ impl PhaseReason {
     }
 
     /// Returns whether the endpoint is unexpectedly not serving as specified.
-    pub fn needs_attention(self) -> bool {
+    pub(crate) fn needs_attention(self) -> bool {
         use PhaseReason::{DrainTimeout, Normal, Requested, Shutdown, Superseded, WaitingForReady};
         !matches!(self, Normal | WaitingForReady | Requested | Superseded | Shutdown | DrainTimeout)
     }
 
     /// Returns whether the endpoint belongs to another instance.
-    pub fn is_for_other_instance(self) -> bool {
+    pub(crate) fn is_for_other_instance(self) -> bool {
         matches!(self, Self::DedicatedNotHere | Self::OnlyOneWorkload)
     }
 

@@ -62,12 +62,12 @@ impl ControlHandle {
 
     /// Sets the number of instances, including this one, across which endpoint caps and rates are
     /// divided.
-    pub fn set_live_slots(&self, live_slots: u32) {
+    pub(crate) fn set_live_slots(&self, live_slots: u32) {
         self.endpoints.budget().set_live_slots(live_slots);
     }
 
     /// Sets or clears the endpoint source error shown on the admin socket.
-    pub fn set_source_error(&self, error: Option<String>) {
+    pub(crate) fn set_source_error(&self, error: Option<String>) {
         self.endpoints.rejections().set_source_error(error);
     }
 

@@ -16,7 +16,7 @@ pub enum StreamError {
 
 /// Tracks the last revision of one stream.
 #[derive(Debug, Default)]
-pub struct StreamValidator {
+pub(crate) struct StreamValidator {
     last: Option<u64>,
 }
 
@@ -25,7 +25,7 @@ impl StreamValidator {
     ///
     /// # Errors
     /// Fails if the first update is not a snapshot or the revision does not increase.
-    pub fn check(&mut self, revision: u64, is_snapshot: bool) -> Result<(), StreamError> {
+    pub(crate) fn check(&mut self, revision: u64, is_snapshot: bool) -> Result<(), StreamError> {
         match self.last {
             None if !is_snapshot => return Err(StreamError::NoSnapshot),
             Some(last) if revision <= last => return Err(StreamError::Revision { last, got: revision }),

@@ -15,7 +15,7 @@ pub struct EndpointKey {
 }
 
 impl EndpointKey {
-    pub fn from_spec(endpoint: &EndpointSpec) -> Self {
+    pub(crate) fn from_spec(endpoint: &EndpointSpec) -> Self {
         Self { pod: endpoint.pod_uid.clone(), generation: endpoint.generation }
     }
 }

@@ -18,7 +18,7 @@ mod encode;
 mod error;
 mod forms;
 mod placeholder;
-pub mod sigv4;
+pub(crate) mod sigv4;
 mod value;
 mod vault;
 
@@ -145,7 +145,7 @@ impl Credentials {
     }
 
     /// Returns whether any credential listed by `endpoint` is stale.
-    pub fn any_stale(&self, endpoint: &EndpointSpec) -> bool {
+    pub(crate) fn any_stale(&self, endpoint: &EndpointSpec) -> bool {
         endpoint
             .credentials
             .iter()
@@ -154,7 +154,7 @@ impl Credentials {
 
     /// Briefly waits for the first fetch of the endpoint's credentials, so that the app's first
     /// requests are not denied.
-    pub async fn wait_for_fetch(&self, endpoint: &EndpointSpec) {
+    pub(crate) async fn wait_for_fetch(&self, endpoint: &EndpointSpec) {
         let Some(source) = &self.0 else { return };
         let fetched = source.wait_for_fetch(&endpoint.workload, &endpoint.credentials);
         let _timed_out = tokio::time::timeout(INITIAL_FETCH_TIMEOUT, fetched).await;

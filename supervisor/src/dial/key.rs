@@ -53,7 +53,7 @@ enum Destination {
 impl PoolKey {
     /// Creates the key for requests to the app of `spec`. `connect` is the connection's permit, and
     /// `caller` the digest of the client's certificate.
-    pub fn for_guest(
+    pub(crate) fn for_guest(
         spec: &EndpointSpec,
         connect: &Permit,
         caller: &str,

@@ -115,7 +115,7 @@ impl Dialer {
     }
 
     /// Returns this thread's HTTP connection pools.
-    pub fn pools(&self) -> &Rc<Pools> {
+    pub(crate) fn pools(&self) -> &Rc<Pools> {
         &self.pools
     }
 
@@ -158,7 +158,7 @@ impl Dialer {
     /// # Errors
     /// Fails if the permit does not match a port of the endpoint, the wait times out, or the app is
     /// unreachable.
-    pub async fn connect_guest(
+    pub(crate) async fn connect_guest(
         &self,
         permit: &Permit,
         endpoint: &Endpoint,
@@ -185,7 +185,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Returns the reason for the failure. Its detail is already in `record`.
-    pub async fn connect_upstream(
+    pub(crate) async fn connect_upstream(
         &self,
         permit: &Permit,
         caller: &Endpoint,

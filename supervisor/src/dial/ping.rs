@@ -16,7 +16,7 @@ impl Dialer {
     /// # Errors
     /// Fails if the permit is not for ICMP, the address is blocked, the caller has no IPv4 address,
     /// or sending fails.
-    pub async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<PendingPing, UpstreamDialError> {
+    pub(crate) async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<PendingPing, UpstreamDialError> {
         let to = permit.ping().ok_or(UpstreamDialError::new(Reason::NoGrant))?.address;
         self.check_ping_target(IpAddr::V4(to))
             .map_err(|reason| UpstreamDialError::forbidden(reason, IpAddr::V4(to), 0))?;
@@ -45,7 +45,7 @@ impl PendingPing {
     /// # Errors
     /// [`Reason::UpstreamTimeout`] on timeout, or [`Reason::UpstreamRefused`] on any other I/O
     /// error.
-    pub async fn wait_for_reply(self) -> Result<(), Reason> {
+    pub(crate) async fn wait_for_reply(self) -> Result<(), Reason> {
         self.0.wait_for_reply().await.map_err(|error| failure_reason(&error))
     }
 }

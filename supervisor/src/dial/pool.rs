@@ -51,7 +51,7 @@ impl Pools {
 
     /// Creates a pool for one connection of an anonymous client. It is not shared, because the next
     /// connection from that address may be another client's.
-    pub fn new_private(
+    pub(crate) fn new_private(
         &self,
         (pod, generation): (&PodUid, u64),
         protocol: UpstreamProtocol,
@@ -139,7 +139,7 @@ impl Pool {
 
     /// Records that the host negotiated HTTP/2 but does not speak it correctly. Returns whether
     /// HTTP/1.1 can be tried instead.
-    pub fn fall_back_to_http1(&self) -> bool {
+    pub(crate) fn fall_back_to_http1(&self) -> bool {
         let Some(http1_fallback) = self.http1_fallback.get() else { return false };
         http1_fallback.activate();
         self.negotiated_http2.set(false);
@@ -149,7 +149,7 @@ impl Pool {
 
     /// Reserves a stream on a shared connection, or else takes the most recently used suitable idle
     /// connection, preferring those pinned to this client.
-    pub fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
+    pub(crate) fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
         let now = Instant::now();
         let idle_timeout = if requirements.non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         let reserve = |shared: &Http2Connection| {
@@ -245,7 +245,7 @@ impl Pool {
     }
 
     /// Returns a connection to the pool after a successful exchange.
-    pub fn put(&self, upstream: HttpUpstream) {
+    pub(crate) fn put(&self, upstream: HttpUpstream) {
         let mut idle = self.idle.borrow_mut();
         if idle.len() < MAX_IDLE
             && upstream.is_usable()

@@ -28,7 +28,7 @@ impl UpstreamProtocol {
     ///
     /// Cleartext has no ALPN, so an app that uses HTTP/2 with prior knowledge is assumed to know
     /// that the destination supports it.
-    pub fn for_permit(permit: &Permit, version: Version) -> Self {
+    pub(crate) fn for_permit(permit: &Permit, version: Version) -> Self {
         let protocol = match permit.target() {
             Some(
                 EgressTarget::Workload { protocol: Protocol::Grpc, .. } | EgressTarget::External { grpc: true, .. },

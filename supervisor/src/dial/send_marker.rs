@@ -22,7 +22,7 @@ pub enum SendMarker {
 impl SendMarker {
     /// Returns whether any of the request may have been sent. On HTTP/2, any newly opened stream is
     /// assumed to be the request's.
-    pub fn was_sent(&self) -> bool {
+    pub(crate) fn was_sent(&self) -> bool {
         match self {
             Self::Http1 { gate, writes } => gate.write_count() != *writes,
             Self::Http2 { streams, last_id } => streams.last_id() != *last_id,

@@ -79,7 +79,7 @@ impl Endpoint {
     }
 
     /// Registers a connection from `source`, or from the guest, as a candidate for eviction.
-    pub fn register_evictable(&self, source: Option<IpAddr>) -> EvictionHandle {
+    pub(crate) fn register_evictable(&self, source: Option<IpAddr>) -> EvictionHandle {
         self.evictable.register(source.map_or(Source::GUEST, Source::from))
     }
 
@@ -93,7 +93,7 @@ impl Endpoint {
     ///
     /// These are counted separately so that an app's outbound connections cannot starve its inbound
     /// callers.
-    pub async fn acquire_interception(&self) -> HandshakePermit {
+    pub(crate) async fn acquire_interception(&self) -> HandshakePermit {
         self.interceptions.acquire(Source::GUEST, self.max_handshakes()).await
     }
 
@@ -102,25 +102,25 @@ impl Endpoint {
     }
 
     /// Reserves a connection to the app on behalf of `source`. The caller must apply a timeout.
-    pub async fn link_to_guest(&self, source: Option<IpAddr>) -> LinkPermit {
+    pub(crate) async fn link_to_guest(&self, source: Option<IpAddr>) -> LinkPermit {
         self.links.acquire_to_guest(source.map_or(Source::GUEST, Source::from)).await
     }
 
     /// Counts a connection opened by the guest.
     #[must_use]
-    pub fn link_from_guest(&self) -> LinkPermit {
+    pub(crate) fn link_from_guest(&self) -> LinkPermit {
         self.links.count_from_guest()
     }
 
     /// Returns whether callers are waiting for a connection to the app, so that idle ones should be
     /// closed.
-    pub fn has_link_waiters(&self) -> bool {
+    pub(crate) fn has_link_waiters(&self) -> bool {
         self.links.has_waiters()
     }
 
     /// Returns whether capacity is scarce enough that connections in direction `flow` should close
     /// after their response instead of being kept alive.
-    pub fn is_crowded(&self, flow: Flow) -> bool {
+    pub(crate) fn is_crowded(&self, flow: Flow) -> bool {
         let is_full = self.open_connections() >= self.max_connections().div_ceil(4) * 3;
         is_full || (flow == Flow::FromGuest && self.links.is_crowded())
     }

@@ -18,26 +18,26 @@ const CHUNKS_PER_SECOND: u64 = 32;
 const CHUNK_SIZE_RANGE: std::ops::RangeInclusive<u64> = 1024..=64 * 1024;
 
 /// An endpoint's bandwidth limit in one direction. Each direction gets the full rate.
-pub struct BandwidthLimiter {
+pub(crate) struct BandwidthLimiter {
     endpoint: Arc<Endpoint>,
     flow: Flow,
 }
 
 impl BandwidthLimiter {
-    pub fn new(endpoint: &Arc<Endpoint>, flow: Flow) -> Self {
+    pub(crate) fn new(endpoint: &Arc<Endpoint>, flow: Flow) -> Self {
         Self { endpoint: Arc::clone(endpoint), flow }
     }
 
     /// Returns the maximum bytes to charge at a time, or `None` if bandwidth is currently
     /// unlimited.
-    pub fn chunk_size(&self) -> Option<usize> {
+    pub(crate) fn chunk_size(&self) -> Option<usize> {
         let rate = self.endpoint.bytes_per_second();
         let chunk_size = (rate / CHUNKS_PER_SECOND).clamp(*CHUNK_SIZE_RANGE.start(), *CHUNK_SIZE_RANGE.end());
         (rate > 0).then(|| usize::try_from(chunk_size).unwrap_or(usize::MAX))
     }
 
     /// Charges `bytes` and returns how long to wait before forwarding them.
-    pub fn charge(&self, bytes: usize) -> Duration {
+    pub(crate) fn charge(&self, bytes: usize) -> Duration {
         self.endpoint.charge_bytes(self.flow, bytes as u64)
     }
 }

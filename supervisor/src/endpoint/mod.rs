@@ -1,11 +1,11 @@
 //! The live state of an endpoint, which is one pod of a workload.
 
 mod admission;
-pub mod bandwidth;
+pub(crate) mod bandwidth;
 mod handshake_stats;
 pub mod port;
-pub mod quota;
-pub mod rejections;
+pub(crate) mod quota;
+pub(crate) mod rejections;
 mod report;
 mod shards;
 pub mod table;
@@ -126,7 +126,7 @@ impl Endpoint {
     }
 
     /// Creates an endpoint in the `Waiting` stage, with a share of `budget`.
-    pub fn with_budget(budget: &Arc<ConnectionBudget>, spec: EndpointSpec) -> Arc<Self> {
+    pub(crate) fn with_budget(budget: &Arc<ConnectionBudget>, spec: EndpointSpec) -> Arc<Self> {
         Arc::new_cyclic(|weak| Self {
             weak: Weak::clone(weak),
             spec: ArcSwap::from_pointee(spec),
@@ -175,7 +175,7 @@ impl Endpoint {
     }
 
     /// Returns whether the endpoint is serving and has a guest, which is then expected to connect.
-    pub fn serves_guest(&self) -> bool {
+    pub(crate) fn serves_guest(&self) -> bool {
         self.stage() == EndpointStage::Serving && self.spec().guest.backend.has_guest()
     }
 
@@ -203,16 +203,16 @@ impl Endpoint {
     }
 
     /// Sets whether a lost guest may resume.
-    pub fn set_awaits_guest(&self, awaits: bool) {
+    pub(crate) fn set_awaits_guest(&self, awaits: bool) {
         self.awaits_guest.store(awaits, Ordering::Relaxed);
     }
 
     /// Returns whether a lost guest may resume.
-    pub fn awaits_guest(&self) -> bool {
+    pub(crate) fn awaits_guest(&self) -> bool {
         self.awaits_guest.load(Ordering::Relaxed)
     }
 
-    pub fn weak(&self) -> Weak<Self> {
+    pub(crate) fn weak(&self) -> Weak<Self> {
         Weak::clone(&self.weak)
     }
 
@@ -265,28 +265,28 @@ impl Endpoint {
 
     /// Like [`Endpoint::charge_connection`], but returns `None` if the wait would exceed
     /// `max_wait`.
-    pub fn charge_connection_within(&self, max_wait: Duration) -> Option<Duration> {
+    pub(crate) fn charge_connection_within(&self, max_wait: Duration) -> Option<Duration> {
         self.accept_limiter.charge_rate(self.connections_per_second(), max_wait)
     }
 
     /// Refunds the charge for a connection that turned out to be exempt from the rate limit.
-    pub fn refund_connection(&self) {
+    pub(crate) fn refund_connection(&self) {
         self.accept_limiter.refund_rate(self.connections_per_second());
     }
 
     /// Waits until another connection may be accepted and handed to its task.
-    pub async fn acquire_accept_permit(&self) -> AcceptPermit {
+    pub(crate) async fn acquire_accept_permit(&self) -> AcceptPermit {
         self.accept_limiter.acquire().await
     }
 
     /// Charges a DNS lookup against the rate limit and returns how long it must wait, or `None` if
     /// that is too long.
-    pub fn charge_lookup(&self) -> Option<Duration> {
+    pub(crate) fn charge_lookup(&self) -> Option<Duration> {
         self.dns_cache.charge_lookup(self.lookups_per_second())
     }
 
     /// Refunds the charge for a DNS lookup that was not sent.
-    pub fn refund_lookup(&self) {
+    pub(crate) fn refund_lookup(&self) {
         self.dns_cache.refund_lookup(self.lookups_per_second());
     }
 
@@ -320,7 +320,7 @@ impl Endpoint {
     /// Acquires a permit for a ping under `rule`, which allows `rate` per second. Returns `None` if
     /// a limit is exceeded.
     #[must_use]
-    pub fn try_acquire_ping(&self, rule: &str, rate: u32) -> Option<PingPermit> {
+    pub(crate) fn try_acquire_ping(&self, rule: &str, rate: u32) -> Option<PingPermit> {
         self.pings.try_acquire(rule, self.share.instance_share(rate.into()))
     }
 }

@@ -57,7 +57,7 @@ impl OpenPort {
 ///
 /// Connections to `old` must then be closed, since `new` would not have accepted them on the same
 /// terms.
-pub fn is_incompatible_replacement(new: &Port, old: &Port) -> bool {
+pub(crate) fn is_incompatible_replacement(new: &Port, old: &Port) -> bool {
     let is_same_port = new.port == old.port || new.name == old.name;
     is_same_port && (new.mode != old.mode || new.protocol != old.protocol)
 }

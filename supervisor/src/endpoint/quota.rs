@@ -23,14 +23,14 @@ pub struct UpstreamQuota {
 }
 
 /// A reservation for one upstream connection, released on drop.
-pub struct Lease(ChargedTo);
+pub(crate) struct Lease(ChargedTo);
 
 /// A lease held jointly by a connection's user and the task that drives it.
 ///
 /// It is released when both are gone, since only then is the descriptor closed. It may be charged
 /// elsewhere in the meantime ([`SharedLease::mark_idle`]).
 #[derive(Clone)]
-pub struct SharedLease(Rc<RefCell<Option<Lease>>>);
+pub(crate) struct SharedLease(Rc<RefCell<Option<Lease>>>);
 
 /// One of an endpoint's spare descriptors, released on drop.
 pub(super) struct SpareDescriptor(Arc<Endpoint>);
@@ -51,7 +51,7 @@ impl UpstreamQuota {
     ///
     /// # Errors
     /// Fails if both the endpoint's share of the budget and the shared pool are exhausted.
-    pub fn acquire(self: &Rc<Self>) -> Result<Lease, AdmissionError> {
+    pub(crate) fn acquire(self: &Rc<Self>) -> Result<Lease, AdmissionError> {
         if self.admission_in_use.replace(true) {
             return self.acquire_shared();
         }
@@ -59,7 +59,7 @@ impl UpstreamQuota {
     }
 
     /// Like [`UpstreamQuota::acquire`], for a connection that may outlive the client's.
-    pub fn acquire_shared(&self) -> Result<Lease, AdmissionError> {
+    pub(crate) fn acquire_shared(&self) -> Result<Lease, AdmissionError> {
         if let Some(spare) = SpareDescriptor::try_acquire(&self.endpoint) {
             return Ok(Lease(ChargedTo::Spare(spare)));
         }
@@ -73,7 +73,7 @@ impl Lease {
     ///
     /// # Errors
     /// Returns the lease unchanged if no spare is left. The connection must then be closed.
-    pub fn into_idle(self) -> Result<Self, Self> {
+    pub(crate) fn into_idle(self) -> Result<Self, Self> {
         let spare = match &self.0 {
             ChargedTo::Spare(_) => return Ok(self),
             ChargedTo::Client(quota) => SpareDescriptor::try_acquire(&quota.endpoint),
@@ -86,7 +86,7 @@ impl Lease {
     /// may outlive the client's.
     ///
     /// Fails under the same conditions as [`UpstreamQuota::acquire`].
-    pub fn into_shared(self) -> Result<Self, AdmissionError> {
+    pub(crate) fn into_shared(self) -> Result<Self, AdmissionError> {
         match &self.0 {
             ChargedTo::Client(quota) => quota.acquire_shared(),
             ChargedTo::Spare(_) | ChargedTo::Budget(..) => Ok(self),
@@ -96,17 +96,17 @@ impl Lease {
 
 impl SharedLease {
     /// Wraps a lease. Each clone is an additional holder.
-    pub fn new(lease: Lease) -> Self {
+    pub(crate) fn new(lease: Lease) -> Self {
         Self(Rc::new(RefCell::new(Some(lease))))
     }
 
     /// Returns whether the lease is charged to the client's admission.
-    pub fn is_charged_to_client(&self) -> bool {
+    pub(crate) fn is_charged_to_client(&self) -> bool {
         matches!(&*self.0.borrow(), Some(Lease(ChargedTo::Client(_))))
     }
 
     /// Applies [`Lease::into_idle`] in place. Returns `false` if the connection must be closed.
-    pub fn mark_idle(&self) -> bool {
+    pub(crate) fn mark_idle(&self) -> bool {
         let result = self.0.take().map(Lease::into_idle);
         let is_idle = matches!(result, Some(Ok(_)));
         self.0.replace(result.map(|result| result.unwrap_or_else(|lease| lease)));

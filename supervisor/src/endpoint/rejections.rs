@@ -25,7 +25,7 @@ pub struct EndpointRejection {
 
 impl EndpointRejection {
     /// The phase of a permanent rejection. Other phases are waiting on a condition.
-    pub const REJECTED: &str = "REJECTED";
+    pub(crate) const REJECTED: &str = "REJECTED";
 }
 
 /// The currently rejected endpoint updates.
@@ -50,7 +50,7 @@ impl EndpointRejections {
     }
 
     /// Sets or clears the error for the source as a whole.
-    pub fn set_source_error(&self, error: Option<String>) {
+    pub(crate) fn set_source_error(&self, error: Option<String>) {
         self.lock().source_error = error;
     }
 

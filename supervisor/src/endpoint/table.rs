@@ -27,7 +27,7 @@ impl Endpoints {
     }
 
     /// Returns the endpoint that owns `ip`.
-    pub fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Endpoint>> {
+    pub(crate) fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Endpoint>> {
         self.by_ip.get(&ip)
     }
 
@@ -86,7 +86,7 @@ impl Default for EndpointTable {
 
 impl EndpointTable {
     /// Creates an empty table whose endpoints share `budget`.
-    pub fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
+    pub(crate) fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
         Self {
             current: ArcSwap::default(),
             budget,
@@ -104,12 +104,12 @@ impl EndpointTable {
     }
 
     /// Marks the table as containing a complete snapshot from the source.
-    pub fn mark_synced(&self) {
+    pub(crate) fn mark_synced(&self) {
         self.is_synced.send_replace(true);
     }
 
     /// Resolves once the table has received its first complete snapshot.
-    pub async fn until_synced(&self) {
+    pub(crate) async fn until_synced(&self) {
         let mut is_synced = self.is_synced.subscribe();
         // The sender lives as long as this table.
         let _ = is_synced.wait_for(|is_synced| *is_synced).await;
@@ -126,7 +126,7 @@ impl EndpointTable {
     }
 
     /// Adds or replaces several endpoints in one atomic update.
-    pub fn insert_all<'a>(&self, endpoints: impl IntoIterator<Item = &'a Arc<Endpoint>> + Clone) {
+    pub(crate) fn insert_all<'a>(&self, endpoints: impl IntoIterator<Item = &'a Arc<Endpoint>> + Clone) {
         self.current.rcu(|current| {
             let mut next = Endpoints::clone(current);
             endpoints.clone().into_iter().for_each(|endpoint| next.insert(endpoint));

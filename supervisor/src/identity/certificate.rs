@@ -45,7 +45,7 @@ impl ServerCertificate {
     }
 
     /// Returns whether `now` is within the leaf's validity period.
-    pub fn is_valid_at(&self, now: SystemTime) -> bool {
+    pub(crate) fn is_valid_at(&self, now: SystemTime) -> bool {
         self.not_before <= now && now < self.not_after
     }
 }

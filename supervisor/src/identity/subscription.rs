@@ -28,13 +28,13 @@ pub struct IdentityRequest {
 
 impl IdentityRequest {
     /// Creates the request for an endpoint's workload.
-    pub fn for_endpoint<G>(endpoint: &Endpoint<G>) -> Self {
+    pub(crate) fn for_endpoint<G>(endpoint: &Endpoint<G>) -> Self {
         let Workload { id, tenant, spiffe_id, .. } = endpoint.workload.clone();
         Self { spiffe_id, workload: id, tenant, pod_uid: endpoint.pod_uid.clone() }
     }
 
     /// Returns the workload's DNS name, `<workload>.<tenant>.nova`.
-    pub fn dns_name(&self) -> String {
+    pub(crate) fn dns_name(&self) -> String {
         format!("{}.{}.nova", self.workload, self.tenant)
     }
 }

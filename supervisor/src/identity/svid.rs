@@ -66,7 +66,7 @@ impl Svid {
     }
 
     /// Returns whether the SVID has expired at `now`.
-    pub fn is_expired(&self, now: SystemTime) -> bool {
+    pub(crate) fn is_expired(&self, now: SystemTime) -> bool {
         now >= self.not_after
     }
 }

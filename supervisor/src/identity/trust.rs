@@ -107,7 +107,7 @@ impl RootSet {
     ///
     /// # Errors
     /// Fails if a certificate is neither self-signed nor a CA.
-    pub fn from_policy(name: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
+    pub(crate) fn from_policy(name: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
         let is_self_issued =
             |der: &CertificateDer<'_>| parse_certificate(der).is_ok_and(|fields| fields.subject() == fields.issuer());
         let (servers, cas): (Vec<_>, Vec<_>) =
@@ -137,12 +137,12 @@ impl RootSet {
     }
 
     /// Returns whether any CA is valid at `now`, or the set pins a server, whose validity is checked in the handshake.
-    pub fn has_valid_root(&self, now: UnixTime) -> bool {
+    pub(crate) fn has_valid_root(&self, now: UnixTime) -> bool {
         self.validity.iter().any(|validity| is_within(*validity, now)) || !self.servers.is_empty()
     }
 
     /// Returns the next time after `now` at which an anchor becomes valid or expires, if any.
-    pub fn next_change(&self, now: UnixTime) -> Option<UnixTime> {
+    pub(crate) fn next_change(&self, now: UnixTime) -> Option<UnixTime> {
         let changes =
             self.validity.iter().flat_map(|(not_before, not_after)| [*not_before, not_after.saturating_add(1)]);
         let next = changes.filter(|time| *time > now.as_secs()).min()?;
@@ -177,7 +177,7 @@ pub struct FederatedBundle {
 
 impl FederatedBundle {
     /// Returns the name that rules use for a trust domain without a configured one.
-    pub fn default_name(trust_domain: &str) -> String {
+    pub(crate) fn default_name(trust_domain: &str) -> String {
         trust_domain.replace(['.', '_'], "-")
     }
 }
@@ -212,7 +212,7 @@ impl TrustBundles {
     }
 
     /// Returns all federated bundles, keyed by trust domain.
-    pub fn all_federated(&self) -> &BTreeMap<String, FederatedBundle> {
+    pub(crate) fn all_federated(&self) -> &BTreeMap<String, FederatedBundle> {
         &self.federated
     }
 
@@ -242,7 +242,7 @@ impl TrustBundles {
     }
 
     /// Returns whether rules match on DNS or common names for peers of the external CA `ca`.
-    pub fn has_named_peers(&self, ca: &str) -> bool {
+    pub(crate) fn has_named_peers(&self, ca: &str) -> bool {
         self.named_peer_cas.contains(ca)
     }
 

@@ -235,7 +235,7 @@ impl VerifiedToken {
     }
 
     /// Returns the subject and issuer, formatted for the audit record.
-    pub fn audit_labels(&self) -> (String, String) {
+    pub(crate) fn audit_labels(&self) -> (String, String) {
         (format!("token:{}", escape_label(self.subject.as_deref().unwrap_or_default())), escape_label(&self.issuer))
     }
 

@@ -69,7 +69,7 @@ impl TokenIssuers {
     }
 
     /// Returns whether a previously verified token is still valid.
-    pub fn is_still_valid(&self, verified: &VerifiedToken) -> bool {
+    pub(crate) fn is_still_valid(&self, verified: &VerifiedToken) -> bool {
         let issuer = self.iter().find(|issuer| &*issuer.name == verified.issuer());
         issuer.is_some_and(|issuer| issuer.is_still_valid(verified))
     }

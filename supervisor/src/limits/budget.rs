@@ -49,13 +49,13 @@ pub struct BudgetSnapshot {
 
 impl ConnectionBudget {
     /// Derives the budget from the open file limit and the total bytes of connection memory.
-    pub fn from_limits(files: u64, memory: usize) -> Arc<Self> {
+    pub(crate) fn from_limits(files: u64, memory: usize) -> Arc<Self> {
         let eighth = usize::try_from(files / 8).unwrap_or(usize::MAX);
         Self::new(eighth.saturating_mul(3), eighth, memory)
     }
 
     /// Creates a budget with no limits, for a standalone endpoint.
-    pub fn unlimited() -> Arc<Self> {
+    pub(crate) fn unlimited() -> Arc<Self> {
         Self::new(usize::MAX, usize::MAX, usize::MAX)
     }
 
@@ -86,7 +86,7 @@ impl ConnectionBudget {
     }
 
     /// Sets how many instances serve the same endpoints. 0 means unset and counts as 1.
-    pub fn set_live_slots(&self, live_slots: u32) {
+    pub(crate) fn set_live_slots(&self, live_slots: u32) {
         let live_slots = usize::try_from(live_slots.max(1)).unwrap_or(usize::MAX);
         self.live_slots.store(live_slots, Ordering::Relaxed);
     }

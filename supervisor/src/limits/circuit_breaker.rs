@@ -72,7 +72,7 @@ enum BreakerState {
 }
 
 /// Permission to dial. Dropping it without reporting an outcome leaves the breaker unchanged.
-pub struct DialAttempt {
+pub(crate) struct DialAttempt {
     destination: Arc<Destination>,
     probe_permit: Option<OwnedSemaphorePermit>,
     started_at: Instant,
@@ -83,7 +83,7 @@ impl CircuitBreakers {
     ///
     /// # Errors
     /// Returns an earlier dial's failure if the destination is unhealthy.
-    pub async fn begin_attempt(&self, key: &str) -> Result<DialAttempt, UpstreamDialError> {
+    pub(crate) async fn begin_attempt(&self, key: &str) -> Result<DialAttempt, UpstreamDialError> {
         let destination = self.get_or_insert(key);
         let since = Instant::now();
         if let Some(outcome) = destination.cached_outcome(since) {
@@ -185,7 +185,7 @@ impl Drop for DestinationPermit {
 impl DialAttempt {
     /// Reserves a connection to the destination, waiting while `max` are open. The caller must
     /// apply a timeout.
-    pub async fn acquire_permit(&self, max: usize) -> DestinationPermit {
+    pub(crate) async fn acquire_permit(&self, max: usize) -> DestinationPermit {
         let increment = |open: usize| (open < max).then_some(open + 1);
         while self.destination.open.fetch_update(Ordering::Acquire, Ordering::Relaxed, increment).is_err() {
             // `Notify` stores one permit, so a close just before this wait is not missed.
@@ -199,14 +199,14 @@ impl DialAttempt {
     }
 
     /// Marks the destination healthy, releasing all waiting dials.
-    pub fn record_success(&mut self) {
+    pub(crate) fn record_success(&mut self) {
         *lock(&self.destination.state) = BreakerState::Healthy(Instant::now());
         self.probe_permit = None;
     }
 
     /// Marks the destination unhealthy, failing all waiting dials, unless a dial has succeeded
     /// since this one began.
-    pub fn record_failure(&mut self, failure: UpstreamDialError) {
+    pub(crate) fn record_failure(&mut self, failure: UpstreamDialError) {
         let mut state = lock(&self.destination.state);
         if !matches!(*state, BreakerState::Healthy(at) if at >= self.started_at) {
             *state = BreakerState::Unhealthy(Instant::now(), failure);

@@ -66,7 +66,7 @@ impl DnsCache {
     /// Waits for another dial's lookup of `name` to complete after `since`.
     ///
     /// That result is as fresh as a lookup of our own would be, so its TTL is ignored.
-    pub async fn wait_for_lookup(&self, name: &str, since: Instant) -> ResolvedName {
+    pub(crate) async fn wait_for_lookup(&self, name: &str, since: Instant) -> ResolvedName {
         loop {
             let notified = self.inserted.notified();
             if let Some(entry) = self.lock().get(name).filter(|entry| entry.inserted_at >= since) {

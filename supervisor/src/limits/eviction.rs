@@ -48,7 +48,7 @@ struct Candidate {
 
 /// A handle for marking a connection busy, which protects it from eviction.
 #[derive(Clone)]
-pub struct ActivityHandle {
+pub(crate) struct ActivityHandle {
     eviction_set: Arc<EvictionSet>,
     source: Source,
     id: u64,
@@ -56,7 +56,7 @@ pub struct ActivityHandle {
 }
 
 /// A connection's registration as an eviction candidate, removed on drop.
-pub struct EvictionHandle {
+pub(crate) struct EvictionHandle {
     activity: ActivityHandle,
     evict_rx: Option<oneshot::Receiver<()>>,
 }
@@ -128,7 +128,7 @@ impl State {
 
 impl ActivityHandle {
     /// Marks the connection busy or idle. Only the connection's own task may call this.
-    pub fn set_busy(&self, is_busy: bool) {
+    pub(crate) fn set_busy(&self, is_busy: bool) {
         let state = if is_busy { BUSY } else { IDLE };
         let unchanged = (self.state.load(Relaxed) == IDLE) == (state == IDLE);
         if !unchanged && self.state.swap(state, Relaxed) == PARKED {
@@ -142,12 +142,12 @@ impl ActivityHandle {
 
 impl EvictionHandle {
     /// Returns a handle for reporting the connection's activity.
-    pub fn activity(&self) -> ActivityHandle {
+    pub(crate) fn activity(&self) -> ActivityHandle {
         self.activity.clone()
     }
 
     /// Resolves at most once, when the connection is evicted. Cancel-safe.
-    pub async fn evicted(&mut self) {
+    pub(crate) async fn evicted(&mut self) {
         let signaled = match &mut self.evict_rx {
             Some(rx) => rx.await.is_ok(),
             None => false,

@@ -10,10 +10,10 @@ use tokio::sync::oneshot;
 /// The unit of fairness: an IPv4 address, an IPv6 /64 (within which a host can pick any address),
 /// or the endpoint's own guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Source(Option<IpAddr>);
+pub(crate) struct Source(Option<IpAddr>);
 
 impl Source {
-    pub const GUEST: Self = Self(None);
+    pub(crate) const GUEST: Self = Self(None);
 }
 
 impl From<IpAddr> for Source {

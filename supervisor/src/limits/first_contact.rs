@@ -24,17 +24,17 @@ impl Default for FirstContact {
 
 impl FirstContact {
     /// Records that the guest has connected.
-    pub fn mark_connected(&self) {
+    pub(crate) fn mark_connected(&self) {
         self.has_connected.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the guest has ever connected.
-    pub fn has_connected(&self) -> bool {
+    pub(crate) fn has_connected(&self) -> bool {
         self.has_connected.load(Ordering::Relaxed)
     }
 
     /// Returns whether the guest should have connected by `now` but has not.
-    pub fn is_overdue(&self, now: Instant) -> bool {
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
         !self.has_connected() && now.saturating_duration_since(self.since) > FIRST_CONTACT_TIMEOUT
     }
 }

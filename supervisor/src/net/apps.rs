@@ -59,7 +59,7 @@ impl AppSockets {
     }
 
     /// Returns the dial count for every outcome, including zero counts.
-    pub fn dial_counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub(crate) fn dial_counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let outcomes = std::iter::once("connected").chain(BrokerError::ALL.map(BrokerError::as_str));
         outcomes.zip(self.dial_counts.iter().map(|count| count.load(Ordering::Relaxed)))
     }

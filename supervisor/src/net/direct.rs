@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use super::ssrf_guard::{AddressGuard, DestinationKind};
 
 /// Connects to a configured host using the system resolver. The caller must apply a timeout.
-pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+pub(crate) async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -24,7 +24,7 @@ pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
 ///
 /// # Errors
 /// Returns [`io::ErrorKind::PermissionDenied`] if any address is forbidden.
-pub async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGuard) -> io::Result<TcpStream> {
+pub(crate) async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGuard) -> io::Result<TcpStream> {
     let addresses: Vec<_> = tokio::net::lookup_host((host.trim_matches(['[', ']']), port)).await?.collect();
     if let Some(forbidden) = addresses.iter().find(|addr| !guard.allows(addr.ip(), DestinationKind::Literal)) {
         let message = format!("{host} resolves to forbidden address {}", forbidden.ip());
@@ -40,7 +40,7 @@ pub async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGuard) ->
 /// # Errors
 /// Returns [`io::ErrorKind::PermissionDenied`] if `uid` is set and the server runs as neither that
 /// user nor root.
-pub async fn connect_unix(path: &Path, uid: Option<u32>) -> io::Result<UnixStream> {
+pub(crate) async fn connect_unix(path: &Path, uid: Option<u32>) -> io::Result<UnixStream> {
     match uid {
         None => UnixStream::connect(path).await,
         Some(uid) => peer::connect(path, uid, "set [credentials] vault_uid if that is the store's user").await,

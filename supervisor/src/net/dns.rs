@@ -104,13 +104,13 @@ impl Resolver {
     }
 
     /// Returns whether any DNS server is configured.
-    pub fn has_servers(&self) -> bool {
+    pub(crate) fn has_servers(&self) -> bool {
         !self.servers.is_empty()
     }
 
     /// Returns the statically configured addresses for `name`, which take the place of a DNS
     /// lookup.
-    pub fn static_addresses(&self, name: &str) -> Option<&[IpAddr]> {
+    pub(crate) fn static_addresses(&self, name: &str) -> Option<&[IpAddr]> {
         self.hosts.get(name).map(Vec::as_slice)
     }
 

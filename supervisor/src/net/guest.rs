@@ -145,7 +145,7 @@ impl AppConnector {
 }
 
 /// Maps a connection error to its audit reason and detail.
-pub fn audit_reason(error: &OpenError) -> (Reason, &'static str) {
+pub(crate) fn audit_reason(error: &OpenError) -> (Reason, &'static str) {
     match error {
         // EACCES from the kernel has an OS error code, while a failed VMM uid check does not.
         OpenError::Guest(DialError::Transport(error))

@@ -30,7 +30,7 @@ use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_exter
 
 /// The location of an HTTP service and how to authenticate it.
 #[derive(Debug, Clone)]
-pub struct RemoteService {
+pub(crate) struct RemoteService {
     pub url: ServiceUrl,
     /// PEM file with the CA to verify the server against, or `None` for the system roots. Reloaded
     /// for each connection.
@@ -44,7 +44,7 @@ pub struct RemoteService {
 
 /// Time and size limits for one request.
 #[derive(Debug, Clone, Copy)]
-pub struct FetchLimits {
+pub(crate) struct FetchLimits {
     pub connect_timeout: Duration,
     /// Timeout for receiving the complete response, measured from when the connection is
     /// established.
@@ -54,7 +54,7 @@ pub struct FetchLimits {
 }
 
 /// A fully buffered HTTP response.
-pub struct FetchResponse {
+pub(crate) struct FetchResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     /// The complete body, or empty if `is_truncated` is set.
@@ -66,7 +66,7 @@ pub struct FetchResponse {
 
 /// A failure to obtain a response.
 #[derive(Debug, Error)]
-pub enum FetchError {
+pub(crate) enum FetchError {
     /// The CA file could not be loaded.
     #[error("{0}")]
     Ca(String),
@@ -86,7 +86,7 @@ impl RemoteService {
     /// # Errors
     ///
     /// Fails if no response is received. An HTTP error status is not a failure.
-    pub async fn get(&self, headers: HeaderMap, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
+    pub(crate) async fn get(&self, headers: HeaderMap, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
         let mut request = Request::get(self.url.path.as_str()).body(Bytes::new()).map_err(unreachable_error)?;
         *request.headers_mut() = headers;
         self.send(request, limits).await
@@ -97,7 +97,7 @@ impl RemoteService {
     /// # Errors
     ///
     /// Same as [`Self::get`].
-    pub async fn send(&self, request: Request<Bytes>, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
+    pub(crate) async fn send(&self, request: Request<Bytes>, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
         let request = self.with_host_header(request)?;
         let connect = tokio::time::timeout(limits.connect_timeout, self.connect());
         let mut sender = connect.await.map_err(|_| FetchError::TimedOut)??;
@@ -114,7 +114,7 @@ impl RemoteService {
     }
 
     /// Returns the URL without its path, for use in messages.
-    pub fn origin(&self) -> String {
+    pub(crate) fn origin(&self) -> String {
         match &self.url.transport {
             ServiceTransport::Unix(path) => format!("unix://{}", path.display()),
             ServiceTransport::Plain { .. } => format!("http://{}", self.url.authority),

@@ -11,7 +11,7 @@ pub const BACKLOG: i32 = 4096;
 
 /// The sysctl that makes the kernel migrate a closing listener's pending connections to other
 /// listeners on the same address instead of resetting them.
-pub const TCP_MIGRATE_REQ_PATH: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
+pub(crate) const TCP_MIGRATE_REQ_PATH: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
 
 /// Binds a socket without listening on it.
 ///

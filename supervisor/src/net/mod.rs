@@ -1,17 +1,17 @@
 //! Socket creation, DNS resolution, routes and the SSRF guard.
 
-pub mod apps;
+pub(crate) mod apps;
 mod backlog;
-pub mod direct;
-pub mod dns;
+pub(crate) mod direct;
+pub(crate) mod dns;
 pub mod guest;
-pub mod http_client;
+pub(crate) mod http_client;
 pub mod listen;
-pub mod outbound;
+pub(crate) mod outbound;
 pub mod pair;
-pub mod ping;
+pub(crate) mod ping;
 pub mod routes;
 pub mod run_dir;
-pub mod slot;
+pub(crate) mod slot;
 pub mod ssrf_guard;
-pub mod stream;
+pub(crate) mod stream;

@@ -15,7 +15,7 @@ use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use thiserror::Error;
 use tokio::net::{TcpSocket, TcpStream};
 
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before keepalive probes start. `TCP_USER_TIMEOUT` overrides the probe count, so a dead
 /// peer is detected after [`TCP_USER_TIMEOUT`].
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ const MAX_ROUTE_MESSAGE_LEN: usize = 4096;
 
 /// An error from [`connect`].
 #[derive(Debug, Error)]
-pub enum ConnectError {
+pub(crate) enum ConnectError {
     /// The socket could not be bound to the workload's address.
     #[error("the workload's address is not usable on this node: {0}")]
     Source(#[source] io::Error),
@@ -53,7 +53,7 @@ pub enum ConnectError {
 ///
 /// The connection attempt is limited by [`CONNECT_TIMEOUT`]. File descriptor or memory exhaustion
 /// is retried indefinitely, so the caller must apply its own timeout.
-pub async fn connect(from: IpAddr, to: SocketAddr) -> Result<TcpStream, ConnectError> {
+pub(crate) async fn connect(from: IpAddr, to: SocketAddr) -> Result<TcpStream, ConnectError> {
     let socket = loop {
         match bind_source(from, to) {
             Err(error) if nova_daemon::sys::is_resource_exhausted(&error) => tokio::time::sleep(RETRY_DELAY).await,
@@ -86,7 +86,7 @@ fn bind_source(from: IpAddr, to: SocketAddr) -> io::Result<TcpSocket> {
 /// This checks the route type. The route's source address would be unreliable, because it can be a
 /// different local address. The netlink query needs no privileges and never blocks: the kernel
 /// queues the response before `send` returns.
-pub fn is_local(address: IpAddr) -> io::Result<bool> {
+pub(crate) fn is_local(address: IpAddr) -> io::Result<bool> {
     let netlink = rtnetlink::sys::Socket::new(NETLINK_ROUTE)?;
     netlink.send(&encode_route_request(address), 0)?;
     let mut response = Vec::<u8>::with_capacity(MAX_ROUTE_MESSAGE_LEN);
@@ -121,7 +121,7 @@ fn encode_route_request(to: IpAddr) -> Vec<u8> {
 }
 
 /// Sets `TCP_NODELAY`, `TCP_USER_TIMEOUT` and keepalive on a data-plane connection.
-pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 4).with_retries(4);

@@ -45,12 +45,12 @@ pub struct InstancePair {
 impl InstancePair {
     /// Advertises that this instance serves inbound connections to `ip` while the stream is polled.
     /// The stream never yields.
-    pub fn advertise_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
+    pub(crate) fn advertise_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
         stream::once(hold_socket(self.socket_path("serves", &ip, self.slot)).map(|never| match never {})).boxed()
     }
 
     /// Yields `true` when the peer instance starts serving `ip`, and `false` when it stops.
-    pub fn watch_peer_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
+    pub(crate) fn watch_peer_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
         let socket = self.socket_path("serves", &ip, self.slot ^ 1);
         watch_connection(move || connect_to_peer(socket.clone()))
     }
@@ -58,7 +58,7 @@ impl InstancePair {
     /// Yields `true` when a peer instance that reads `file` appears, and `false` when it exits.
     ///
     /// Slot 1 connects to slot 0, so both see each change at the same time.
-    pub fn watch_peer_reader(&self, file: &Path) -> BoxStream<'static, bool> {
+    pub(crate) fn watch_peer_reader(&self, file: &Path) -> BoxStream<'static, bool> {
         let socket = self.socket_path("reads", &short_hash(file.as_os_str().as_encoded_bytes()), 0);
         if self.slot == 0 {
             watch_connection(move || accept_peer(socket.clone()))
@@ -69,23 +69,23 @@ impl InstancePair {
 
     /// Advertises that this instance serves outbound calls from the app at `ip` until the future is
     /// dropped.
-    pub async fn advertise_egress(self, ip: IpAddr) -> Infallible {
+    pub(crate) async fn advertise_egress(self, ip: IpAddr) -> Infallible {
         hold_socket(self.socket_path("calls", &ip, self.slot)).await
     }
 
     /// Returns whether the peer instance serves outbound calls from the app at `ip`.
-    pub async fn peer_serves_egress(&self, ip: IpAddr) -> bool {
+    pub(crate) async fn peer_serves_egress(&self, ip: IpAddr) -> bool {
         is_listening(self.socket_path("calls", &ip, self.slot ^ 1)).await
     }
 
     /// Advertises that this instance holds the credentials for the app at `ip` until the future is
     /// dropped.
-    pub async fn advertise_credentials(self, ip: IpAddr) -> Infallible {
+    pub(crate) async fn advertise_credentials(self, ip: IpAddr) -> Infallible {
         hold_socket(self.socket_path("credentials", &ip, self.slot)).await
     }
 
     /// Returns whether the peer instance holds the credentials for the app at `ip`.
-    pub async fn peer_has_credentials(&self, ip: IpAddr) -> bool {
+    pub(crate) async fn peer_has_credentials(&self, ip: IpAddr) -> bool {
         is_listening(self.socket_path("credentials", &ip, self.slot ^ 1)).await
     }
 

@@ -19,7 +19,7 @@ const ECHO_REPLY: u8 = 0;
 
 /// An error sending an echo request.
 #[derive(Debug, thiserror::Error)]
-pub enum PingError {
+pub(crate) enum PingError {
     /// The process is not permitted to create ping sockets.
     #[error(
         "ping is not permitted: add this process's group to net.ipv4.ping_group_range in its network namespace ({0})"
@@ -30,14 +30,14 @@ pub enum PingError {
 }
 
 /// An echo request that is awaiting its reply.
-pub struct Ping {
+pub(crate) struct Ping {
     socket: UdpSocket,
     to: Ipv4Addr,
     sequence: u16,
 }
 
 /// Sends one echo request to `to` with `from` as the source address.
-pub async fn send(from: Ipv4Addr, to: Ipv4Addr, sequence: u16) -> Result<Ping, PingError> {
+pub(crate) async fn send(from: Ipv4Addr, to: Ipv4Addr, sequence: u16) -> Result<Ping, PingError> {
     let socket = open(from, to)?;
     socket.send(&encode_request(sequence)).await?;
     Ok(Ping { socket, to, sequence })
@@ -46,7 +46,7 @@ pub async fn send(from: Ipv4Addr, to: Ipv4Addr, sequence: u16) -> Result<Ping, P
 impl Ping {
     /// Waits up to 5 seconds for the echo reply, ignoring messages whose source, sequence number or
     /// payload does not match.
-    pub async fn wait_for_reply(self) -> io::Result<()> {
+    pub(crate) async fn wait_for_reply(self) -> io::Result<()> {
         let reply = recv_reply(&self.socket, self.to, self.sequence);
         tokio::time::timeout(REPLY_TIMEOUT, reply).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }

@@ -28,13 +28,13 @@ pub enum SlotError {
 /// An exclusive lock on serving the guests that connect to one port. The kernel releases it when
 /// the process exits.
 #[derive(Debug)]
-pub struct SlotLock(#[allow(dead_code, reason = "held for its lock")] File);
+pub(crate) struct SlotLock(#[allow(dead_code, reason = "held for its lock")] File);
 
 impl SlotLock {
     /// Acquires the slot for `port`.
     ///
     /// An instance `dedicated` to a workload serves different guests, so it uses a separate lock.
-    pub fn acquire(run_dir: &RunDir, port: u32, dedicated: Option<&str>) -> Result<Self, SlotError> {
+    pub(crate) fn acquire(run_dir: &RunDir, port: u32, dedicated: Option<&str>) -> Result<Self, SlotError> {
         let owner_hash = short_hash(dedicated.unwrap_or_default().as_bytes());
         let lock = open_lock(&run_dir.join(&format!("guests-{port}-{owner_hash}.lock")))?;
         if try_lock(&lock)? { Ok(Self(lock)) } else { Err(SlotError::InUse(port)) }

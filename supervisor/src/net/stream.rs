@@ -94,7 +94,7 @@ impl Stream {
 
     /// Returns the number of bytes in the kernel's send queue, which a reset would discard. Returns
     /// 0 if the peer has disconnected.
-    pub fn unsent_bytes(&self) -> u32 {
+    pub(crate) fn unsent_bytes(&self) -> u32 {
         let tcp = self.peer_addr().and_then(|_| self.tcp());
         tcp.map_or(0, |tcp| sys::unacked_bytes(tcp.as_fd()))
     }
@@ -257,7 +257,7 @@ impl PrefixedStream {
     /// Sets whether dropping the stream sends a reset.
     ///
     /// Applies only to plain TCP, since TLS signals a clean close with `close_notify`.
-    pub fn set_reset_on_drop(&self, reset: bool) {
+    pub(crate) fn set_reset_on_drop(&self, reset: bool) {
         if let Stream::Tcp(tcp) = &self.inner {
             // Fails only if the socket is already dead.
             let _ = socket2::SockRef::from(tcp).set_linger(reset.then_some(Duration::ZERO));

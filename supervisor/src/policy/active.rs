@@ -49,7 +49,7 @@ impl PolicyCell {
 
     /// Returns whether this instance can make decisions. If not, it denies every call, and traffic
     /// should go to the peer instance.
-    pub fn can_decide(&self) -> bool {
+    pub(crate) fn can_decide(&self) -> bool {
         self.peek().is_some() && !self.audit_unavailable.load(Ordering::Relaxed)
     }
 
@@ -70,14 +70,14 @@ impl PolicyCell {
 
     /// Like [`PolicyCell::serves`], but also requires that the endpoint is neither waiting nor
     /// draining, so that a new call can run to completion.
-    pub fn serves_new_calls(&self, endpoint: &Endpoint) -> bool {
+    pub(crate) fn serves_new_calls(&self, endpoint: &Endpoint) -> bool {
         matches!(endpoint.stage(), EndpointStage::EgressOnly | EndpointStage::Serving) && self.serves(endpoint)
     }
 
     /// Sets whether the audit log is writable.
     ///
     /// Report only lasting changes, because each one moves callers and guests between instances.
-    pub fn set_audit_writable(&self, is_writable: bool) {
+    pub(crate) fn set_audit_writable(&self, is_writable: bool) {
         if self.audit_unavailable.swap(!is_writable, Ordering::Relaxed) == is_writable {
             self.changed.send_modify(|count| *count += 1);
         }

@@ -6,7 +6,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// First byte of every message.
-pub const VERSION: u8 = 5;
+pub(crate) const VERSION: u8 = 5;
 
 pub(crate) const GENERAL_FAILURE: u8 = 1;
 pub(crate) const COMMAND_NOT_SUPPORTED: u8 = 7;

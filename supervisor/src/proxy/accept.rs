@@ -161,13 +161,13 @@ impl Workers {
 
     /// Dispatches a guest connection to the next thread, round-robin. Returns false, and closes the
     /// connection, if that thread's queue is full.
-    pub fn dispatch_guest(&self, connection: GuestConnection) -> bool {
+    pub(crate) fn dispatch_guest(&self, connection: GuestConnection) -> bool {
         let thread = self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len();
         self.threads[thread].try_send(Job::Guest(connection)).is_ok()
     }
 
     /// Pings every thread and waits for the replies. Returns false if a thread has exited.
-    pub async fn are_alive(&self) -> bool {
+    pub(crate) async fn are_alive(&self) -> bool {
         for thread in &*self.threads {
             let (reply_tx, reply) = oneshot::channel();
             if thread.send(Job::Ping(reply_tx)).await.is_err() || reply.await.is_err() {

@@ -4,7 +4,7 @@
 //! [`serve`] to serve requests and [`copy`] to move bytes.
 
 pub mod accept;
-pub mod copy;
-pub mod egress;
-pub mod ingress;
+pub(crate) mod copy;
+pub(crate) mod egress;
+pub(crate) mod ingress;
 pub mod serve;

@@ -47,11 +47,11 @@ static TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TL
 static TLS12_AND_TLS13: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
 
 /// ALPN protocol ID for HTTP/2.
-pub const ALPN_HTTP2: &[u8] = b"h2";
+pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 /// ALPN protocol ID for HTTP/1.1.
-pub const ALPN_HTTP1: &[u8] = b"http/1.1";
+pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// ALPN protocol ID for HTTP/1.0, for clients that offer nothing newer.
-pub const ALPN_HTTP1_0: &[u8] = b"http/1.0";
+pub(crate) const ALPN_HTTP1_0: &[u8] = b"http/1.0";
 
 /// Returns the shared aws-lc-rs crypto provider.
 fn provider() -> Arc<CryptoProvider> {

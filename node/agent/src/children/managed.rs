@@ -73,7 +73,7 @@ impl ManagedProcess {
     }
 
     /// Adopts a process started by a previous agent. Returns `None` if it has exited.
-    pub fn adopt(process: &ProcessRecord, grace_period: Duration) -> Option<Self> {
+    pub(crate) fn adopt(process: &ProcessRecord, grace_period: Duration) -> Option<Self> {
         let handle = process.open_pidfd()?;
         Some(Self::with_monitor(&process.name, process.pid, &process.log, |stop| {
             monitor_pidfd(handle, stop, grace_period)
@@ -109,7 +109,7 @@ impl ManagedProcess {
     }
 
     /// Returns a description of the exit, or `None` while the process is running.
-    pub fn exit_message(&self) -> Option<String> {
+    pub(crate) fn exit_message(&self) -> Option<String> {
         self.exit_rx
             .borrow()
             .as_ref()

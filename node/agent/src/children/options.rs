@@ -35,7 +35,7 @@ impl IdRange {
     }
 
     /// Returns whether the ranges share any ID.
-    pub fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         self.first <= other.last && other.first <= self.last
     }
 

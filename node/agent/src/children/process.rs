@@ -23,7 +23,7 @@ pub struct ProcessRecord {
 
 impl ProcessRecord {
     /// Identifies the running process `pid`. Returns `None` if it has already exited.
-    pub fn from_pid(name: &str, pid: u32, log: PathBuf) -> Option<Self> {
+    pub(crate) fn from_pid(name: &str, pid: u32, log: PathBuf) -> Option<Self> {
         Some(Self { name: name.to_owned(), pid, started: start_time(pid)?, log })
     }
 

@@ -43,7 +43,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
     }
 
     /// Returns whether records are persisted.
-    pub fn is_persistent(&self) -> bool {
+    pub(crate) fn is_persistent(&self) -> bool {
         self.dir.is_some()
     }
 
@@ -66,7 +66,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
     }
 
     /// Removes a record if it matches `predicate`.
-    pub fn remove_if(&self, name: &str, predicate: impl FnOnce(&T) -> bool) {
+    pub(crate) fn remove_if(&self, name: &str, predicate: impl FnOnce(&T) -> bool) {
         let Some(dir) = &self.dir else { return };
         let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
         if records.get(name).is_some_and(predicate) {

@@ -72,7 +72,7 @@ impl UidAllocator {
     }
 
     /// Returns the peer UID that supervisors see on connections from the pod's guest.
-    pub fn peer_uid(&self, pod_uid: &str) -> u32 {
+    pub(crate) fn peer_uid(&self, pod_uid: &str) -> u32 {
         self.get(pod_uid).unwrap_or_else(|| nix::unistd::geteuid().as_raw())
     }
 

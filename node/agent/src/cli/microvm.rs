@@ -100,7 +100,7 @@ impl VmOptions {
     }
 
     /// Returns the vsock backend, locating `vhost-device-vsock` if it is needed.
-    pub fn vsock(&self) -> anyhow::Result<VsockBackend> {
+    pub(crate) fn vsock(&self) -> anyhow::Result<VsockBackend> {
         match self.vsock {
             VsockKind::Device => self.vhost_device_vsock().map(VsockBackend::Device),
             VsockKind::Kernel => Ok(VsockBackend::Kernel),

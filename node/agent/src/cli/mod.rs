@@ -259,7 +259,7 @@ pub struct RunOptions {
 
 impl RunOptions {
     /// Makes all paths absolute, since guests and helpers run in other working directories.
-    pub fn make_absolute(&mut self) -> std::io::Result<()> {
+    pub(crate) fn make_absolute(&mut self) -> std::io::Result<()> {
         let paths = [&mut self.control_socket, &mut self.guest_root, &mut self.run_dir];
         let optional = [&mut self.placements, &mut self.guest_bin_dir, &mut self.syscalls, &mut self.uds_root]
             .into_iter()

@@ -30,7 +30,7 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-pub use self::options::ControllerOptions;
+pub(crate) use self::options::ControllerOptions;
 use crate::agent::Agent;
 use crate::capability::{LABEL, MissingCapability};
 use crate::placement::Placement;

@@ -37,7 +37,7 @@ impl DedicatedInstance {
     /// Rejects instances that share a UID or GID with each other or with the shared supervisor.
     ///
     /// The agent's own UID is not checked, so that a lab without isolation can use it.
-    pub fn check_unique_ids(
+    pub(crate) fn check_unique_ids(
         instances: &[Self],
         shared_uids: &[u32],
         shared_gid: Option<u32>,

@@ -35,7 +35,7 @@ impl Accel {
 
     /// Resolves [`Accel::Auto`] to an accelerator that boots `kernel`. Fails if the kernel is
     /// unreadable.
-    pub fn resolve(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
+    pub(crate) fn resolve(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
         if let Err(error) = std::fs::File::open(kernel) {
             let message =
                 format!("cannot read the guest kernel {} ({error}): specify one with --kernel", kernel.display());

@@ -24,7 +24,7 @@ const PROXY_PORT: u16 = 3128;
 
 /// The contents of `guest.json`.
 #[derive(Debug, Clone, Serialize)]
-pub struct GuestConfig {
+pub(crate) struct GuestConfig {
     /// DNS name of the workload, or its id.
     pub workload: String,
     /// Address assigned to the guest's `lo`.
@@ -83,7 +83,7 @@ pub struct GuestConfig {
 /// The transport between guest and host.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Link {
+pub(crate) enum Link {
     /// `AF_VSOCK`, in a VM.
     Vsock { host_cid: u32 },
     /// Unix sockets named `host_<port>` and `guest_<port>`.
@@ -96,7 +96,7 @@ pub enum Link {
 /// An address on which the app listens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ingress {
+pub(crate) enum Ingress {
     /// A TCP port in the guest.
     Tcp(u16),
     /// The file name of a Unix socket.
@@ -114,7 +114,7 @@ impl From<PortTarget> for Ingress {
 
 /// An upstream that the app reaches through a dedicated local listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Dependency {
+pub(crate) struct Dependency {
     /// Host name, added to the hosts file.
     pub host: String,
     /// Port of the upstream and of its listener.
@@ -136,7 +136,7 @@ pub struct LinkPorts {
 
 impl GuestConfig {
     /// Builds the configuration for one boot of a pod.
-    pub fn new(placement: &Placement, token: &[u8; 16], ports: &LinkPorts, guest_env: GuestEnvironment) -> Self {
+    pub(crate) fn new(placement: &Placement, token: &[u8; 16], ports: &LinkPorts, guest_env: GuestEnvironment) -> Self {
         let dependencies = placement.endpoint.dependencies.iter().map(|dependency| Dependency {
             host: dependency.host.to_string(),
             port: dependency.port,
@@ -177,7 +177,7 @@ impl GuestConfig {
 
 /// Settings that depend on the guest runtime.
 #[derive(Debug, Clone)]
-pub struct GuestEnvironment {
+pub(crate) struct GuestEnvironment {
     /// Transport to the host.
     pub link: Link,
     /// Kernel modules to load.

@@ -1,7 +1,7 @@
 //! Starts and stops the guests that pods run in.
 
 mod accel;
-pub mod config;
+pub(crate) mod config;
 mod gate;
 mod kata;
 mod microvm;
@@ -195,7 +195,7 @@ impl GuestRuntime {
 
     /// Adopts the surviving parts of a guest recorded by a previous agent. The second value
     /// describes any part that is no longer running.
-    pub async fn adopt(&self, record: &PodRecord) -> (Guest, Option<GuestError>) {
+    pub(crate) async fn adopt(&self, record: &PodRecord) -> (Guest, Option<GuestError>) {
         let sandbox = record.boot.as_ref().and_then(|boot| boot.sandbox.as_deref());
         let (Self::Kata(kata), Some(sandbox)) = (self, sandbox) else { return Guest::adopt(&record.processes) };
         match kata.adopt(sandbox).await {
@@ -212,7 +212,7 @@ impl GuestRuntime {
     }
 
     /// Returns whether a pod can start only after its sandbox has been registered.
-    pub fn needs_sandbox(&self) -> bool {
+    pub(crate) fn needs_sandbox(&self) -> bool {
         matches!(self, Self::Kata(_))
     }
 
@@ -231,7 +231,7 @@ impl GuestRuntime {
 
     /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the
     /// guest.
-    pub fn needs_cid(&self) -> bool {
+    pub(crate) fn needs_cid(&self) -> bool {
         matches!(self, Self::Microvm(microvm) if *microvm.vsock() == VsockBackend::Kernel)
     }
 
@@ -266,7 +266,7 @@ impl Guest {
     /// about. Does nothing for other guests.
     ///
     /// On error, nothing may be run in the VM.
-    pub async fn configure(&mut self) -> Result<(), GuestError> {
+    pub(crate) async fn configure(&mut self) -> Result<(), GuestError> {
         match &mut self.sandbox {
             Some(sandbox) => sandbox.configure().await,
             None => Ok(()),
@@ -289,7 +289,7 @@ impl Guest {
 
     /// Waits for any of the guest's processes to exit and describes the exit. Never resolves if
     /// there are none.
-    pub async fn wait_for_exit(&self) -> String {
+    pub(crate) async fn wait_for_exit(&self) -> String {
         if self.children.is_empty() {
             return std::future::pending().await;
         }

@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 pub use vacate::{VacateError, kill_user_processes, vacate_uid};
 
 /// Name of the hidden subcommand.
-pub const SUBCOMMAND: &str = "launch";
+pub(crate) const SUBCOMMAND: &str = "launch";
 /// Time between asking a guest to stop and killing it.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Grace period for a supervisor, which has connections to drain.
@@ -142,7 +142,7 @@ impl Launch {
 
     /// Gives the child its own PID and mount namespaces.
     #[must_use]
-    pub fn with_mounts(self, mounts: Mounts) -> Self {
+    pub(crate) fn with_mounts(self, mounts: Mounts) -> Self {
         Self { mounts: Some(mounts), ..self }
     }
 
@@ -162,18 +162,18 @@ impl Launch {
     /// Lets the child outlive the agent. The caller must send the start signal once the child is
     /// recorded.
     #[must_use]
-    pub fn detached(self) -> Self {
+    pub(crate) fn detached(self) -> Self {
         Self { parent: None, ..self }
     }
 
     /// Returns whether the child outlives the agent. If so, it waits for one byte on stdin before
     /// starting.
-    pub fn is_detached(&self) -> bool {
+    pub(crate) fn is_detached(&self) -> bool {
         self.parent.is_none()
     }
 
     /// Returns how long the child may take to exit after a stop request.
-    pub fn grace_period(&self) -> Duration {
+    pub(crate) fn grace_period(&self) -> Duration {
         if self.is_supervisor() { SUPERVISOR_GRACE_PERIOD + MONITOR_MARGIN } else { GRACE_PERIOD }
     }
 

@@ -70,7 +70,7 @@ impl Ipam {
     }
 
     /// Waits until `ip` is free and leases it to `pod`. The previous holder skips the cooldown.
-    pub async fn acquire(&self, ip: IpAddr, pod: &str) {
+    pub(crate) async fn acquire(&self, ip: IpAddr, pod: &str) {
         let mut changed = self.changed.subscribe();
         loop {
             let free_at = match self.try_acquire(ip, pod) {
@@ -85,7 +85,7 @@ impl Ipam {
     }
 
     /// Starts the cooldown of `ip` if `pod` holds it, and returns whether it did.
-    pub fn release(&self, ip: IpAddr, pod: &str) -> bool {
+    pub(crate) fn release(&self, ip: IpAddr, pod: &str) -> bool {
         let mut leases = self.lock();
         let held = leases.get(&ip) == Some(&Lease::Held(pod.to_owned()));
         if held {
@@ -99,7 +99,7 @@ impl Ipam {
     }
 
     /// Returns the addresses in cooldown and their remaining time.
-    pub fn cooling(&self) -> Vec<(IpAddr, Duration)> {
+    pub(crate) fn cooling(&self) -> Vec<(IpAddr, Duration)> {
         let now = Instant::now();
         let leases = self.lock();
         let cooling = leases.iter().filter_map(|(ip, lease)| match lease {
@@ -113,7 +113,7 @@ impl Ipam {
     ///
     /// # Errors
     /// Returns the end of the cooldown, or `None` if another pod holds the address.
-    pub fn try_acquire(&self, ip: IpAddr, pod: &str) -> Result<(), Option<Instant>> {
+    pub(crate) fn try_acquire(&self, ip: IpAddr, pod: &str) -> Result<(), Option<Instant>> {
         let mut leases = self.lock();
         match leases.get(&ip) {
             Some(Lease::Held(holder)) if holder != pod => return Err(None),

@@ -1,5 +1,5 @@
 //! Workload networking: address allocation, kernel routes and Open vSwitch flows.
 
-pub mod flows;
-pub mod ipam;
-pub mod routes;
+pub(crate) mod flows;
+pub(crate) mod ipam;
+pub(crate) mod routes;

@@ -183,7 +183,7 @@ impl Pods {
 
     /// Reconciles the node's pods with `placements`: starts new pods, updates changed ones and
     /// drains missing ones.
-    pub fn reconcile(&mut self, placements: Vec<Placement>) {
+    pub(crate) fn reconcile(&mut self, placements: Vec<Placement>) {
         self.handles.retain(|_, handle| !handle.task.is_finished());
         let placed: BTreeSet<&str> = placements.iter().map(Placement::pod_uid).collect();
         for (uid, handle) in &self.handles {
@@ -246,7 +246,11 @@ impl Pods {
     }
 
     /// Starts a pod in an externally created sandbox, leaving its current sandbox if it has one.
-    pub fn enter_sandbox(&self, pod_uid: &str, sandbox: String) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
+    pub(crate) fn enter_sandbox(
+        &self,
+        pod_uid: &str,
+        sandbox: String,
+    ) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
         let handle = self.handle(pod_uid)?;
         self.set_desired(handle, |desired| {
             desired.goal = Goal::AsPlaced;
@@ -260,7 +264,7 @@ impl Pods {
     ///
     /// If `graceful`, the pods drain in the background and the result is empty. Otherwise they are
     /// killed and their tasks are returned.
-    pub fn stop_all(&mut self, graceful: bool) -> Vec<JoinHandle<()>> {
+    pub(crate) fn stop_all(&mut self, graceful: bool) -> Vec<JoinHandle<()>> {
         for handle in self.handles.values() {
             handle.update(|desired| desired.goal = if graceful { Goal::Removed } else { Goal::Killed });
         }

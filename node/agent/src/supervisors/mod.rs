@@ -25,10 +25,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use nova_proto::ids::WorkloadId;
 use serde::{Deserialize, Serialize};
 
-pub use dedicated::DedicatedSupervisors;
-pub(crate) use dedicated::StartError;
-pub use managed::{SupervisorLauncher, SupervisorStatus};
-pub use options::SupervisorOptions;
+pub(crate) use dedicated::{DedicatedSupervisors, StartError};
+pub(crate) use managed::{SupervisorLauncher, SupervisorStatus};
+pub(crate) use options::SupervisorOptions;
 
 use crate::children::ProcessRecord;
 use crate::dedicated::DedicatedInstance;
@@ -52,7 +51,7 @@ pub struct SupervisorRecord {
 
 /// The link ports reserved for one supervisor and its guests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SupervisorPorts {
+pub(crate) struct SupervisorPorts {
     /// Host port that guests connect to.
     pub host: u32,
     /// Guest port that the relay listens on.
@@ -104,12 +103,12 @@ impl Supervisors {
 
     /// Returns whether the agent starts supervisors for dedicated workloads that have no external
     /// one.
-    pub fn manages_dedicated(&self) -> bool {
+    pub(crate) fn manages_dedicated(&self) -> bool {
         self.dedicated.is_some()
     }
 
     /// Returns a workload's managed supervisor, or `None` if no pod needs it yet or it is external.
-    pub fn dedicated_for(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
+    pub(crate) fn dedicated_for(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
         self.dedicated.as_ref()?.lookup(workload)
     }
 

@@ -55,7 +55,7 @@ pub struct SupervisorOptions {
 
 impl SupervisorOptions {
     /// Makes all paths absolute, since supervisors run in a different working directory.
-    pub fn make_absolute(&mut self) -> io::Result<()> {
+    pub(crate) fn make_absolute(&mut self) -> io::Result<()> {
         let optional = [&mut self.supervisor_program, &mut self.dedicated_config, &mut self.dedicated_dir];
         for path in self.supervisor.iter_mut().chain(optional.into_iter().flatten()) {
             *path = std::path::absolute(&*path)?;
@@ -65,7 +65,7 @@ impl SupervisorOptions {
 
     /// Defaults the trust domain to that of the supervisor configuration. Call this only once, so
     /// that a later edit of the file cannot change every pod's identity.
-    pub fn resolve_trust_domain(&mut self) {
+    pub(crate) fn resolve_trust_domain(&mut self) {
         let configured = || {
             let file = self.supervisor.first().or(self.dedicated_config.as_ref())?;
             let table = fs::read_to_string(file).ok()?.parse::<Table>().ok()?;

@@ -21,7 +21,7 @@ use nova_syscall_supervisor::{AppIdentity, Config};
 use serde_json::{Value, json};
 
 use self::profile_cache::ProfileCache;
-pub use self::ready::ProbeError;
+pub(crate) use self::ready::ProbeError;
 use crate::placement::Placement;
 
 /// The reason that a pod cannot run under syscall supervision.
@@ -91,7 +91,7 @@ impl SyscallIntegration {
     /// # Errors
     /// Fails, with a remedy, if the workload has no approved profile or the endpoints file cannot
     /// be written.
-    pub fn admit(
+    pub(crate) fn admit(
         &self,
         placement: &Placement,
         generation: u64,
@@ -123,7 +123,7 @@ impl SyscallIntegration {
     }
 
     /// Unregisters a pod's guest.
-    pub fn unregister(&self, pod_uid: &str) {
+    pub(crate) fn unregister(&self, pod_uid: &str) {
         if !self.rows.lock().unwrap_or_else(PoisonError::into_inner).contains_key(pod_uid) {
             return;
         }

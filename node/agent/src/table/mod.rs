@@ -157,7 +157,7 @@ impl EndpointTable {
     }
 
     /// Closes a session. The slot's acknowledgements are retained.
-    pub fn leave(&self, id: SessionId) {
+    pub(crate) fn leave(&self, id: SessionId) {
         let mut inner = self.lock();
         inner.close_sessions(&[id]);
         drop(inner);
@@ -166,7 +166,7 @@ impl EndpointTable {
 
     /// Records a session's status for an endpoint. Statuses for unknown endpoints or other
     /// generations are ignored.
-    pub fn acknowledge(&self, id: SessionId, status: EndpointStatus) {
+    pub(crate) fn acknowledge(&self, id: SessionId, status: EndpointStatus) {
         let mut inner = self.lock();
         let Some(key) = inner.sessions.get(&id).map(|session| session.key.clone()) else { return };
         let current =
@@ -179,7 +179,7 @@ impl EndpointTable {
     }
 
     /// Records the revision that a session has applied.
-    pub fn record_applied(&self, id: SessionId, revision: u64) {
+    pub(crate) fn record_applied(&self, id: SessionId, revision: u64) {
         let mut inner = self.lock();
         let highest = inner.revision;
         if let Some(key) = inner.sessions.get(&id).map(|session| session.key.clone())
@@ -193,7 +193,7 @@ impl EndpointTable {
 
     /// Returns the endpoints of one workload's supervisors, or of the shared supervisor if
     /// `dedicated` is empty.
-    pub fn endpoints_for(&self, dedicated: &str) -> Vec<Endpoint> {
+    pub(crate) fn endpoints_for(&self, dedicated: &str) -> Vec<Endpoint> {
         self.lock().visible_to(&SlotKey { dedicated: dedicated.to_owned(), slot: 0 })
     }
 
@@ -223,12 +223,12 @@ impl EndpointTable {
     /// Returns whether every known slot has reported `DRAINED` or `REJECTED` for this generation.
     ///
     /// A disconnected slot may still be serving, so it is not exempt.
-    pub fn is_drained(&self, pod_uid: &str, generation: u64) -> bool {
+    pub(crate) fn is_drained(&self, pod_uid: &str, generation: u64) -> bool {
         self.statuses(pod_uid, generation).iter().all(|slot| slot.is_in(&[Phase::Drained, Phase::Rejected]))
     }
 
     /// Registers a slot that served under a previous agent process and has not reconnected yet.
-    pub fn register_disconnected(&self, key: SlotKey) {
+    pub(crate) fn register_disconnected(&self, key: SlotKey) {
         self.lock().slots.entry(key).or_default();
     }
 

@@ -190,17 +190,17 @@ impl GuestConfig {
     }
 
     /// Returns whether the app listens on any Unix socket.
-    pub fn has_sockets(&self) -> bool {
+    pub(crate) fn has_sockets(&self) -> bool {
         self.ingress.iter().any(|ingress| matches!(ingress, IngressTarget::Socket(_)))
     }
 
     /// Returns the group that gives the relay access to the app's sockets, if there are any.
-    pub fn socket_group(&self) -> Option<u32> {
+    pub(crate) fn socket_group(&self) -> Option<u32> {
         self.socket_gid.or(self.app_uid).filter(|_| self.has_sockets())
     }
 
     /// Returns the startup timeout for the relay and the forwarder.
-    pub fn ready_timeout(&self) -> Duration {
+    pub(crate) fn ready_timeout(&self) -> Duration {
         Duration::from_secs(self.ready_timeout_s.into())
     }
 
@@ -218,7 +218,7 @@ impl GuestConfig {
     }
 
     /// Returns the path of the egress proxy socket.
-    pub fn proxy_socket(&self) -> Option<PathBuf> {
+    pub(crate) fn proxy_socket(&self) -> Option<PathBuf> {
         self.egress_dir.as_ref().map(|dir| dir.join(PROXY_SOCKET))
     }
 

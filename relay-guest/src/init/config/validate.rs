@@ -12,7 +12,7 @@ const MAX_SOCKET_PATH_LEN: usize = 107;
 
 impl GuestConfig {
     /// Validates every field and reports all errors together.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut diagnostics = Diagnostics::default();
         // This also applies when another program is PID 1. An app running as root in a VM could
         // change kernel settings and use them to kill the relay and the forwarder.

@@ -176,7 +176,7 @@ fn log_update_error(error: &io::Error) {
 
 impl TrustFiles {
     /// Adds the variables that name the trust files, except those that are set already.
-    pub fn add_to(&self, variables: &mut BTreeMap<String, String>) {
+    pub(crate) fn add_to(&self, variables: &mut BTreeMap<String, String>) {
         let file = |name| self.dir.join(name).display().to_string();
         let bundle = BUNDLE_VARIABLES.map(|variable| (variable, file("bundle.pem")));
         let ca = CA_VARIABLES.map(|variable| (variable, file("ca.pem")));
@@ -186,7 +186,7 @@ impl TrustFiles {
     }
 
     /// Returns the system properties that select the trust store.
-    pub fn java_options(&self) -> String {
+    pub(crate) fn java_options(&self) -> String {
         let store = self.dir.join("truststore.p12");
         format!("-Djavax.net.ssl.trustStore={} -Djavax.net.ssl.trustStoreType=PKCS12", store.display())
     }

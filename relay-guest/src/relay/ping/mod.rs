@@ -29,7 +29,7 @@ use super::slots::SupervisorSlots;
 use super::stream::Stream;
 
 /// Name of the TUN device.
-pub const DEVICE: &str = "tun0";
+pub(crate) const DEVICE: &str = "tun0";
 /// Timeout for sending a request to the supervisor, which reads fewer at a time than fit in the
 /// socket buffer.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);

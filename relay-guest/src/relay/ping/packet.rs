@@ -39,7 +39,7 @@ pub enum DropReason {
 
 impl DropReason {
     /// All reasons, in discriminant order.
-    pub const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::NotIpv4,
         Self::Length,
         Self::Malformed,

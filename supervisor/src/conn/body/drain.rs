@@ -40,7 +40,7 @@ impl StreamDrain {
     /// `Content-Length` mismatch.
     ///
     /// Discards any buffered data, so call this only on a stream that has been reset.
-    pub fn is_protocol_error(&self) -> bool {
+    pub(crate) fn is_protocol_error(&self) -> bool {
         // A closed stream is always ready, so no waker is needed.
         let mut cx = Context::from_waker(Waker::noop());
         loop {
@@ -59,7 +59,7 @@ impl StreamDrain {
 
     /// Drains the stream while driving `respond`, which resolves to whether a complete response was
     /// sent.
-    pub async fn drain_during(&self, respond: impl Future<Output = bool>) {
+    pub(crate) async fn drain_during(&self, respond: impl Future<Output = bool>) {
         let (respond, discard) = (pin!(respond), pin!(self.discard_remaining()));
         match select(respond, discard).await {
             Either::Left((true, discard)) if !self.stream().is_end_stream() => {

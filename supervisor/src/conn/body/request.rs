@@ -38,14 +38,14 @@ pub struct RequestBodyMeter {
 impl RequestBodyMeter {
     /// Records that the final response head has arrived. `rejected` is true if the upstream
     /// rejected the request.
-    pub fn on_response(&self, rejected: bool) {
+    pub(crate) fn on_response(&self, rejected: bool) {
         if let Some(signal) = self.continue_signal.get() {
             signal.on_final_response(rejected);
         }
     }
 
     /// Returns the handle that releases the body, if the client sent `Expect: 100-continue`.
-    pub fn continue_signal(&self) -> Option<ContinueSignal> {
+    pub(crate) fn continue_signal(&self) -> Option<ContinueSignal> {
         self.continue_signal.get().cloned()
     }
 
@@ -72,22 +72,22 @@ impl RequestBodyMeter {
     }
 
     /// Returns whether the body was aborted because the client stalled.
-    pub fn is_timed_out(&self) -> bool {
+    pub(crate) fn is_timed_out(&self) -> bool {
         self.timed_out.get()
     }
 
     /// Returns whether the body was aborted because its `aws-chunked` framing is invalid.
-    pub fn has_bad_chunks(&self) -> bool {
+    pub(crate) fn has_bad_chunks(&self) -> bool {
         self.bad_chunks.get()
     }
 
     /// Records that the request has made progress.
-    pub fn touch(&self) {
+    pub(crate) fn touch(&self) {
         self.last_progress.set(Some(Instant::now()));
     }
 
     /// Returns the time since the request last made progress.
-    pub fn idle_time(&self) -> Duration {
+    pub(crate) fn idle_time(&self) -> Duration {
         self.last_progress.get().map_or(Duration::ZERO, |last| last.elapsed())
     }
 
@@ -132,7 +132,7 @@ pub struct Http2RequestBody {
 impl InboundBody {
     /// Wraps an HTTP/2 stream. Also returns the handle that drains the stream once the body is
     /// dropped.
-    pub fn from_h2(stream: h2::RecvStream, headers: &HeaderMap) -> (Self, Rc<StreamDrain>) {
+    pub(crate) fn from_h2(stream: h2::RecvStream, headers: &HeaderMap) -> (Self, Rc<StreamDrain>) {
         let remaining = if stream.is_end_stream() { Some(0) } else { content_length(headers) };
         let drain = Rc::new(StreamDrain::new(stream));
         (
@@ -141,7 +141,7 @@ impl InboundBody {
         )
     }
 
-    pub fn is_end_stream(&self) -> bool {
+    pub(crate) fn is_end_stream(&self) -> bool {
         match self {
             Self::Http1(body) => body.is_end_stream(),
             Self::Http2(body) => body.first_chunk.is_none() && body.drain.stream().is_end_stream(),
@@ -152,7 +152,7 @@ impl InboundBody {
 
     /// Waits until it is known whether the request has a body. Some clients end every request with
     /// a separate empty DATA frame, even if there is no body.
-    pub async fn wait_for_start(&mut self) {
+    pub(crate) async fn wait_for_start(&mut self) {
         if let Self::Http2(body) = self {
             poll_fn(|cx| body.poll_first(cx)).await;
         }
@@ -262,7 +262,7 @@ impl RequestBody {
 
     /// Applies a bandwidth limit and a progress timeout.
     #[must_use]
-    pub fn with_rules(self, rules: BodyRules) -> Self {
+    pub(crate) fn with_rules(self, rules: BodyRules) -> Self {
         Self { paced: PacedBody::new(Some(rules)), ..self }
     }
 
@@ -314,7 +314,7 @@ impl RequestBody {
 
     /// Defers reading the body until `signal` releases it.
     #[must_use]
-    pub fn with_continue_signal(self, signal: ContinueSignal) -> Self {
+    pub(crate) fn with_continue_signal(self, signal: ContinueSignal) -> Self {
         // Cannot fail: a new body has no signal yet.
         let _ = self.meter.continue_signal.set(signal.clone());
         Self { continue_wait: Some(ContinueWaiter::new(signal)), ..self }

@@ -33,7 +33,7 @@ pub struct InFlight {
 
 impl InFlight {
     /// Creates the state for a connection whose response bodies are subject to `rules`.
-    pub fn with_response_rules(rules: BodyRules) -> Self {
+    pub(crate) fn with_response_rules(rules: BodyRules) -> Self {
         Self { response_rules: Some(rules), ..Self::default() }
     }
 
@@ -49,7 +49,7 @@ impl InFlight {
     }
 
     /// Returns the interim (1xx) responses of the current exchange.
-    pub fn interims(&self) -> &InterimResponses {
+    pub(crate) fn interims(&self) -> &InterimResponses {
         &self.interims
     }
 
@@ -59,7 +59,7 @@ impl InFlight {
     }
 
     /// Returns whether a response is still in progress.
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.active.get()
     }
 
@@ -74,7 +74,7 @@ impl InFlight {
     }
 
     /// Returns why the exchange was aborted, unless its own connection closed or was reset.
-    pub fn aborted_by(&self) -> Option<Reason> {
+    pub(crate) fn aborted_by(&self) -> Option<Reason> {
         self.abort_reason.get().filter(|reason| !matches!(reason, Reason::Done | Reason::Reset))
     }
 }
@@ -160,7 +160,7 @@ impl ForwardedBody {
 
     /// Aborts the body if it contains `secret`.
     #[must_use]
-    pub fn with_echo_scanner(mut self, secret: Option<Arc<Secret>>) -> Self {
+    pub(crate) fn with_echo_scanner(mut self, secret: Option<Arc<Secret>>) -> Self {
         self.scanner = secret.map(EchoScanner::new);
         self
     }
@@ -312,7 +312,7 @@ impl Drop for ForwardedBody {
 impl ResponseBody {
     /// Sends the trailers through `inserts`, because hyper writes only those declared in the
     /// `Trailer` header.
-    pub fn set_trailer_sink(&mut self, inserts: InsertQueue) {
+    pub(crate) fn set_trailer_sink(&mut self, inserts: InsertQueue) {
         if let Self::Forwarded(forwarded) = self {
             forwarded.trailer_sink = Some(inserts);
         }
@@ -320,7 +320,7 @@ impl ResponseBody {
 
     /// Hides the body length from hyper so that it uses chunked encoding, which HTTP/1.1 requires
     /// for trailers (RFC 9112, section 7.1.2). Returns false if there is no body to send.
-    pub fn hide_length(&mut self) -> bool {
+    pub(crate) fn hide_length(&mut self) -> bool {
         match self {
             Self::Forwarded(forwarded) if !forwarded.is_bodiless && !forwarded.is_finished() => {
                 forwarded.hide_length = true;

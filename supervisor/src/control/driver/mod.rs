@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use self::inputs::EventSources;
 use self::ports::Ports;
-pub use self::report::StatusReporter;
+pub(crate) use self::report::StatusReporter;
 use super::phase::PhaseReason;
 use super::plane::Services;
 use super::presence::PresenceChanges;

@@ -9,7 +9,7 @@ use crate::control::update::EndpointKey;
 use crate::endpoint::{Endpoint, EndpointStatus};
 
 /// Publishes the status of one endpoint.
-pub struct StatusReporter {
+pub(crate) struct StatusReporter {
     endpoint: Arc<Endpoint>,
     key: EndpointKey,
     statuses: Arc<StatusQueue>,
@@ -17,36 +17,36 @@ pub struct StatusReporter {
 }
 
 impl StatusReporter {
-    pub fn new(endpoint: Arc<Endpoint>, statuses: Arc<StatusQueue>) -> Self {
+    pub(crate) fn new(endpoint: Arc<Endpoint>, statuses: Arc<StatusQueue>) -> Self {
         let spec = endpoint.spec();
         let key = EndpointKey { pod: spec.pod_uid.clone(), generation: spec.generation };
         Self { endpoint, key, statuses, last: Mutex::new(None) }
     }
 
-    pub fn key(&self) -> &EndpointKey {
+    pub(crate) fn key(&self) -> &EndpointKey {
         &self.key
     }
 
     /// Publishes a status, unless it equals the previous one.
-    pub fn report(&self, phase: Phase, reason: PhaseReason, message: &str) {
+    pub(crate) fn report(&self, phase: Phase, reason: PhaseReason, message: &str) {
         let open = self.endpoint.open_connections();
         self.publish(phase, reason, message, open);
     }
 
     /// Publishes the final `Drained` status with the number of aborted connections.
-    pub fn report_drained(&self, reason: PhaseReason, aborted: usize) {
+    pub(crate) fn report_drained(&self, reason: PhaseReason, aborted: usize) {
         self.publish(Phase::Drained, reason, "", aborted);
     }
 
     /// Resends the last status to the node agent.
-    pub fn resend(&self) {
+    pub(crate) fn resend(&self) {
         if let Some(status) = self.last().clone() {
             self.statuses.push(status);
         }
     }
 
     /// Resends the last status if it is `Drained`.
-    pub fn resend_if_drained(&self) {
+    pub(crate) fn resend_if_drained(&self) {
         if self.last().as_ref().is_some_and(|last| last.phase == Phase::Drained) {
             self.resend();
         }

@@ -11,7 +11,7 @@ use crate::reason::Reason;
 
 /// The state that the control service wants an endpoint to reach.
 #[derive(Debug, Clone)]
-pub struct DesiredState {
+pub(crate) struct DesiredState {
     /// The latest spec from the endpoint source.
     pub spec: Arc<EndpointSpec>,
     /// Set when the endpoint must terminate. Never cleared, but a drain may escalate to an abort.
@@ -22,7 +22,7 @@ pub struct DesiredState {
 
 /// How an endpoint terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StopMode {
+pub(crate) enum StopMode {
     /// Let open connections finish.
     Drain(PhaseReason),
     /// Close open connections immediately.
@@ -31,7 +31,7 @@ pub enum StopMode {
 
 /// A failure to open ports or the guest socket, as reported to the node agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenError {
+pub(crate) struct OpenError {
     pub reason: PhaseReason,
     /// Human-readable description, including the remedy.
     pub message: String,
@@ -39,7 +39,7 @@ pub struct OpenError {
 
 /// The first port that failed its health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PortCheckError {
+pub(crate) struct PortCheckError {
     pub port: u16,
     pub reason: Reason,
     /// Whether at least one other port passed its check.
@@ -50,7 +50,7 @@ pub struct PortCheckError {
 
 /// The state of an endpoint's SVID at the identity source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SvidStatus {
+pub(crate) enum SvidStatus {
     /// An SVID is installed.
     Ready {
         /// The reason a newer SVID was rejected, if one was.
@@ -74,7 +74,7 @@ impl SvidStatus {
 
 /// An input to the state machine.
 #[derive(Debug)]
-pub enum Event {
+pub(crate) enum Event {
     /// The desired state has changed.
     Desired(DesiredState),
     /// An update from the identity source. The first is the result of [`Action::WatchSvid`].
@@ -105,7 +105,7 @@ pub enum Event {
 
 /// The conditions at the time an event is handled.
 #[derive(Debug, Clone, Copy)]
-pub struct Conditions {
+pub(crate) struct Conditions {
     pub time: Instant,
     /// Whether an unexpired SVID is installed.
     pub has_svid: bool,
@@ -123,7 +123,7 @@ pub struct Conditions {
 /// A synchronous action is always the last of its batch, and its result must be the next event. An
 /// asynchronous action delivers its result later.
 #[derive(Debug, Clone)]
-pub enum Action {
+pub(crate) enum Action {
     /// Publishes a stage to the data plane.
     Stage(EndpointStage),
     /// Reports a status to the node agent and the admin socket.

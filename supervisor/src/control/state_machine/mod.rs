@@ -44,7 +44,9 @@ use nova_model::Backend;
 use tokio::time::Instant;
 
 use self::app::AppMonitor;
-pub use self::events::{Action, Conditions, DesiredState, Event, OpenError, PortCheckError, StopMode, SvidStatus};
+pub(crate) use self::events::{
+    Action, Conditions, DesiredState, Event, OpenError, PortCheckError, StopMode, SvidStatus,
+};
 use self::failover::FailoverState;
 use self::route::RouteState;
 use super::phase::{Phase, PhaseReason};
@@ -110,7 +112,7 @@ impl Retry {
 
 /// The lifecycle state machine of one endpoint.
 #[derive(Debug)]
-pub struct EndpointStateMachine {
+pub(crate) struct EndpointStateMachine {
     timing: Timing,
     desired: DesiredState,
     /// The backend for which the guest acceptor was opened.
@@ -125,7 +127,7 @@ pub struct EndpointStateMachine {
 
 impl EndpointStateMachine {
     /// Creates the state machine and returns it with its initial actions.
-    pub fn new(desired: DesiredState, timing: Timing, now: &Conditions) -> (Self, Vec<Action>) {
+    pub(crate) fn new(desired: DesiredState, timing: Timing, now: &Conditions) -> (Self, Vec<Action>) {
         let (backend, svid) = (desired.spec.guest.backend.clone(), SvidStatus::Missing(String::new()));
         let mut machine = Self {
             timing,
@@ -143,7 +145,7 @@ impl EndpointStateMachine {
     }
 
     /// Handles an event and returns the actions to execute, in order.
-    pub fn handle(&mut self, event: Event, now: &Conditions) -> Vec<Action> {
+    pub(crate) fn handle(&mut self, event: Event, now: &Conditions) -> Vec<Action> {
         match event {
             Event::Desired(desired) => self.on_desired_state(desired, now),
             Event::Svid(svid) => self.on_svid(svid, now),
@@ -164,7 +166,7 @@ impl EndpointStateMachine {
     }
 
     /// Returns when the next timer event is due, if any.
-    pub fn next_timeout(&self) -> Option<Instant> {
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
         match &self.state {
             LifecycleState::Opening(retry) | LifecycleState::AddingRoute(retry) => retry.next_attempt,
             LifecycleState::AwaitingSvid(deadline) | LifecycleState::Suspended(deadline) => *deadline,
@@ -179,7 +181,7 @@ impl EndpointStateMachine {
     }
 
     /// Returns whether the endpoint has released all of its resources.
-    pub fn is_terminated(&self) -> bool {
+    pub(crate) fn is_terminated(&self) -> bool {
         matches!(self.state, LifecycleState::Terminated)
     }
 

@@ -105,7 +105,7 @@ impl AssignmentTable {
     }
 
     /// Handles the exit of an endpoint's task, which has released all of its resources.
-    pub fn on_task_exit(&mut self, key: &EndpointKey) -> Vec<Action> {
+    pub(crate) fn on_task_exit(&mut self, key: &EndpointKey) -> Vec<Action> {
         let mut actions = Vec::new();
         let Some(entry) = self.entries.get_mut(&key.pod).filter(|entry| EndpointKey::from_spec(entry.spec()) == *key)
         else {
@@ -160,7 +160,7 @@ impl AssignmentTable {
     }
 
     /// Drains every endpoint for supervisor shutdown.
-    pub fn drain_all(&mut self) -> Vec<Action> {
+    pub(crate) fn drain_all(&mut self) -> Vec<Action> {
         self.parked.clear();
         let mut actions = Vec::new();
         let pods: Vec<_> = self.entries.iter().map(|(pod, _)| pod.clone()).collect();

@@ -31,7 +31,7 @@ pub struct Secret {
 impl Credential {
     /// Returns the secret contained in a request injected as `form`, or `None` if there is none or
     /// it is too short to search for.
-    pub fn injected_secret(&self, form: &CredentialForm) -> Option<Secret> {
+    pub(crate) fn injected_secret(&self, form: &CredentialForm) -> Option<Secret> {
         let text = || self.value.text().unwrap_or_default();
         let secret = match form {
             // A signature identifies its key without revealing it. Only the session token is sent.
@@ -88,12 +88,12 @@ impl Secret {
     }
 
     /// Returns whether any header value contains the secret.
-    pub fn appears_in_headers(&self, headers: &HeaderMap) -> bool {
+    pub(crate) fn appears_in_headers(&self, headers: &HeaderMap) -> bool {
         headers.values().any(|value| self.appears_in(value.as_bytes()))
     }
 
     /// Returns whether `text` contains the secret, literally or escaped.
-    pub fn appears_in(&self, text: &[u8]) -> bool {
+    pub(crate) fn appears_in(&self, text: &[u8]) -> bool {
         let contains = |text: &[u8]| self.encodings.iter().any(|encoding| memmem::find(text, encoding).is_some());
         contains(text) || Unescaped::layers(text).any(|plain| contains(plain.bytes()))
     }

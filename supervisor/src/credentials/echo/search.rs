@@ -37,11 +37,11 @@ impl EchoScanner {
     }
 
     /// Returns whether the trailers contain the secret.
-    pub fn appears_in_headers(&self, trailers: &HeaderMap) -> bool {
+    pub(crate) fn appears_in_headers(&self, trailers: &HeaderMap) -> bool {
         self.secret.appears_in_headers(trailers)
     }
 
-    pub fn is_withholding(&self) -> bool {
+    pub(crate) fn is_withholding(&self) -> bool {
         self.withheld > 0
     }
 
@@ -50,7 +50,7 @@ impl EchoScanner {
     ///
     /// # Errors
     /// Fails if the secret occurs in `chunk` or ends in it.
-    pub fn scan(&mut self, chunk: &Bytes, is_last: bool) -> Result<Bytes, EchoError> {
+    pub(crate) fn scan(&mut self, chunk: &Bytes, is_last: bool) -> Result<Bytes, EchoError> {
         self.window.extend_from_slice(chunk);
         if self.secret.appears_in(&self.window) {
             self.withheld = 0;

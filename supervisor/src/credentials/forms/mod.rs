@@ -55,7 +55,7 @@ pub enum BodyAction {
 
 impl BodyAction {
     /// Returns whether the entire body must be read before the request is sent.
-    pub fn requires_buffering(self) -> bool {
+    pub(crate) fn requires_buffering(self) -> bool {
         matches!(self, Self::Substitute(_) | Self::Sign)
     }
 }
@@ -63,7 +63,7 @@ impl BodyAction {
 impl Injection<'_> {
     /// Returns whether `form` is one that a policy may declare and the credential's value is valid
     /// for it.
-    pub fn is_compatible(credential: &Credential, form: &CredentialForm) -> bool {
+    pub(crate) fn is_compatible(credential: &Credential, form: &CredentialForm) -> bool {
         let is_header =
             |name: &String| CredentialForm::is_allowed_header(name) && HeaderName::from_bytes(name.as_bytes()).is_ok();
         let text = credential.value.text();

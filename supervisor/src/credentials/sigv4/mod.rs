@@ -20,7 +20,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use percent_encoding::{AsciiSet, percent_decode_str, percent_encode};
 use zeroize::Zeroizing;
 
-pub use self::chunks::ChunkSigner;
+pub(crate) use self::chunks::ChunkSigner;
 use super::encode;
 use super::error::InjectionError;
 use super::value::AwsKeys;
@@ -53,7 +53,7 @@ const PRESIGNATURES: [&[&str]; 2] = [
 
 /// The payload hash of a canonical request: a hex SHA-256 digest or a marker such as
 /// `UNSIGNED-PAYLOAD`.
-pub struct PayloadHash(String);
+pub(crate) struct PayloadHash(String);
 
 impl PayloadHash {
     /// Hashes a complete body.

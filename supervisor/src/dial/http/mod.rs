@@ -97,12 +97,12 @@ impl HttpUpstream {
     }
 
     /// Returns the peer's socket address, if it has one.
-    pub fn addr(&self) -> Option<SocketAddr> {
+    pub(crate) fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
 
     /// Returns a marker that later shows whether the request was sent. Call this before sending.
-    pub fn send_marker(&self) -> SendMarker {
+    pub(crate) fn send_marker(&self) -> SendMarker {
         match &self.kind {
             UpstreamKind::Http1 { gate, .. } => SendMarker::Http1 { gate: gate.clone(), writes: gate.write_count() },
             UpstreamKind::Http2 { connection, .. } => {
@@ -123,7 +123,7 @@ impl HttpUpstream {
 
     /// Pins an HTTP/1.1 connection to one client connection, because any late bytes on it belong to
     /// that client's exchange.
-    pub fn pin_to(&mut self, quota: &Rc<UpstreamQuota>) {
+    pub(crate) fn pin_to(&mut self, quota: &Rc<UpstreamQuota>) {
         if matches!(self.kind, UpstreamKind::Http1 { .. }) {
             self.pinned_to = Some(Rc::downgrade(quota));
         }
@@ -140,7 +140,7 @@ impl HttpUpstream {
     }
 
     /// Returns whether another exchange can start, now or once hyper has finished the previous one.
-    pub fn is_usable(&self) -> bool {
+    pub(crate) fn is_usable(&self) -> bool {
         match &self.kind {
             UpstreamKind::Http1 { sender, gate, .. } => !sender.is_closed() && gate.is_reusable(),
             UpstreamKind::Http2 { connection, .. } => connection.is_open(),

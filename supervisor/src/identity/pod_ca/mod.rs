@@ -107,7 +107,7 @@ impl PodCaIssuer {
     }
 
     /// Returns whether guests trust an operator root, and therefore any pod CA below it.
-    pub fn has_operator_root(&self) -> bool {
+    pub(crate) fn has_operator_root(&self) -> bool {
         self.files.is_some()
     }
 
@@ -117,7 +117,12 @@ impl PodCaIssuer {
     /// # Errors
     ///
     /// Fails if a name is invalid, or if key generation or signing fails.
-    pub fn create_ca(&self, workload: &str, names: &BTreeSet<String>, now: SystemTime) -> Result<PodCa, IdentityError> {
+    pub(crate) fn create_ca(
+        &self,
+        workload: &str,
+        names: &BTreeSet<String>,
+        now: SystemTime,
+    ) -> Result<PodCa, IdentityError> {
         // Read the version first, so that a CA signed by the old intermediate is never tagged with
         // the new version.
         let version = self.version();
@@ -199,7 +204,7 @@ impl PodCa {
 
     /// Returns whether the name constraints permit `host`, that is, whether it is a listed name or
     /// a subdomain of one.
-    pub fn covers(&self, host: &str) -> bool {
+    pub(crate) fn covers(&self, host: &str) -> bool {
         is_in_any_subtree(&self.names, host)
     }
 
@@ -209,7 +214,7 @@ impl PodCa {
     }
 
     /// Returns the creation time.
-    pub fn created_at(&self) -> SystemTime {
+    pub(crate) fn created_at(&self) -> SystemTime {
         self.created_at
     }
 
@@ -226,7 +231,7 @@ impl PodCa {
 
     /// Returns whether the CA expires within a week, or within the last eighth of its lifetime if
     /// that is shorter.
-    pub fn expires_soon(&self, now: SystemTime) -> bool {
+    pub(crate) fn expires_soon(&self, now: SystemTime) -> bool {
         self.not_after < now + EXPIRY_WARNING_PERIOD.min(self.lifetime() / 8)
     }
 

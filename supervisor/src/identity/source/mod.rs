@@ -103,7 +103,7 @@ impl IdentityConfig {
     }
 
     /// Returns whether the source also supplies federated trust bundles.
-    pub fn provides_federated_bundles(&self) -> bool {
+    pub(crate) fn provides_federated_bundles(&self) -> bool {
         matches!(self, Self::Spire(_))
     }
 

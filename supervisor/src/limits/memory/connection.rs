@@ -16,7 +16,7 @@ use super::sources::{CHARGE_GRANULARITY, EndpointMemory, SourceMemory};
 
 /// How long a connection may stay over budget, waiting for others to free memory, before it is
 /// closed.
-pub const OVER_BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const OVER_BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// Fallback for tasks that do not await [`until_over_budget_timeout`]: their reads fail after this
 /// long.
 const READ_FAILURE_TIMEOUT: Duration = Duration::from_secs(11);
@@ -29,7 +29,7 @@ thread_local! {
 }
 
 /// Tracks the memory allocated by one connection's tasks.
-pub struct MemoryAccount {
+pub(crate) struct MemoryAccount {
     owner: MemoryOwner,
     /// Bytes currently charged to the source.
     charged: Cell<usize>,
@@ -41,7 +41,7 @@ pub struct MemoryAccount {
 
 impl MemoryAccount {
     /// Opens an account for a connection from `source`, or from the guest's app if it is `None`.
-    pub fn open(endpoint: &Arc<EndpointMemory>, source: Option<IpAddr>) -> Rc<Self> {
+    pub(crate) fn open(endpoint: &Arc<EndpointMemory>, source: Option<IpAddr>) -> Rc<Self> {
         Self::for_source(endpoint.for_source(source))
     }
 
@@ -58,7 +58,7 @@ impl MemoryAccount {
     }
 
     /// Runs `task`, charging its allocations to this account.
-    pub async fn run<F: Future + Unpin>(self: Rc<Self>, mut task: F) -> F::Output {
+    pub(crate) async fn run<F: Future + Unpin>(self: Rc<Self>, mut task: F) -> F::Output {
         poll_fn(|cx| self.enter(|| Pin::new(&mut task).poll(cx))).await
     }
 
@@ -130,14 +130,14 @@ fn over_budget_for() -> Option<Duration> {
 }
 
 /// Returns whether the current task's connection is over budget and should take on no new work.
-pub fn is_over_budget() -> bool {
+pub(crate) fn is_over_budget() -> bool {
     over_budget_for().is_some()
 }
 
 /// Applies backpressure to the current task's connection. Poll this before every read.
 ///
 /// Returns `Pending` while the connection is over budget, and `OutOfMemory` if that lasts too long.
-pub fn poll_budget(cx: &Context<'_>) -> Poll<io::Result<()>> {
+pub(crate) fn poll_budget(cx: &Context<'_>) -> Poll<io::Result<()>> {
     let Some((account, elapsed)) =
         current().and_then(|account| account.over_budget_for().map(|elapsed| (account, elapsed)))
     else {
@@ -153,7 +153,7 @@ pub fn poll_budget(cx: &Context<'_>) -> Poll<io::Result<()>> {
 /// Resolves once the current task's connection has been over budget for [`OVER_BUDGET_TIMEOUT`].
 ///
 /// This registers no waker. It relies on a read in the same task waiting in [`poll_budget`].
-pub async fn until_over_budget_timeout() {
+pub(crate) async fn until_over_budget_timeout() {
     poll_fn(|_| {
         if over_budget_for().is_some_and(|elapsed| elapsed >= OVER_BUDGET_TIMEOUT) {
             Poll::Ready(())
@@ -165,7 +165,7 @@ pub async fn until_over_budget_timeout() {
 }
 
 /// Wakes this thread's waiting tasks that are back within budget or have timed out.
-pub fn tick() {
+pub(crate) fn tick() {
     let mut waiting = WAITING.take();
     waiting.retain(|account| account.upgrade().is_some_and(|account| account.recheck()));
     WAITING.with_borrow_mut(|accounts| accounts.append(&mut waiting));
@@ -173,12 +173,12 @@ pub fn tick() {
 
 /// Runs `f` without charging the current connection, for allocations that belong to the whole
 /// thread.
-pub fn uncharged<T>(f: impl FnOnce() -> T) -> T {
+pub(crate) fn uncharged<T>(f: impl FnOnce() -> T) -> T {
     MemoryOwner::run_unowned(f)
 }
 
 /// Wraps `task` so that it is charged to the current task's account.
-pub fn with_current_account<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
+pub(crate) fn with_current_account<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
     run_charged(current(), Box::pin(task))
 }
 
@@ -186,7 +186,7 @@ pub fn with_current_account<T>(task: impl Future<Output = T>) -> impl Future<Out
 ///
 /// The separate account lets it keep reading while the client connection is paused, which may be
 /// necessary to free memory.
-pub fn with_new_account<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
+pub(crate) fn with_new_account<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
     run_charged(current().map(|account| MemoryAccount::for_source(Arc::clone(&account.source_memory))), Box::pin(task))
 }
 

@@ -18,7 +18,7 @@ const TRIM_THRESHOLD: usize = 16 << 20;
 ///
 /// This is the smallest of a quarter of the host's RAM (which workloads also use), a quarter of
 /// `RLIMIT_AS` (threads reserve much of the address space) and half of the tightest cgroup limit.
-pub fn connection_memory_limit() -> usize {
+pub(crate) fn connection_memory_limit() -> usize {
     let info = sysinfo();
     let total_ram = info.totalram.saturating_mul(info.mem_unit.into());
     let address_space = getrlimit(Resource::As).current.unwrap_or(u64::MAX);
@@ -29,7 +29,7 @@ pub fn connection_memory_limit() -> usize {
 
 /// Periodically returns freed memory to the OS. The allocator would otherwise retain most of it
 /// because of fragmentation.
-pub async fn trim_periodically(memory: Arc<MemoryCounter>) {
+pub(crate) async fn trim_periodically(memory: Arc<MemoryCounter>) {
     let mut peak = 0;
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;

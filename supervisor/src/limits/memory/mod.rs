@@ -27,12 +27,12 @@ mod sources;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-pub use self::connection::{
+pub(crate) use self::connection::{
     MemoryAccount, OVER_BUDGET_TIMEOUT, is_over_budget, poll_budget, tick, uncharged, until_over_budget_timeout,
     with_current_account, with_new_account,
 };
-pub use self::host::{connection_memory_limit, trim_periodically};
-pub use self::sources::EndpointMemory;
+pub(crate) use self::host::{connection_memory_limit, trim_periodically};
+pub(crate) use self::sources::EndpointMemory;
 
 /// Connection memory usage at one level of the hierarchy: the process, an endpoint or a source.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ enum Scope {
 
 impl MemoryCounter {
     /// Creates the process-level counter, with a limit of `limit` bytes.
-    pub fn with_limit(limit: usize) -> Arc<Self> {
+    pub(crate) fn with_limit(limit: usize) -> Arc<Self> {
         Arc::new(Self { used: AtomicUsize::new(0), scope: Scope::Root(limit) })
     }
 

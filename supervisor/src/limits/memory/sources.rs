@@ -42,7 +42,7 @@ impl EndpointMemory {
 
     /// Returns whether `source` may open another connection: it has none yet, or the minimum charge
     /// still fits.
-    pub fn has_capacity(&self, source: Source) -> bool {
+    pub(crate) fn has_capacity(&self, source: Source) -> bool {
         let entry = self.lock().get(&source).and_then(Weak::upgrade);
         entry.is_none_or(|entry| entry.memory.available() >= CHARGE_GRANULARITY)
     }

@@ -69,7 +69,7 @@ impl AddressGuard {
     }
 
     /// Returns whether `address` is in an exempt lab range.
-    pub fn is_lab(&self, address: IpAddr) -> bool {
+    pub(crate) fn is_lab(&self, address: IpAddr) -> bool {
         self.lab.iter().any(|net| net.contains(&address))
     }
 

@@ -99,7 +99,7 @@ impl BundleStore {
     }
 
     /// Returns the serials of the stored bundles, newest first.
-    pub fn serials(&self) -> Result<Vec<u64>, StoreError> {
+    pub(crate) fn serials(&self) -> Result<Vec<u64>, StoreError> {
         let mut serials: Vec<u64> = self.names()?.iter().filter_map(|name| parse_serial(name)).collect();
         serials.sort_unstable_by(|a, b| b.cmp(a));
         Ok(serials)

@@ -65,18 +65,18 @@ pub struct RejectedStreams {
 
 impl RejectedStreams {
     /// Records that `stream` was delivered as a request.
-    pub fn mark_delivered(&self, stream: u32) {
+    pub(crate) fn mark_delivered(&self, stream: u32) {
         self.frames.borrow_mut().mark_delivered(stream);
     }
 
     /// Returns the next rejection that has already been sent to the client.
-    pub fn try_next(&self) -> Option<StreamRejection> {
+    pub(crate) fn try_next(&self) -> Option<StreamRejection> {
         self.frames.borrow_mut().pop_rejection()
     }
 
     /// Returns a stream that was neither delivered nor rejected. Call this after the connection has
     /// closed.
-    pub fn next_dropped(&self) -> Option<u32> {
+    pub(crate) fn next_dropped(&self) -> Option<u32> {
         self.frames.borrow_mut().pop_dropped()
     }
 
@@ -98,12 +98,12 @@ pub struct OpenedStreams(Rc<RefCell<FrameTracker>>);
 impl OpenedStreams {
     /// Returns the ID of the last stream whose HEADERS were sent, or 0. If it is unchanged, no new
     /// request has been sent.
-    pub fn last_id(&self) -> u32 {
+    pub(crate) fn last_id(&self) -> u32 {
         self.0.borrow().highest_stream_id()
     }
 
     /// Returns whether the server has ended `stream`.
-    pub fn has_ended(&self, stream: u32) -> bool {
+    pub(crate) fn has_ended(&self, stream: u32) -> bool {
         self.0.borrow().has_ended(stream)
     }
 
@@ -124,23 +124,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     /// Rewrites authorities that contain a socket path, which clients on a Unix socket may send
     /// instead of a host.
     #[must_use]
-    pub fn with_socket_name_rewriting(self) -> Self {
+    pub(crate) fn with_socket_name_rewriting(self) -> Self {
         Self { socket_names: Some(Box::default()), ..self }
     }
 
     /// Ties the lifetime of `guard` to this transport, which h2 owns in a separate task.
     #[must_use]
-    pub fn with_guard(self, guard: impl Any) -> Self {
+    pub(crate) fn with_guard(self, guard: impl Any) -> Self {
         Self { guard: Some(Box::new(guard)), ..self }
     }
 
     /// Returns a handle that reports streams that never became requests.
-    pub fn rejected_streams(&self) -> RejectedStreams {
+    pub(crate) fn rejected_streams(&self) -> RejectedStreams {
         RejectedStreams { frames: Rc::clone(&self.frames), rejection_notify: Rc::clone(&self.rejection_notify) }
     }
 
     /// Returns a handle that tracks opened streams.
-    pub fn opened_streams(&self) -> OpenedStreams {
+    pub(crate) fn opened_streams(&self) -> OpenedStreams {
         OpenedStreams(Rc::clone(&self.frames))
     }
 
@@ -151,7 +151,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     }
 
     /// Returns a handle that reports floods.
-    pub fn flood_signal(&self) -> FloodSignal {
+    pub(crate) fn flood_signal(&self) -> FloodSignal {
         self.flood_signal.clone()
     }
 }

@@ -33,12 +33,12 @@ impl RejectionDiagnostic {
     }
 
     /// Diagnoses rejected request trailers that arrived as parsed fields.
-    pub fn for_trailers(reason: RejectReason) -> Self {
+    pub(crate) fn for_trailers(reason: RejectReason) -> Self {
         Self { reason, text: describe(reason, &Location::Body, None, &MessageLimits::default()) }
     }
 
     /// Diagnoses a rejected request head that arrived as parsed fields.
-    pub fn for_fields(reason: RejectReason, head: &request::Parts, limits: &MessageLimits) -> Self {
+    pub(crate) fn for_fields(reason: RejectReason, head: &request::Parts, limits: &MessageLimits) -> Self {
         Self { reason, text: describe(reason, &locate_in_fields(reason, &head.headers), None, limits) }
     }
 }

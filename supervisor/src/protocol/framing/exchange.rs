@@ -41,7 +41,7 @@ impl ExchangeTracker {
 
     /// Creates a tracker with separate request and response limits. The pipeline depth comes from
     /// the request limits.
-    pub fn with_limits(limits: MessageLimits, response_limits: MessageLimits) -> Self {
+    pub(crate) fn with_limits(limits: MessageLimits, response_limits: MessageLimits) -> Self {
         Self {
             requests: Gate::requests(limits),
             responses: Gate::responses(response_limits),
@@ -134,7 +134,7 @@ impl ExchangeTracker {
 
     /// Returns the offset in `next` at which the current response's trailers start. `unscanned`
     /// holds the bytes that precede `next`.
-    pub fn trailers_offset(&self, unscanned: &[u8], next: &[u8]) -> Option<usize> {
+    pub(crate) fn trailers_offset(&self, unscanned: &[u8], next: &[u8]) -> Option<usize> {
         let mut responses = self.responses.clone();
         if !responses.expects_response() {
             responses.expect(*self.pending.front()?);
@@ -152,17 +152,17 @@ impl ExchangeTracker {
     }
 
     /// Returns the number of requests without a complete response.
-    pub fn outstanding(&self) -> usize {
+    pub(crate) fn outstanding(&self) -> usize {
         self.pending.len() + usize::from(self.current_response.is_some())
     }
 
     /// Returns whether the only outstanding request still has body data to come.
-    pub fn awaits_request_body(&self) -> bool {
+    pub(crate) fn awaits_request_body(&self) -> bool {
         self.outstanding() == 1 && self.requests.is_in_body()
     }
 
     /// Returns whether more requests can be read.
-    pub fn read_state(&self) -> ReadState {
+    pub(crate) fn read_state(&self) -> ReadState {
         if self.requests.is_closed() || self.requests.rejection().is_some() {
             ReadState::Closed
         } else if self.requests.is_held()
@@ -175,7 +175,7 @@ impl ExchangeTracker {
     }
 
     /// Returns whether the connection has switched protocols and is no longer checked.
-    pub fn is_raw(&self) -> bool {
+    pub(crate) fn is_raw(&self) -> bool {
         self.requests.is_raw() || self.responses.is_raw()
     }
 
@@ -204,21 +204,21 @@ impl ExchangeTracker {
         self.replacement.take()
     }
 
-    pub fn request_gate(&self) -> &Gate {
+    pub(crate) fn request_gate(&self) -> &Gate {
         &self.requests
     }
 
-    pub fn response_gate(&self) -> &Gate {
+    pub(crate) fn response_gate(&self) -> &Gate {
         &self.responses
     }
 
     /// Rejects the request direction from outside the gate, for example on a timeout.
-    pub fn reject_requests(&mut self, reason: RejectReason) {
+    pub(crate) fn reject_requests(&mut self, reason: RejectReason) {
         self.requests.reject(reason);
     }
 
     /// Rejects the response direction from outside the gate, for example on a timeout.
-    pub fn reject_responses(&mut self, reason: RejectReason) {
+    pub(crate) fn reject_responses(&mut self, reason: RejectReason) {
         self.responses.reject(reason);
     }
 }

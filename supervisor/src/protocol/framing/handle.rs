@@ -52,12 +52,12 @@ impl GateHandle {
     ///
     /// A response that starts now must be the connection's last, because later bytes may belong to
     /// that request.
-    pub fn awaits_request_body(&self) -> bool {
+    pub(crate) fn awaits_request_body(&self) -> bool {
         self.0.awaits_request_body.load(Relaxed)
     }
 
     /// Returns the number of writes to the peer. If it is unchanged, nothing new has been sent.
-    pub fn write_count(&self) -> u32 {
+    pub(crate) fn write_count(&self) -> u32 {
         self.0.write_count.load(Relaxed)
     }
 

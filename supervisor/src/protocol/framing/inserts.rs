@@ -26,7 +26,7 @@ struct PendingOutput {
 
 impl InsertQueue {
     /// Queues an interim response to be sent immediately, ahead of the pending final response.
-    pub fn push_interim(&self, response: &Response<()>) {
+    pub(crate) fn push_interim(&self, response: &Response<()>) {
         let status = response.status();
         let line = format!("HTTP/1.1 {} {}\r\n", status.as_str(), status.canonical_reason().unwrap_or_default());
         self.with_pending(|pending| {

@@ -96,7 +96,7 @@ impl MessageLimits {
     /// These leave room for the headers that we add (the longest holds two identities of up to 2
     /// KiB) and for percent-encoding a path of up to 8 KiB.
     #[must_use]
-    pub fn for_forwarding(self) -> Self {
+    pub(crate) fn for_forwarding(self) -> Self {
         Self { head_bytes: self.head_bytes + 16 * 1024, fields: self.fields + 8, ..self }
     }
 
@@ -104,7 +104,7 @@ impl MessageLimits {
     /// body data.
     ///
     /// hyper's default is six times larger, and a peer that stops reading can force it to fill.
-    pub fn buffer_bytes(self) -> usize {
+    pub(crate) fn buffer_bytes(self) -> usize {
         self.for_forwarding().head_bytes.max(64 * 1024)
     }
 }
@@ -124,7 +124,7 @@ pub enum RequestKind {
 
 impl RequestKind {
     /// Classifies a request by its method alone, which cannot detect upgrades.
-    pub fn from_method(method: &http::Method) -> Self {
+    pub(crate) fn from_method(method: &http::Method) -> Self {
         match *method {
             http::Method::HEAD => Self::Head,
             http::Method::CONNECT => Self::Connect,

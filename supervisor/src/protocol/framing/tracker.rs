@@ -99,7 +99,7 @@ impl Gate {
     }
 
     /// Returns whether an announced response is still incomplete.
-    pub fn expects_response(&self) -> bool {
+    pub(crate) fn expects_response(&self) -> bool {
         self.request_kind.is_some()
     }
 
@@ -184,7 +184,7 @@ impl Gate {
 
     /// Returns the offset in `input` at which a chunked message's trailers start, if `input`
     /// reaches that far. Does not advance the gate.
-    pub fn trailers_offset(&self, input: &[u8]) -> Option<usize> {
+    pub(crate) fn trailers_offset(&self, input: &[u8]) -> Option<usize> {
         let mut lookahead = self.clone();
         let mut offset = 0;
         while lookahead.state != State::Trailers {
@@ -218,18 +218,18 @@ impl Gate {
     }
 
     /// Returns whether the next unreleased byte starts a new message.
-    pub fn between_messages(&self) -> bool {
+    pub(crate) fn between_messages(&self) -> bool {
         matches!(self.state, State::Head | State::Held | State::Closed)
     }
 
     /// Returns whether a body is in progress.
-    pub fn is_in_body(&self) -> bool {
+    pub(crate) fn is_in_body(&self) -> bool {
         use State::{ChunkData, ChunkEnd, ChunkSize, Length, Trailers};
         matches!(self.state, Length(_) | ChunkSize | ChunkData(_) | ChunkEnd | Trailers)
     }
 
     /// Returns whether a head has been partially received, which is when the head timeout runs.
-    pub fn has_partial_head(&self, buffered: usize) -> bool {
+    pub(crate) fn has_partial_head(&self, buffered: usize) -> bool {
         self.state == State::Head && buffered > 0 && (self.head.has_start_line() || buffered > self.line_start)
     }
 
@@ -239,7 +239,7 @@ impl Gate {
     }
 
     /// Returns whether the connection has switched protocols and is no longer scanned.
-    pub fn is_raw(&self) -> bool {
+    pub(crate) fn is_raw(&self) -> bool {
         self.state == State::Raw
     }
 
@@ -274,13 +274,13 @@ impl Gate {
     }
 
     /// Returns whether the rejection occurred in a body, after its head had been released.
-    pub fn rejected_in_body(&self) -> bool {
+    pub(crate) fn rejected_in_body(&self) -> bool {
         matches!(self.state, State::Rejected { in_body: true, .. })
     }
 
     /// Puts the gate into the rejected state, for example on a timeout. The first reason is
     /// retained.
-    pub fn reject(&mut self, reason: RejectReason) {
+    pub(crate) fn reject(&mut self, reason: RejectReason) {
         if self.rejection().is_none() {
             self.state = State::Rejected { reason, in_body: !self.between_messages() };
         }

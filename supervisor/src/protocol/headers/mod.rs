@@ -19,13 +19,13 @@ pub const XFCC: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 pub const XFF: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The WebSocket protocol token, as used in rules and in `Upgrade`.
-pub const WEBSOCKET: &str = "websocket";
+pub(crate) const WEBSOCKET: &str = "websocket";
 
 /// The only accepted value of `Expect`.
-pub const CONTINUE: &str = "100-continue";
+pub(crate) const CONTINUE: &str = "100-continue";
 
 /// Returns the values of `X-HTTP-Method-Override` and its equivalents, in any spelling.
-pub fn method_overrides(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn method_overrides(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     headers.iter().filter(|(name, _)| is_override_header(&normalize(name))).map(|(_, value)| value.as_bytes())
 }
 
@@ -36,7 +36,7 @@ pub fn strip_request_headers(headers: &mut HeaderMap) {
 
 /// Like [`strip_request_headers`], but keeps the identity headers in `trusted`, in that exact
 /// spelling only.
-pub fn strip_request_headers_except(headers: &mut HeaderMap, trusted: &[HeaderName]) {
+pub(crate) fn strip_request_headers_except(headers: &mut HeaderMap, trusted: &[HeaderName]) {
     let wants_trailers = wants_trailers(headers);
     strip_connection(headers, trusted);
     strip_matching_except(headers, trusted, |name| is_identity(name) || is_proxy_header(name));
@@ -67,7 +67,7 @@ pub fn strip_trailers(trailers: &mut HeaderMap) {
 }
 
 /// Joins multiple `Cookie` fields, which HTTP/2 allows, into the single field that HTTP/1 requires.
-pub fn join_cookies(headers: &mut HeaderMap) {
+pub(crate) fn join_cookies(headers: &mut HeaderMap) {
     let mut values = headers.get_all(header::COOKIE).iter();
     let (Some(first), Some(second)) = (values.next(), values.next()) else { return };
     let mut joined = first.as_bytes().to_vec();
@@ -98,7 +98,7 @@ pub fn is_websocket_upgrade(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether `Upgrade` requests UDP or IP proxying (RFC 9298, RFC 9484).
-pub fn requests_datagrams(headers: &HeaderMap) -> bool {
+pub(crate) fn requests_datagrams(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::UPGRADE).iter().filter_map(|value| value.to_str().ok());
     let mut names = values.flat_map(|value| value.split(',').map(str::trim));
     names.any(|name| ["connect-udp", "connect-ip"].iter().any(|protocol| name.eq_ignore_ascii_case(protocol)))
@@ -106,18 +106,18 @@ pub fn requests_datagrams(headers: &HeaderMap) -> bool {
 
 /// Restores the WebSocket upgrade headers after sanitization, on a granted request or its 101
 /// response.
-pub fn set_websocket(headers: &mut HeaderMap) {
+pub(crate) fn set_websocket(headers: &mut HeaderMap) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static(WEBSOCKET));
 }
 
 /// Returns whether the sender waits for `100 Continue`. The gate rejects all other expectations.
-pub fn expects_continue(headers: &HeaderMap) -> bool {
+pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
     headers.contains_key(header::EXPECT)
 }
 
 /// Returns whether the request has `TE: trailers`.
-pub fn wants_trailers(headers: &HeaderMap) -> bool {
+pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
     headers
         .get_all(header::TE)
         .iter()
@@ -153,7 +153,7 @@ fn connection_tokens(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 }
 
 /// Removes `name` in every spelling that some server treats as equivalent.
-pub fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
+pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
     let normalized = normalize(name);
     strip_matching(headers, |other| *other == *normalized);
 }

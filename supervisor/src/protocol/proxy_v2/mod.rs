@@ -22,7 +22,7 @@ const TCP6: u8 = 0x21;
 
 /// The complete header for connections that the proxy originates, such as health checks: command
 /// LOCAL, no addresses.
-pub const LOCAL: [u8; 16] = *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
+pub(crate) const LOCAL: [u8; 16] = *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
 const ALPN: u8 = 0x01;
 const AUTHORITY: u8 = 0x02;

@@ -44,7 +44,7 @@ pub struct ForwardRequest {
 }
 
 /// The outcome of an upgrade request.
-pub enum UpgradeOutcome {
+pub(crate) enum UpgradeOutcome {
     /// The upstream declined with an ordinary response.
     Declined(Response<ResponseBody>),
     /// The upstream switched protocols. The audit record is still open.
@@ -65,7 +65,7 @@ pub enum UpgradeOutcome {
 /// # Errors
 /// Returns the audit record and the reason if there is no valid response. The record notes whether
 /// any of the request was sent.
-pub async fn forward(
+pub(crate) async fn forward(
     forward: ForwardRequest,
     record: Record,
     open: impl AsyncFn(&mut Record) -> Result<Stream, Reason>,
@@ -78,7 +78,7 @@ pub async fn forward(
 ///
 /// # Errors
 /// See [`forward`].
-pub async fn upgrade(
+pub(crate) async fn upgrade(
     forward: ForwardRequest,
     record: Record,
     open: impl AsyncFn(&mut Record) -> Result<Stream, Reason>,

@@ -6,6 +6,6 @@ mod side;
 mod splice;
 pub(crate) mod stream;
 
-pub use exchange::{ForwardRequest, UpgradeOutcome, forward, upgrade};
-pub use side::CopySide;
-pub use stream::{CopyLimits, CopyOutcome, copy_bidirectional};
+pub(crate) use exchange::{ForwardRequest, UpgradeOutcome, forward, upgrade};
+pub(crate) use side::CopySide;
+pub(crate) use stream::{CopyLimits, copy_bidirectional};

@@ -15,7 +15,7 @@ pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One of the two connections in a bidirectional copy.
-pub struct CopySide {
+pub(crate) struct CopySide {
     /// Bytes already read from `stream` but not yet forwarded.
     pub prefix: Bytes,
     pub stream: Stream,
@@ -28,7 +28,7 @@ pub struct CopySide {
 
 impl CopySide {
     /// Records a failed write. Nothing more is written to this side.
-    pub fn on_write_error(&mut self, error: &io::Error) {
+    pub(crate) fn on_write_error(&mut self, error: &io::Error) {
         self.write_error = Some(error.kind());
         // The kernel reports a reset only once, to this write, and later reads return a clean EOF.
         // `BrokenPipe` means that a FIN did come first. TLS has its own `close_notify`.

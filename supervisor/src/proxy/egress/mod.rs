@@ -21,7 +21,7 @@ mod credential;
 mod http;
 mod icmp;
 mod intercept;
-pub mod socks;
+pub(crate) mod socks;
 mod trust;
 mod tunnel;
 
@@ -74,10 +74,10 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
 const RELAY_FAILOVER_DELAY: Duration = Duration::from_millis(500);
 
 /// Sends guest presence changes as (pod, generation, is present).
-pub type PresenceSender = mpsc::UnboundedSender<(PodUid, u64, bool)>;
+pub(crate) type PresenceSender = mpsc::UnboundedSender<(PodUid, u64, bool)>;
 
 /// The egress service of one data-plane thread.
-pub struct Egress {
+pub(crate) struct Egress {
     decider: Rc<Decider>,
     dialer: Rc<Dialer>,
     audit: Arc<AuditSink>,
@@ -105,7 +105,7 @@ struct GuestConnection {
 
 impl Egress {
     /// Creates the egress service for the current thread.
-    pub fn new(worker: WorkerContext, presence_tx: PresenceSender, pod_cas: Arc<PodCaIssuer>) -> Self {
+    pub(crate) fn new(worker: WorkerContext, presence_tx: PresenceSender, pod_cas: Arc<PodCaIssuer>) -> Self {
         let WorkerContext { decider, dialer, audit, policy, registry } = worker;
         Self { decider, dialer, audit, policy, registry, presence_tx, pod_cas, leaves: LeafCache::default() }
     }
@@ -115,7 +115,7 @@ impl Egress {
     ///
     /// Steps that do not watch the endpoint themselves, such as reading the hello or dialing, are
     /// also aborted when it closes.
-    pub async fn serve(
+    pub(crate) async fn serve(
         self: Rc<Self>,
         admission: Admission,
         rate_delay: Duration,

@@ -43,7 +43,7 @@ use crate::reason::Reason;
 use crate::tls::{Certificates, PeerIdentity, PeerVerifier};
 
 /// The inbound proxy for one data-plane thread.
-pub struct Ingress {
+pub(crate) struct Ingress {
     decider: Rc<Decider>,
     dialer: Rc<Dialer>,
     audit: Arc<AuditSink>,
@@ -55,7 +55,7 @@ pub struct Ingress {
 
 /// Trust material and certificates used to authenticate inbound connections.
 #[derive(Clone)]
-pub struct AuthnContext {
+pub(crate) struct AuthnContext {
     /// Verifier for client certificates on `mtls` ports.
     pub verifier: Arc<PeerVerifier>,
     /// Server certificates available to `tls` ports.
@@ -65,7 +65,7 @@ pub struct AuthnContext {
 }
 
 impl Ingress {
-    pub fn new(worker: WorkerContext, authn: AuthnContext) -> Self {
+    pub(crate) fn new(worker: WorkerContext, authn: AuthnContext) -> Self {
         let WorkerContext { decider, dialer, audit, policy, registry } = worker;
         let tls = tls::TlsTerminator::new(Arc::clone(&authn.verifier), Arc::clone(&authn.certificates));
         Self { decider, dialer, audit, policy, registry, authn, tls }
@@ -82,7 +82,13 @@ impl Ingress {
     ///
     /// The drain deadlines of the endpoint and the port are enforced here too, so that they also
     /// cancel steps such as dialing that do not watch for them.
-    pub async fn serve(self: Rc<Self>, endpoint: Arc<Endpoint>, port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
+    pub(crate) async fn serve(
+        self: Rc<Self>,
+        endpoint: Arc<Endpoint>,
+        port: OpenPort,
+        tcp: TcpStream,
+        peer_addr: SocketAddr,
+    ) {
         let watched_port = port.clone();
         tokio::select! {
             biased;

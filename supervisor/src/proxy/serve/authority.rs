@@ -29,7 +29,7 @@ impl ParsedAuthority {
     }
 
     /// Returns whether the authority was received as exactly these bytes.
-    pub fn matches_raw(&self, raw: &[u8]) -> bool {
+    pub(crate) fn matches_raw(&self, raw: &[u8]) -> bool {
         self.raw.as_bytes() == raw
     }
 }
@@ -43,7 +43,7 @@ impl AuthorityCache {
     ///
     /// # Errors
     /// Returns [`Reason::BadDestination`] if it is invalid.
-    pub fn get_or_parse(&self, raw: &[u8]) -> Result<Rc<ParsedAuthority>, Reason> {
+    pub(crate) fn get_or_parse(&self, raw: &[u8]) -> Result<Rc<ParsedAuthority>, Reason> {
         let mut last = self.0.borrow_mut();
         if let Some(cached) = last.as_ref().filter(|last| last.matches_raw(raw)) {
             return Ok(Rc::clone(cached));

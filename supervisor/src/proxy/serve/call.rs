@@ -74,7 +74,7 @@ impl CallState {
     }
 
     /// Stores the current request's permit so that it can be re-evaluated on policy changes.
-    pub fn set_permit(&self, permit: &Permit) {
+    pub(crate) fn set_permit(&self, permit: &Permit) {
         self.permit.replace(Some(permit.clone()));
     }
 
@@ -93,7 +93,7 @@ impl CallState {
 
     /// Stores the handle for a denied upgrade. hyper hands such a connection over instead of
     /// closing it.
-    pub fn set_denied_upgrade(&self, on_upgrade: OnUpgrade) {
+    pub(crate) fn set_denied_upgrade(&self, on_upgrade: OnUpgrade) {
         self.denied_upgrade.replace(Some(on_upgrade));
     }
 

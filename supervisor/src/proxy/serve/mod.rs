@@ -170,7 +170,7 @@ pub struct RequestSummary {
 }
 
 impl RequestSummary {
-    pub fn from_request<B>(request: &Request<B>) -> Self {
+    pub(crate) fn from_request<B>(request: &Request<B>) -> Self {
         Self { method: request.method().clone(), uri: request.uri().clone() }
     }
 
@@ -211,7 +211,7 @@ pub struct ProtocolViolation {
 
 impl ProtocolViolation {
     /// Writes the violation to the connection's audit record.
-    pub fn write_to(self, record: &mut Entry) {
+    pub(crate) fn write_to(self, record: &mut Entry) {
         record.set_detail(self.detail);
         let Some(fault) = self.fault else { return };
         if let Some(id) = self.decision_id {

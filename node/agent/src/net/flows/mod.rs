@@ -17,7 +17,7 @@ use std::sync::Mutex;
 use clap::Args;
 
 use crate::history::Step;
-pub use network::DedicatedNetwork;
+pub(crate) use network::DedicatedNetwork;
 use route::{VpcRoute, run};
 
 const NODE_FLOWS: &str = include_str!("../../../../../deploy/ovs/node.flows");
@@ -66,7 +66,7 @@ pub struct SwitchOptions {
 /// The inbound traffic that the switch allows to a workload. Outbound traffic is allowed in every
 /// mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IngressMode {
+pub(crate) enum IngressMode {
     /// Only replies to the app's own connections.
     Replies,
     /// All traffic.
@@ -77,7 +77,7 @@ pub enum IngressMode {
 
 impl IngressMode {
     /// Returns the history event for entering this mode.
-    pub fn step(self) -> Step {
+    pub(crate) fn step(self) -> Step {
         match self {
             Self::Replies => Step::FlowsAdded,
             Self::All => Step::FlowsOpened,
@@ -191,7 +191,7 @@ impl FlowManager {
     ///
     /// [`IngressMode::Replies`] must be applied first, because the other modes only modify its
     /// flows.
-    pub async fn set_ingress(
+    pub(crate) async fn set_ingress(
         &self,
         ip: IpAddr,
         network: Option<DedicatedNetwork>,

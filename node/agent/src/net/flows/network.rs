@@ -29,7 +29,7 @@ pub struct DedicatedNetwork(pub Ipv4Addr);
 
 impl DedicatedNetwork {
     /// Returns the network of supervisor `number`, where number 0 has the address `first`.
-    pub fn from_index(first: Ipv4Addr, number: u32) -> Self {
+    pub(crate) fn from_index(first: Ipv4Addr, number: u32) -> Self {
         Self(u32::from(first).saturating_add(number).into())
     }
 
@@ -76,7 +76,7 @@ impl FlowManager {
     ///
     /// On failure, a network that already existed is left in place so that its supervisor keeps
     /// serving.
-    pub async fn open_network(&self, network: DedicatedNetwork, gid: u32) -> Result<(), FlowError> {
+    pub(crate) async fn open_network(&self, network: DedicatedNetwork, gid: u32) -> Result<(), FlowError> {
         if network.0 == self.shared.management {
             return Err(FlowError::ReservedAddress(network.0));
         }
@@ -99,7 +99,7 @@ impl FlowManager {
     }
 
     /// Removes the network of an exited supervisor, along with anything left in it.
-    pub async fn close_network(&self, network: DedicatedNetwork) -> Result<(), FlowError> {
+    pub(crate) async fn close_network(&self, network: DedicatedNetwork) -> Result<(), FlowError> {
         self.closing().insert(network);
         run("sh", &["-euc", &self.render(CLOSE_PORT_SCRIPT, &network.port(), network.0)], "").await?;
         // Remove the flows last. Without them, the port would get the bridge's default forwarding.

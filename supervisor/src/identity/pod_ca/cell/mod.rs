@@ -83,12 +83,12 @@ impl PodCaCell {
     }
 
     /// Returns whether any valid CA covers `host`, including unconfirmed ones.
-    pub fn may_cover(&self, host: &str, now: SystemTime) -> bool {
+    pub(crate) fn may_cover(&self, host: &str, now: SystemTime) -> bool {
         self.entries.load().iter().any(|entry| entry.ca.covers(host) && !entry.ca.is_invalid_at(now))
     }
 
     /// Returns whether the newest CA was signed by the current intermediate.
-    pub fn uses_current_intermediate(&self, issuer: &PodCaIssuer) -> bool {
+    pub(crate) fn uses_current_intermediate(&self, issuer: &PodCaIssuer) -> bool {
         newest(&self.entries.load()).is_some_and(|entry| entry.ca.version == issuer.version())
     }
 
@@ -100,7 +100,7 @@ impl PodCaCell {
     /// # Errors
     ///
     /// Same as [`PodCaIssuer::create_ca`]. The cell is then left unchanged.
-    pub fn renew(
+    pub(crate) fn renew(
         &self,
         issuer: &PodCaIssuer,
         workload: &str,
@@ -139,7 +139,7 @@ impl PodCaCell {
     }
 
     /// Records that the guest has installed `snapshot`.
-    pub fn confirm(&self, snapshot: &TrustSnapshot) {
+    pub(crate) fn confirm(&self, snapshot: &TrustSnapshot) {
         let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries = Vec::clone(&self.entries.load());
         for entry in &mut entries {
@@ -151,7 +151,7 @@ impl PodCaCell {
     }
 
     /// Returns the next time at which a CA is due for renewal or expires.
-    pub fn next_change(&self) -> Option<SystemTime> {
+    pub(crate) fn next_change(&self) -> Option<SystemTime> {
         let entries = self.entries.load();
         let renew_at = newest(&entries).map(|entry| entry.ca.renew_after());
         entries.iter().map(|entry| entry.ca.not_after()).chain(renew_at).min()

@@ -107,7 +107,7 @@ impl BundleFeed {
 
     /// Sets the node's trust domain.
     #[must_use]
-    pub fn with_trust_domain(self, trust_domain: &str) -> Self {
+    pub(crate) fn with_trust_domain(self, trust_domain: &str) -> Self {
         Self { verifier: self.verifier.with_trust_domain(trust_domain), ..self }
     }
 

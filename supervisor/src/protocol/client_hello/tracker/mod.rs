@@ -162,7 +162,7 @@ impl<'a> SniTracker<'a> {
     }
 
     /// Returns whether [`Self::take_checked`] would yield what is probably the first part of a ClientHello.
-    pub fn has_likely_hello_prefix(&self) -> bool {
+    pub(crate) fn has_likely_hello_prefix(&self) -> bool {
         matches!(self.state, State::Start | State::Undecided)
             && matches!(self.pending[..], [HANDSHAKE] | [HANDSHAKE, 3, ..])
             && self.pending.len() < MAX_HELLO_LEN

@@ -211,7 +211,7 @@ impl FrameTracker {
 
     /// Returns whether the server has sent END_STREAM on `stream`. h2 loses this information if a
     /// reset follows.
-    pub fn has_ended(&self, stream: u32) -> bool {
+    pub(crate) fn has_ended(&self, stream: u32) -> bool {
         self.ended.contains(&stream)
     }
 
@@ -230,7 +230,7 @@ impl FrameTracker {
     }
 
     /// Marks a client stream as delivered. From here on the request has its own audit record.
-    pub fn mark_delivered(&mut self, stream: u32) {
+    pub(crate) fn mark_delivered(&mut self, stream: u32) {
         self.undelivered.retain(|id| *id != stream);
         self.rejected.retain(|(id, _)| *id != stream);
     }

@@ -98,13 +98,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// Such a response looks complete whenever the stream ends, so between the two calls the stream
     /// must not appear to close gracefully.
     #[must_use]
-    pub fn with_close_delimited_hook(self, hook: fn(&S, bool)) -> Self {
+    pub(crate) fn with_close_delimited_hook(self, hook: fn(&S, bool)) -> Self {
         Self { close_delimited_hook: Some(hook), ..self }
     }
 
     /// Replaces the generic response that is sent to a rejected client.
     #[must_use]
-    pub fn with_rejection_responder(self, rejection_responder: RejectionResponder) -> Self {
+    pub(crate) fn with_rejection_responder(self, rejection_responder: RejectionResponder) -> Self {
         Self { rejection_responder, ..self }
     }
 
@@ -144,7 +144,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     }
 
     /// Returns the queue for output that hyper cannot send.
-    pub fn inserts(&self) -> InsertQueue {
+    pub(crate) fn inserts(&self) -> InsertQueue {
         self.inserts.clone()
     }
 

@@ -46,7 +46,7 @@ thread_local! {
 }
 
 /// Bandwidth limits and idle timeout for a copy.
-pub struct CopyLimits {
+pub(crate) struct CopyLimits {
     /// Limits data from the caller to the callee.
     pub up: BandwidthLimiter,
     /// Limits data from the callee to the caller.
@@ -57,7 +57,7 @@ pub struct CopyLimits {
 
 /// Byte counts and close reason of a finished copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CopyOutcome {
+pub(crate) struct CopyOutcome {
     pub from_caller: u64,
     pub to_caller: u64,
     pub close: Reason,
@@ -67,7 +67,7 @@ pub struct CopyOutcome {
 ///
 /// Each side's buffered prefix is sent first. If `cancel` resolves, the copy ends immediately with
 /// its reason.
-pub async fn copy_bidirectional(
+pub(crate) async fn copy_bidirectional(
     mut caller: CopySide,
     mut callee: CopySide,
     limits: CopyLimits,
